@@ -1,6 +1,7 @@
-//! The client agent's access to shared state: the servers of its datacenter, as known to gossip,
-//! and views of the names queried over DNS. A server tracks the other servers in the same way,
-//! to have them confirm a drain.
+//! How a client agent reaches the replicated state. It tracks the servers of its datacenter through
+//! gossip, and caches views of the names that are queried over DNS.
+//!
+//! A server tracks the other servers in the same way, so that it can ask them to confirm a drain.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -69,7 +70,7 @@ pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
             tokio::time::sleep(REJOIN_POLL_INTERVAL).await;
         }
     };
-    // Without a server, the agent's own endpoints must still be served.
+    // Continue after the timeout, because the agent's own endpoints work without a server.
     drop(tokio::time::timeout(REJOIN_TIMEOUT, rejoined).await);
 }
 
@@ -91,8 +92,8 @@ pub(super) fn other_servers(
     servers
 }
 
-/// Syncs the local services whenever the set of servers changes, since new servers may not know
-/// them.
+/// Syncs the local services with the catalog whenever the set of servers changes, since a new
+/// server may not know these services.
 pub(super) fn sync_on_server_change(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
     let local = local.clone();
     let datacenter = config.identity.datacenter.clone();
@@ -107,7 +108,7 @@ pub(super) fn sync_on_server_change(config: &Config, lan: &Pool, local: &Local, 
 #[derive(Debug, Default)]
 struct ServerAddresses {
     alive: Vec<SocketAddr>,
-    /// Addresses of failed servers that no alive server has taken over.
+    /// Addresses of failed servers, except those that an alive server now uses.
     failed: Vec<SocketAddr>,
     /// Whether the set of alive servers has changed.
     alive_changed: bool,
@@ -130,7 +131,7 @@ fn watch_servers(
         loop {
             let mut current = server_addresses(&lan.members(), &datacenter);
             current.alive_changed = current.alive != known.alive;
-            // Most member changes concern clients, and need no callback.
+            // Most member changes concern client agents, and need no callback.
             if current.alive_changed
                 || current.failed != known.failed
                 || current.has_consul != known.has_consul

@@ -9,8 +9,8 @@ use herald_rpc as rpc;
 
 use crate::config::Config;
 
-/// From this connection limit upwards, the default per-address limit leaves enough for other
-/// clients.
+/// A connection limit below this counts as low: a single address could use it up, even within the
+/// default per-address limit.
 const LOW_CONNECTION_LIMIT: usize = 2_048;
 
 /// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
@@ -28,10 +28,14 @@ pub(super) fn raise_limit() -> Option<usize> {
     None
 }
 
-/// Caps each component at its share of `limit` descriptors. HTTP connections get half, DNS
-/// connections an eighth, and check runs an eighth (most use one, programs two). The rest is for
-/// everything else, including one recursor query per 64. On a server, HTTP gets three eighths and
-/// agents a quarter, at one connection each.
+/// Caps each component at its share of `limit` descriptors:
+///
+/// - HTTP connections get half, or three eighths on a server.
+/// - RPC connections get a quarter on a server. Each agent needs one.
+/// - DNS connections get an eighth.
+/// - Check runs get an eighth. Most runs use one descriptor, and scripts use two.
+///
+/// The rest is for everything else. That includes queries to recursors, which get 1/64 of `limit`.
 pub(super) fn apportion(
     limit: usize,
     http: &mut http::Config,
@@ -49,7 +53,7 @@ pub(super) fn apportion(
     if let Some(rpc) = rpc {
         rpc.max_connections = rpc.max_connections.min(2 * eighth);
     }
-    // At least one run, or no check would ever execute.
+    // Allow at least one run, or no check would ever execute.
     checks.max_runs = checks.max_runs.min(eighth.max(1));
     if let Some(dns) = dns {
         dns.tcp.max_connections = dns.tcp.max_connections.min(eighth);
@@ -57,8 +61,8 @@ pub(super) fn apportion(
     }
 }
 
-/// With a low connection limit, caps any one address at three quarters of it, whatever is
-/// configured.
+/// Caps the connections from any one address at three quarters of a low connection limit, even if a
+/// higher per-address limit is configured.
 pub(super) fn cap_per_client_limits(config: &mut Config) {
     let cap = |per_client: &mut usize, total: usize| {
         if total < LOW_CONNECTION_LIMIT {
@@ -68,7 +72,8 @@ pub(super) fn cap_per_client_limits(config: &mut Config) {
     let http = &mut config.http;
     let (limit, total) = (&mut http.max_connections_per_client, http.max_connections);
     cap(&mut limit.remote, total);
-    // The loopback default is high enough to exhaust even a limit that is not low.
+    // The default limit for loopback addresses is so high that it needs a cap even if the total is
+    // not low.
     limit.loopback = limit.loopback.min(limit.remote.max(total - total / 4));
     if let Some(dns::Config { tcp, .. }) = &mut config.dns {
         cap(&mut tcp.max_client_connections, tcp.max_connections);
@@ -78,8 +83,8 @@ pub(super) fn cap_per_client_limits(config: &mut Config) {
     }
 }
 
-/// Logs the effective connection limits if `limit` descriptors reduced them from `requested` to
-/// `effective`.
+/// Logs the connection limits of `effective` if the descriptor `limit` has made them lower than
+/// those of `requested`.
 pub(super) fn log_reduced_limits(limit: usize, requested: &Config, effective: &Config) {
     let limits = |config: &Config| {
         let dns = config.dns.as_ref().map(|dns| dns.tcp.max_connections);

@@ -20,7 +20,7 @@ use crate::config::Config;
 pub(super) struct ActiveDnsSettings {
     /// The settings that all workers read.
     settings: Arc<ArcSwap<dns::Settings>>,
-    /// The zone that this server publishes while it leads. Each reload sends it again.
+    /// The zone that this server publishes while it is the leader. Each reload sends a new value.
     pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
     /// Origins of the static zones, which are loaded once.
     static_origins: Vec<String>,
@@ -83,8 +83,9 @@ pub(super) struct DnsHandles {
     pub(super) explainer: dns::Explainer,
 }
 
-/// Starts DNS and its explainer, unless DNS is disabled. Static zones load first, since the
-/// settings need their origins. Queries that arrive before the first state wait for it.
+/// Starts the DNS server and the explainer behind `herald explain`, unless DNS is disabled. Static
+/// zones load first, since the settings need their origins. Queries wait until the state has been
+/// loaded.
 pub(super) async fn start(
     config: &Config,
     (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
@@ -134,7 +135,7 @@ pub(super) async fn start(
         partial_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
-    // A factory, because each worker needs its own responder and caches.
+    // Pass a factory, because each worker needs its own responder and caches.
     let handlers = move || dns::Responder::new(sources.clone());
     let handle = dns::start(listen, slow_path_sources, handlers, metrics, tasks)?;
     Ok(Some(DnsHandles {

@@ -1,5 +1,8 @@
-//! Host information: memory, CPUs, OS and disk, read from `/proc` on demand. Values that cannot be
-//! read are zero or empty, and an error list says why.
+//! Host information: memory, CPUs, OS and disk, read from `/proc` on demand. A value that cannot be
+//! read is zero or empty, and the `Errors` field says why.
+//!
+//! `/proc/meminfo` and `/proc/cpuinfo` are parsed here, because the `procfs` crate rejects the
+//! whole of `/proc/meminfo` if one line is missing, and cuts values in `/proc/cpuinfo` at a colon.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +13,7 @@ use herald_base::clock;
 
 const KIB: u64 = 1_024;
 
-/// The errors met while collecting, in order.
+/// The errors that occurred while collecting the information, in order.
 #[derive(Debug, Default)]
 struct ReadErrors(Vec<String>);
 
@@ -124,7 +127,7 @@ fn processor(block: &str) -> Value {
 }
 
 fn system(read_errors: &mut ReadErrors) -> Value {
-    // Containers may have none.
+    // A container may not have this file, so its absence is not an error.
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let release = |name: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(name));
@@ -203,7 +206,7 @@ fn disk(path: &Path, troubles: &mut ReadErrors) -> Value {
     json!({"path": path.display().to_string()})
 }
 
-/// Returns the type of the file system mounted closest above `path`.
+/// Returns the type of the file system that contains `path`.
 fn file_system(path: &Path) -> String {
     let path = fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();

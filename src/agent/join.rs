@@ -1,5 +1,5 @@
-//! Joins other agents: at startup, with retries while no server is known, and on a server, the
-//! servers of its datacenter in the WAN pool.
+//! Joins other agents: once at startup, and again whenever no server is known. A server also joins
+//! the other servers of its datacenter in the WAN pool.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two searches.
 const MIN_FLOOD_INTERVAL: Duration = Duration::from_millis(200);
 
-/// None of the agents of `start_join` was reached. Nothing was changed.
+/// None of the agents listed in `start_join` was reached. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot join the {pool} pool: {}", format_join_failures(.failed))]
 pub struct JoinError {
@@ -46,10 +46,10 @@ fn pools<'a>(
         .filter_map(|(name, pool)| pool.map(|(config, pool)| (name, &config.join, pool)))
 }
 
-/// Joins the agents of `start_join`, of which one must be reached.
+/// Joins the agents listed in `start_join`. At least one of them must be reached.
 ///
 /// # Errors
-/// No target of one of the pools was reached.
+/// In one of the pools, none of the listed agents was reached.
 pub(super) async fn start_join(config: &Config, membership: &Membership) -> Result<(), JoinError> {
     for (name, join, pool) in pools(config, membership) {
         if join.start.is_empty() {
@@ -64,9 +64,9 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
     Ok(())
 }
 
-/// Runs `retry_join` in the background, and fails the agent if all attempts reach no one. After a
-/// success, joins again whenever no server is known: the servers may have been replaced by others
-/// that the list resolves to.
+/// Runs `retry_join` in the background, and makes the agent exit if every attempt fails. After a
+/// success, it joins again whenever no server is known, because the listed names may now resolve to
+/// new servers.
 ///
 /// A server joins the WAN pool only once it is in a cluster. Before that it cannot distinguish its
 /// own datacenter from another of the same name.
@@ -84,7 +84,7 @@ pub(super) fn spawn_retry_join(
         let status = raft.filter(|_| name == "WAN").map(Raft::subscribe_status);
         tasks.spawn(async move {
             if let Some(mut status) = status {
-                // This fails only if Raft has stopped; try the join regardless.
+                // The wait fails only if Raft has stopped. Try to join regardless.
                 drop(status.wait_for(|status| status.is_initialized()).await);
             }
             match retry_join(&pool, &join.retry, join.interval, join.max_attempts).await {
@@ -142,7 +142,8 @@ fn knows_server(members: &[Member], local: &str) -> bool {
     alive.any(|member| member.name != local && Role::from_tags(&member.tags) == Role::Server)
 }
 
-/// Flood-joins: joins every server of this datacenter that the LAN pool knows in the WAN pool too.
+/// Spawns a task that joins, in the WAN pool, each server of this datacenter that is known only in
+/// the LAN pool. Consul calls this flood joining.
 pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, tasks: &Tasks) {
     let Some(wan) = membership.wan.clone() else {
         return;

@@ -22,7 +22,7 @@ pub enum KeyringFileError {
         #[source]
         source: LoadError,
     },
-    /// Its directory cannot be created.
+    /// The directory for the file cannot be created.
     #[error("cannot create directory {}: {source}", .path.display())]
     Directory {
         /// The directory.
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(permissions.mode() & 0o777, 0o600);
         let list: Vec<String> = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         assert_eq!(list, ["AQEBAQEBAQEBAQEBAQEBAQ=="]);
-        // From now on the file takes precedence over the given key.
+        // From now on the file takes precedence over the configured key.
         assert_eq!(open(Some(&file), None).unwrap(), created);
         assert_eq!(open(Some(&file), Some(&key(2))).unwrap(), created);
     }

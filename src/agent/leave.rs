@@ -58,8 +58,8 @@ enum LeaveState {
     Failed(LeaveError),
 }
 
-/// How long one of two voters waits for its removal, which the other cannot commit without its
-/// vote.
+/// How long a leaving server waits for its removal in a cluster of two voters. The other server
+/// cannot commit the removal without the leaving server's vote.
 const TWO_VOTER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server's Raft membership, which it gives up when it leaves.
@@ -69,7 +69,7 @@ pub(super) struct RaftMembership {
     pub(super) id: ServerId,
     /// The server's Raft handle.
     pub(super) raft: Raft,
-    /// How long to wait for the other servers to remove it.
+    /// How long to wait for the other servers to remove this server.
     pub(super) drain_timeout: Duration,
 }
 
@@ -100,8 +100,8 @@ impl LeaveCoordinator {
         })
     }
 
-    /// Starts the leave unless it has already started. It continues if the future is dropped, and
-    /// makes the agent exit when it is done.
+    /// Starts the leave unless it has already started. The leave continues if the future is
+    /// dropped. When it is complete, the agent exits.
     pub(super) fn start(self: &Arc<Self>) -> LeaveFuture {
         let mut current = self.progress.subscribe();
         // Check and set atomically, so that concurrent requests start only one leave.
@@ -135,12 +135,15 @@ impl LeaveCoordinator {
         })
     }
 
-    /// Gives up leadership, then leaves the WAN pool, then the LAN pool, so that a peer that still
-    /// knows this agent in its datacenter can be queried about it. Finally waits for the other
-    /// servers to remove it from the cluster, for which they may need its vote.
+    /// Gives up leadership, leaves the pools, and then waits for the other servers to remove this
+    /// server from the Raft configuration, for which they may need its vote.
+    ///
+    /// The WAN pool is left before the LAN pool, so that a peer in this datacenter still knows the
+    /// agent and can be queried about it.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {
-            // The leader will ask this server to confirm the leave that gossip reports.
+            // The leader will ask this server to confirm the leave that it learns of through
+            // gossip.
             raft_membership.raft.announce_leave();
             raft_membership.transfer_leadership().await;
         }
@@ -191,8 +194,9 @@ impl RaftMembership {
         }
     }
 
-    /// Waits until the other servers have removed this one. Waits longer if they need its vote for
-    /// that, since they would otherwise be left without a leader.
+    /// Waits until the other servers have removed this server. With only two voters it waits
+    /// longer, because the other server needs this server's vote for the removal and would
+    /// otherwise be left without a leader.
     async fn wait_for_removal(&self) {
         let status = self.raft.status();
         if !self.has_other_voters(&status) {

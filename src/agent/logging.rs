@@ -28,13 +28,14 @@ const MAX_BUFFERED_BYTES: usize = 256 * 1024;
 /// The most verbose level logged for libraries.
 const MAX_LIBRARY_LEVEL: EventLevel = EventLevel::WARN;
 
-/// The log target of openraft. It warns about every unanswered request, several times a second
-/// while a server is down, and logs errors when stopped. `raft` and `gossip` log once what an
-/// operator needs, so only `trace` shows these.
+/// The log target of openraft. The library warns about every unanswered request, several times a
+/// second while a server is down, and logs errors when it is stopped. herald's own `raft` and
+/// `gossip` crates already log what an operator needs, so openraft's events appear only at the
+/// `trace` level.
 const OPENRAFT_TARGET: &str = "openraft";
 
-/// The log writer. Lines go to the file immediately, and to standard output once the gate is
-/// opened. Clones share it.
+/// The log writer. Lines go to the log file immediately. For standard output they are buffered
+/// until `open` is called. Clones share the same writer.
 #[derive(Clone, Debug, Default)]
 pub struct LogGate(Arc<Mutex<Output>>);
 
@@ -148,7 +149,8 @@ impl LevelHandle {
 pub struct LogHandles {
     /// Controls the log level. `None` if the agent does not own the log.
     pub level: Option<LevelHandle>,
-    /// The listeners of `/v1/agent/monitor`. They get nothing unless a log feeds them.
+    /// The listeners of `/v1/agent/monitor`. They receive events only if the monitor was returned
+    /// by `install`.
     pub monitor: Monitor,
 }
 
@@ -247,7 +249,8 @@ impl<S: Subscriber> Layer<S> for MonitorLayer {
     }
 }
 
-/// Passes the events that a monitor wants. Re-evaluated whenever that changes.
+/// Passes the events that at least one monitor wants. The filter is re-evaluated whenever the
+/// monitors' levels change.
 struct MonitorFilter(Monitor);
 
 impl MonitorFilter {
@@ -347,7 +350,7 @@ mod tests {
             },
         );
         let (subscriber, _level_handle) = subscriber(&log, LogGate::default(), &monitor);
-        // Libraries may always warn, at most as much as the agent itself.
+        // Libraries may log warnings, but never more verbosely than the agent's own level.
         assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::ERROR));
         let listener = monitor.listen(EventLevel::TRACE, Format::Plain).unwrap();
         assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::TRACE));

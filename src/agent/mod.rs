@@ -27,8 +27,9 @@
 //! # Shutdown
 //!
 //! A graceful leave (a signal, or `PUT /v1/agent/leave`) is announced in the WAN pool, then in the
-//! LAN pool, while HTTP and DNS keep serving. Only then do the layers stop, front to back. SIGUSR2
-//! stops them without a leave, for a restart.
+//! LAN pool, while HTTP and DNS keep serving. Only then do the tasks stop, layer by layer, starting
+//! with those that serve clients. SIGUSR2 stops the tasks without leaving the cluster, for a
+//! restart.
 //!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
 //!
@@ -97,11 +98,11 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
     None => "",
 };
 
-/// How long requests and queries in flight may drain when the agent stops.
+/// How long requests and queries in flight may take to finish when the agent stops.
 const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// Timeout for transferring leadership to another server.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long each further layer may take to stop.
+/// How long the middle and back layers may each take to stop.
 const LAYER_STOP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The agent failed to start. Nothing is left running.
@@ -131,13 +132,13 @@ pub enum StartError {
     /// HTTP failed to start, possibly because its port is in use.
     #[error(transparent)]
     Http(#[from] http::StartError),
-    /// The agent RPC failed to start, possibly because its port is in use.
+    /// The RPC server failed to start, possibly because its port is in use.
     #[error(transparent)]
     Rpc(#[from] rpc::StartError),
     /// A gossip pool failed to start, possibly because its port is in use.
     #[error(transparent)]
     Pools(#[from] PoolsError),
-    /// None of the agents of `start_join` was reached.
+    /// None of the agents listed in `start_join` was reached.
     #[error(transparent)]
     Join(#[from] JoinError),
     /// The node ID cannot be persisted.
@@ -160,7 +161,8 @@ struct Layers {
 }
 
 impl Layers {
-    /// Stops the layers front to back, so that work in flight still has its dependencies.
+    /// Stops the layers front to back, so that work in flight still has its dependencies. Returns
+    /// whether all tasks finished in time.
     async fn stop(&self) -> bool {
         let front = self.front.stop(FRONT_DRAIN_TIMEOUT).await;
         let middle = self.middle.stop(LAYER_STOP_TIMEOUT).await;
@@ -194,7 +196,7 @@ struct Handles {
 
 impl Agent {
     /// Starts every component that `config` enables. Once this returns, DNS and HTTP are serving,
-    /// and on a server so is the agent RPC.
+    /// and a server also accepts RPCs.
     ///
     /// # Errors
     /// [`StartError`].
@@ -266,7 +268,7 @@ impl Agent {
         &self.handles.metrics
     }
 
-    /// Returns the address of the agent RPC, or `None` on a client agent.
+    /// Returns the address of the RPC server, or `None` on a client agent.
     pub fn rpc_address(&self) -> Option<SocketAddr> {
         self.handles.rpc
     }
@@ -288,8 +290,8 @@ impl Agent {
         self.handles.reloader.start()
     }
 
-    /// Stops accepting, drains work in flight, and stops every task and thread. Takes at most 2.5
-    /// s. Returns whether everything finished in time.
+    /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
+    /// This takes at most 2.5 seconds. Returns whether everything finished in time.
     ///
     /// A leader first transfers leadership, so that no client waits for an election.
     pub async fn stop(self) -> bool {
@@ -324,7 +326,8 @@ async fn start_components(
     // Open storage before joining the pools: the directory may be in use, or the log corrupt.
     let registrations = open_directory(config).await?;
     let server = state::open_server(config, &metrics, layers).await?;
-    // The rules are shared with the pool, and completed below once Raft is running.
+    // The WAN pool gets a clone of these admission rules. They are completed below, once Raft is
+    // running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::new();
@@ -344,7 +347,8 @@ async fn start_components(
     if let Some(raft) = &raft {
         datacenters::reject_name_conflicts(&wan_rules, lan, raft);
         servers::announce_stop(&membership, raft, middle);
-        // Not earlier, or DNS would deny that this node's services exist.
+        // This marks the state as loaded, so it must follow the start of the local services.
+        // Otherwise DNS would answer that they do not exist.
         servers::track_freshness(config.raft.id, raft, &opened.freshness, middle);
     }
     let started = opened.dns;
@@ -473,14 +477,15 @@ async fn start_local(
     if !config.identity.server {
         client::sync_on_server_change(config, lan, &local, tasks);
     }
-    // Load even if the files define nothing: persisted registrations wait for this.
+    // Load the definitions even if there are none, because this call also completes the restore of
+    // persisted registrations.
     let limits = config.local.limits.clone();
     local.load(&config.definitions, limits).await?;
     Ok(local)
 }
 
-/// Locks the data directory and persists the node ID there. A server's log is tied to its ID from
-/// the first start.
+/// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
+/// that ID from its first start.
 async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
     let config = config.clone();
     let open = move || {

@@ -117,12 +117,14 @@ fn load_keyring(
     Ok(keys)
 }
 
-/// Returns this agent as its tags describe it. The WAN port is not known yet.
+/// Returns the gossip tags that describe this agent. The WAN port is left out, because it is not
+/// known yet.
 fn agent_tags(identity: &Identity, tls: bool) -> tags::AgentTags {
     let server = || tags::ServerTags {
         port: identity.server_address.port(),
         wan_join_port: None,
-        // A dev-mode server also bootstraps alone, so no other cluster adds it.
+        // A server in development mode also bootstraps alone. The tag keeps other clusters from
+        // adding it.
         bootstrap: identity.bootstrap || identity.development,
         expect: identity.bootstrap_expect,
         tls,

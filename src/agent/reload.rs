@@ -1,8 +1,8 @@
 //! Configuration reload: services, checks, node metadata, DNS settings, watches, limits and log
 //! level.
 //!
-//! **Invariant**: a configuration is applied completely or not at all. Anything that can fail does
-//! so before the first change. Settings that need a restart are logged and stay unchanged.
+//! **Invariant**: a configuration is applied completely or not at all. Every step that can fail
+//! runs before the first change. Settings that need a restart are logged and stay unchanged.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,7 +35,7 @@ pub(super) struct ReloadTargets {
     pub(super) dns_settings: Option<ActiveDnsSettings>,
     /// The catalog's memory limits.
     pub(super) capacity: Arc<Capacity>,
-    /// The per-address connection limit of the agent RPC, on a server.
+    /// The per-address connection limit of the RPC server. `None` on a client agent.
     pub(super) max_rpc_connections_per_client: Option<Arc<AtomicUsize>>,
     /// The log level, if this agent owns the process's log.
     pub(super) log_level: Option<LevelHandle>,
@@ -43,7 +43,7 @@ pub(super) struct ReloadTargets {
     pub(super) tasks: Tasks,
 }
 
-/// Reloads the configuration, one at a time.
+/// Reloads the configuration. Only one reload runs at a time.
 #[derive(Debug)]
 pub(super) struct Reloader {
     targets: ReloadTargets,
@@ -135,7 +135,7 @@ impl Reloader {
         let read = tokio::task::spawn_blocking(move || Config::load(&flags));
         let new = read.await.map_err(|_| ReloadFailure::Aborted)??;
         let warnings = new.warnings.iter();
-        // Repeat no warning that the running configuration has already logged.
+        // Skip the warnings that were already logged for the running configuration.
         for warning in warnings.filter(|warning| !running.warnings.contains(warning)) {
             tracing::warn!(target: "herald::agent", "{warning}");
         }

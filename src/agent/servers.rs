@@ -23,8 +23,8 @@ use herald_types::{Datacenter, MemberStatus};
 use super::leave::RaftMembership;
 use crate::config::Config;
 
-/// How often DNS is updated with the last leader contact: a fraction of the age at which an answer
-/// is stale.
+/// How often DNS is told the time of the last contact with the leader. This is a fraction of the
+/// age at which an answer counts as stale.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long startup waits for a server that bootstraps alone to become the leader.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,18 +71,21 @@ fn local_server(config: &Config) -> LocalServer {
 /// returns, so that later components find one.
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let local = local_server(config);
-    // With join addresses it first looks for an existing cluster, which startup does not wait for.
+    // A server with join addresses first looks for an existing cluster. Startup does not wait for
+    // that search.
     let alone = local.bootstrap && !local.has_join_addresses && !raft.status().is_initialized();
     leader::start_servers(local, lan.clone(), raft, tasks);
     if alone {
         let mut status = raft.subscribe_status();
         let leads = status.wait_for(|status| status.is_leader());
-        // After a timeout the server keeps trying, and whatever needs a leader reports that.
+        // After a timeout the server keeps trying. Until it succeeds, requests that need a leader
+        // fail.
         drop(tokio::time::timeout(LEADERSHIP_TIMEOUT, leads).await);
     }
 }
 
-/// Limits writes to the operation kinds that all servers of the datacenter advertise in gossip.
+/// Restricts writes to the kinds of operation that every server of the datacenter can apply, as
+/// advertised in gossip.
 pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
     let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
@@ -114,9 +117,9 @@ pub(super) fn start_reachability(
     );
 }
 
-/// Tags this server in its pools once its Raft has stopped, since it stays alive in gossip and no
-/// agent could otherwise detect it. `tasks` must stop before Raft's, or a normal shutdown would set
-/// the tag.
+/// Sets a gossip tag on this server if its Raft stops. The server stays alive in gossip, so other
+/// agents could not detect the failure otherwise. `tasks` must stop before Raft's own tasks, or a
+/// normal shutdown would set the tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let (Membership { lan, wan }, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {

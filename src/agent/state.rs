@@ -25,7 +25,7 @@ pub(super) struct StateHandles {
     pub(super) dns: Option<dns_setup::DnsHandles>,
 }
 
-/// What a server opens before it joins any pool.
+/// The storage and DNS server that a server opens before it joins any gossip pool.
 pub(super) struct ServerStorage {
     writer: store::Writer,
     reader: store::Reader,

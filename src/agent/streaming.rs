@@ -20,7 +20,8 @@ const FIRST_STREAMING_RELEASE: Build = Build {
 /// Minimum interval between two scans of the members.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Logs one warning for each such member of the LAN pool, and another if its version changes.
+/// Logs one warning for each member of the LAN pool that uses streaming by default, and another if
+/// that member's version changes.
 pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
     let lan = lan.clone();
     tasks.spawn(async move {

@@ -105,7 +105,7 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
     let mut rows = vec![head];
     // A node appears once for each of its instances.
     for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
-        // A whole UUID, or only its first group.
+        // Show the whole UUID, or only its first group of digits.
         let length = if options.detailed { 36 } else { 8 };
         let id: String = node.id.chars().take(length).collect();
         let mut row = row![node.name, id, node.address, node.datacenter];
@@ -138,7 +138,7 @@ struct ServicesOptions {
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
-    /// Only instances that match this filter expression; agents accept it only with -node.
+    /// Only instances that match this filter expression; requires -node.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
     /// Only services on this node.

@@ -1,7 +1,8 @@
 //! `herald container`: the entry point of the image, and the init process of its containers.
 //!
-//! The command runs as a child process. PID 1 inherits the orphans of script checks and must reap
-//! them, and an agent that did so itself would steal the exit statuses of its own checks.
+//! The command runs as a child process, because PID 1 inherits the orphaned processes of script
+//! checks and must reap them. If the agent itself were PID 1, its reaping would also consume the
+//! exit statuses that its checks wait for.
 
 use std::os::unix::process::ExitStatusExt as _;
 
@@ -11,7 +12,8 @@ use herald_health::subprocess::{ForegroundProcess, SignalPolicy, Signals, StdinM
 
 use super::{COMMANDS, Exit, block_on, environment, flags, unknown_command, unsupported};
 
-/// The program decides what each signal means, and the container engine how long a stop may take.
+/// No signal interrupts the wait: the program decides what each signal means, and the container
+/// engine decides how long a stop may take.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: |_| false,
     may_suspend: true,
@@ -26,9 +28,11 @@ const DIRECTORIES: [(&str, &str, &str); 2] = [
 
 /// Runs a herald command, or another program, as the first process of a container.
 ///
-/// `agent` gets `-data-dir /consul/data` and `-config-dir /consul/config`, or the directories in
-/// `CONSUL_DATA_DIR` and `CONSUL_CONFIG_DIR`. The default command is `agent -dev -client 0.0.0.0`.
-/// Signals and the terminal are forwarded, orphans are reaped, and the exit code is the command's.
+/// If the command is `agent`, herald adds `-data-dir /consul/data` and
+/// `-config-dir /consul/config`. `CONSUL_DATA_DIR` and `CONSUL_CONFIG_DIR` override these
+/// directories. The default command is `agent -dev -client 0.0.0.0`. Signals and the terminal are
+/// forwarded to the command, orphaned processes are reaped, and herald exits with the command's
+/// exit code.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// The command or program, with its arguments.

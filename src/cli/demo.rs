@@ -1,5 +1,5 @@
-//! `herald demo`: walks from registration over HTTP to answers over DNS. It verifies each answer
-//! and fails if one is wrong.
+//! `herald demo`: registers services over HTTP and looks them up over DNS, step by step. It
+//! verifies each answer and fails if one is wrong.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,8 +27,8 @@ const INSTANCES: [(&str, &str, u16); 3] = [
     ("hello-3", "10.0.0.3", 8003),
 ];
 
-/// Starts an agent on free ports, registers three instances of a service, queries them over DNS,
-/// and makes one fail.
+/// Starts an agent on free ports, registers three instances of a service, and queries them over
+/// DNS. It then fails the check of one instance and queries again.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Keep the agent running afterwards, and print more commands to try.

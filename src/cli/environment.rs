@@ -1,4 +1,4 @@
-//! Environment variables. Each has a `HERALD_…` and a `CONSUL_…` name, and the former takes
+//! Environment variables. Each can be set as `HERALD_…` or as `CONSUL_…`, and `HERALD_…` takes
 //! precedence.
 
 use anyhow::{Result, bail};
@@ -17,6 +17,7 @@ pub(super) fn variable(name: &str) -> Option<(String, String)> {
         .find(|(_, value)| !value.is_empty())
 }
 
+/// Returns the value of a variable. `name` is given without its prefix.
 pub(super) fn value(name: &str) -> Option<String> {
     variable(name).map(|(_, value)| value)
 }

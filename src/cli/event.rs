@@ -33,8 +33,8 @@ pub(super) struct Recipients {
     /// Only nodes with a service whose name matches this regular expression.
     #[arg(long, value_name = "expression", default_value = "")]
     service: String,
-    /// Only nodes where that service has a tag that matches this regular expression. Requires
-    /// -service.
+    /// Only nodes where the service selected by -service has a tag that matches this regular
+    /// expression. Requires -service.
     #[arg(long, value_name = "expression", default_value = "")]
     tag: String,
 }

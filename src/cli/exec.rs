@@ -51,8 +51,8 @@ pub(super) struct Options {
     /// Also show each step and each agent's acknowledgement.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     verbose: bool,
-    /// How long to wait without a reply before finishing; doubled while an agent is still running
-    /// the command.
+    /// How long to wait for another reply before the command ends. The time is doubled while an
+    /// agent is still running the command.
     #[arg(long, value_name = "duration", value_parser = parse_wait, default_value = "2s")]
     wait: Duration,
     /// How long to wait for the command to replicate to all servers before notifying the agents.
@@ -113,7 +113,8 @@ impl Options {
         Ok(job)
     }
 
-    /// Runs the job in its own session. Returns whether it succeeded everywhere it started.
+    /// Runs the job in its own session. Returns whether the job succeeded on every agent that
+    /// started it.
     async fn execute(&self, client: &HttpClient, job: &Job) -> Result<bool> {
         // Listen before creating the session, so that an interrupt always reaches the cleanup
         // below.
@@ -131,7 +132,8 @@ impl Options {
             Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
             () = interruption.wait() => Err(anyhow!("Interrupted")),
         };
-        // This also deletes the job's keys. If it fails, TTL expiry does the same.
+        // Destroying the session also deletes the job's keys. If the request fails, they are
+        // deleted when the session's TTL expires.
         if let Err(error) = sessions.destroy(&session.id).await {
             eprintln!("Failed to destroy session: {}", escape(&error.to_string()));
         }
@@ -148,7 +150,8 @@ impl Options {
                 .create(SESSION_NAME, SESSION_TTL, Behavior::Delete)
                 .await?);
         }
-        // A remote datacenter does not know this agent's node, so use one of its servers.
+        // A remote datacenter does not know this agent's node, so attach the session to one of that
+        // datacenter's servers.
         let parameters = [self.read.parameters(), vec!["passing=1".to_owned()]].concat();
         let path = with_query("/v1/health/service/consul", &parameters);
         let servers: Value = client.get(&path).await?;

@@ -101,7 +101,7 @@ fn show_instances(instances: &Instances) {
     let mut rows = vec![row!["Node", "ID", "Check", "Since", "Output"]];
     rows.extend(instances.shown.iter().filter_map(|it| {
         let check = it.check.as_ref()?;
-        // Only the first line, to keep the table readable.
+        // Show only the first line, to keep the table readable.
         let output = check.output.lines().next().unwrap_or_default();
         Some(row![
             it.node,
@@ -132,7 +132,7 @@ fn show_answers(answers: &[ClientAnswer]) {
     }
 }
 
-/// Prints the record sections for the client in the table's middle row, UDP with EDNS.
+/// Prints the records that a client gets over UDP with EDNS, by section.
 fn show_records(records: &Records) {
     let sections = [
         ("Answer", &records.answer),

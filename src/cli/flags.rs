@@ -81,7 +81,8 @@ fn normalise(
         let Some(known) = find(command, flag) else {
             match flag {
                 "h" | "help" => return Ok(None),
-                // The value after a key is data, such as -5 or a PEM block.
+                // In `kv put`, the argument after the key is data even if it starts with a dash,
+                // such as -5 or a PEM block.
                 _ if takes_value && operands.len() == 1 => operands.push(argument.clone()),
                 _ => return Err(unknown_flag(name, command, flag)),
             }

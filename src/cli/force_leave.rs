@@ -17,7 +17,8 @@ pub(super) struct Options {
     /// Also remove the member from the member list.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     prune: bool,
-    /// The member is a server in the WAN pool, such as s1.dc2. Works only against a server.
+    /// Act on a member of the WAN pool, such as s1.dc2. The agent that you connect to must be a
+    /// server.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
     /// Name of the member, as shown by `members`.

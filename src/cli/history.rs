@@ -17,7 +17,8 @@ use super::text::{Format, truncate_to_seconds};
 use super::{Exit, block_on, flags, print};
 
 /// Lists recent status, registration, membership and leadership changes, oldest first. The servers
-/// retain 10,000 changes. Times are in UTC. The read is always stale, so it needs no leader.
+/// retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so the command
+/// works without a leader.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -9,8 +9,9 @@ use super::connection::ConnectionFlags;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
-/// Shows an agent's statistics by group. Then fails if the agent is a server whose Raft has
-/// stopped, which only a restart fixes. The container image uses this command as its health check.
+/// Shows an agent's statistics by group. Exits with an error if the agent is a server on which Raft
+/// has stopped; such a server must be restarted. The container image uses this command as its
+/// health check.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -14,7 +14,8 @@ use super::{Exit, block_on, flags, print};
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// Join servers of other datacenters in the WAN pool. Works only against a server.
+    /// Join servers of other datacenters in the WAN pool. The agent that you connect to must be a
+    /// server.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
     /// Agents to join: names or addresses, each with an optional port.

@@ -17,9 +17,10 @@ const PATH: &str = "/v1/operator/keyring";
 /// Maximum number of members that relay each response.
 const MAX_RELAY_FACTOR: i64 = 5;
 
-/// Lists and changes the gossip encryption keys on all cluster members. To rotate, install a new
-/// key, make it the primary key with -use, then remove the old one. Run this against a server. Pass
-/// keys as `@file`, because all users of a machine can read a command line.
+/// Lists and changes the gossip encryption keys on all cluster members. To rotate the key, install
+/// a new key, make it the primary key with -use, and then remove the old key. The agent that you
+/// connect to must be a server. Pass keys as `@file`, because all users of a machine can read a
+/// command line.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -33,7 +34,7 @@ pub(super) struct Options {
     /// List the primary keys, and how many members use each.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     list_primary: bool,
-    /// Query only the members of the local datacenter; only when listing.
+    /// Query only the members of the local datacenter; requires -list or -list-primary.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     local_only: bool,
     /// Number of other members that also relay each response, from 0 to 5.

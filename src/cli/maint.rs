@@ -26,7 +26,7 @@ pub(super) struct Options {
     /// Enable maintenance mode.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     enable: bool,
-    /// Reason for the maintenance; only with -enable.
+    /// Reason for the maintenance; requires -enable.
     #[arg(long, value_name = "text")]
     reason: Option<String>,
     /// ID of the service. Default: the whole node.

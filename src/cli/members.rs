@@ -67,7 +67,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         member.label_segment();
     }
     members.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
-    // Exit code 2 for an empty list, as in Consul.
+    // As in Consul, exit with code 2 if the list is empty.
     if members.is_empty() {
         return Err(Exit::Code(2));
     }
@@ -103,7 +103,8 @@ impl Member {
         self.tags.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// Returns the member's implementation and version, or else its Consul release.
+    /// Returns the member's implementation and version if it advertises them, or else its Consul
+    /// version.
     fn build(&self) -> &str {
         match self.tag("impl") {
             // The tag has the form `version:revision`.

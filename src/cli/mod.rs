@@ -159,7 +159,8 @@ pub fn run(arguments: &[String]) -> u8 {
 
 /// Formats an error with its causes, skipping those that the message already contains.
 fn format_error(error: &anyhow::Error) -> String {
-    // Compare without case and error number, since messages quote their cause in either form.
+    // Ignore case and the `(os error N)` suffix, because a message may quote its cause with or
+    // without them.
     let plain = |text: &str| {
         let end = text.find(" (os error").unwrap_or(text.len());
         text.get(..end).unwrap_or(text).to_lowercase()
@@ -213,7 +214,7 @@ fn unknown_command(program: &str, commands: &[Command], word: &str) -> String {
     format!("There is no command {word:?}{hint}")
 }
 
-/// Runs the subcommand of `name` given by the first argument.
+/// Runs the subcommand that the first argument names. `name` is the parent command, such as `kv`.
 fn dispatch_subcommand(
     name: &str,
     about: &str,

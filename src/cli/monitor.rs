@@ -60,7 +60,7 @@ async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
         ended = ended => ended.context("Error starting monitor")?,
         () = interruption.wait() => return Ok(()),
     }
-    // The stream is endless, so its end is an error unless this side closed it.
+    // The agent never ends the stream, so an end is an error unless this command closed it.
     if !reader_gone {
         bail!("The log stream ended: the agent has stopped or crashed.");
     }

@@ -21,9 +21,11 @@ const WATCH_WAIT: &str = "3s";
 /// Minimum interval between reads with `-watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows what is down, why and since when, and whether the servers have a quorum. The exit code is
-/// 0 if everything is healthy, 2 if something is degraded, 3 if a service is down, there is no
-/// leader or Raft has stopped on a server, and 1 if the agent or its servers cannot be queried.
+/// Shows what is down, why and since when, and whether the servers have a quorum.
+///
+/// The exit code is 0 if everything is healthy, 1 if the agent or its servers cannot be queried, 2
+/// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
+/// that there is no leader, or that Raft has stopped on a server.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -114,7 +116,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     }
 }
 
-/// Fetches the overview and its index. The read is stale, so it needs no leader.
+/// Fetches the overview and its index. Any server can answer this read, so it needs no leader.
 async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
     let path = format!("/v1/internal/ui/overview?stale&wait={WATCH_WAIT}&index={index}");
     let (headers, response) = client.read(Method::GET, &path, "").await?;
@@ -168,6 +170,7 @@ fn describe_error(error: &RequestError, format: Format) -> String {
     }
 }
 
+/// Decodes the overview, and returns it together with its rendering in `format`.
 fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
     let overview = Overview::deserialize(response).context("Error reading the status")?;
     let text = match format {
@@ -303,7 +306,8 @@ impl Overview {
     }
 }
 
-/// Renders a table after a blank line, noting how many of `all` rows are omitted.
+/// Renders a table after a blank line. `all` is the total number of entries: if `rows` has fewer, a
+/// last line says how many are omitted.
 fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, all: usize) -> String {
     let rows = std::iter::once(head).chain(rows).collect_vec();
     // `rows` includes the header.

@@ -23,7 +23,7 @@ pub(super) async fn add_suggestion(explanation: &mut Explanation, client: &HttpC
     }
 }
 
-/// The name components that exist in the agent's datacenter.
+/// The DNS domain, datacenter, services and nodes that a valid name can refer to.
 struct KnownNames {
     /// In lower case, without a trailing dot.
     domain: String,
@@ -90,7 +90,8 @@ impl KnownNames {
         };
         let corrected = match labels {
             [] => return None,
-            // There is no keyword. An exact node match wins over a merely similar service.
+            // The name has no `service` or `node` label. An exact node match wins over a merely
+            // similar service.
             [word] => match closest(word, &self.services) {
                 Some(service) if service == *word || !self.nodes.iter().any(|it| it == word) => {
                     format!("{service}.service")
@@ -106,7 +107,8 @@ impl KnownNames {
         Some(corrected + &datacenter)
     }
 
-    /// Corrects the service in the labels before the keyword: `[TAG.]SERVICE` or `_SERVICE._TAG` (RFC 2782).
+    /// Corrects the service name in the labels before `service`. They have the form `[TAG.]SERVICE`
+    /// or `_SERVICE._TAG` (RFC 2782).
     fn correct_service(&self, labels: &[&str]) -> Option<String> {
         if let [service, tag] = labels
             && let Some(service) = service.strip_prefix('_')

@@ -5,8 +5,9 @@ use anyhow::Context;
 use super::{Exit, flags, print};
 use crate::config::{Config, Flags, Format};
 
-/// Checks that an agent would start from these configuration files and directories. Files with only
-/// services, checks and watches can be checked without the agent's other files, but a check needs its service.
+/// Checks that an agent would start from these configuration files and directories. Files that
+/// contain only services, checks and watches can be validated on their own, but a health check that
+/// refers to a service needs that service's file too.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Print nothing if the configuration is valid.

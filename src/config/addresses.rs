@@ -72,8 +72,8 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
 
 const NO_ADDRESS: &str = "no address of this machine matches";
 
-/// Expands the address templates in `text` for this machine. A template may yield nothing, as long
-/// as at least one address remains.
+/// Expands the address templates in `text` for this machine. A single template may yield nothing,
+/// but it is an error if the whole result is empty.
 pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
     match expand_or_empty(text)? {
         Cow::Owned(addresses) if addresses.is_empty() => {

@@ -66,7 +66,7 @@ pub(super) fn assemble(
         recursors::resolve(&config.dns_options.recursors.entries)
             .map_err(|reason| tree.problem("recursors", &reason))?;
     validate_recursors(&config, tree)?;
-    // Built only to validate the DNS options, so that a conflict is a configuration error.
+    // Build the DNS settings only to validate them, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;
 
     let certificates = load_tls(&config, tree)?;
@@ -74,7 +74,8 @@ pub(super) fn assemble(
         rpc.tls = certificates.clone().filter(|_| config.tls.accepts_tls());
         rpc.tls_only = config.tls.verify_incoming;
     }
-    // Connect from the bind address, so that servers see the address that they know.
+    // Connect from the bind address, so that servers see the same address for this agent as in
+    // gossip.
     config.rpc_pool.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
     config.rpc_pool.tls = certificates.filter(|_| config.tls.verifies_servers());
     // Raft connects to other servers with the same TLS settings as RPC.
@@ -132,7 +133,7 @@ fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
 
 /// Rejects domains that would shadow reverse lookups or each other.
 fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
-    // Only the default has a trailing dot.
+    // Configured domains have no trailing dot, but the default domain has one.
     let domain = options.domain.trim_end_matches('.');
     let alternative = options.alt_domain.as_deref();
     let domains = [("domain", Some(domain)), ("alt_domain", alternative)];

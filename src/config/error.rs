@@ -65,7 +65,7 @@ pub enum ConfigError {
     /// The advertise address cannot be determined.
     #[error("{reason}")]
     Advertise {
-        /// The candidate addresses, and which flag selects one.
+        /// The message, which lists the candidate addresses and the flags that select one.
         reason: String,
     },
 }

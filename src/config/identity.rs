@@ -37,8 +37,8 @@ keys! {
         lan_bind: Option<IpAddr> => key_with("serf_lan", |it| Some(ip(it))),
         /// Address or address template on which WAN gossip listens. Default: `bind_addr`.
         wan_bind: Option<IpAddr> => key_with("serf_wan", |it| Some(ip(it))),
-        /// Address or address template at which other agents reach this one. Default: `bind_addr`;
-        /// if that is a wildcard address, the machine's only private IPv4 address.
+        /// Address or address template at which other agents reach this agent. Default:
+        /// `bind_addr`; if that is a wildcard address, the machine's only private IPv4 address.
         advertise: Option<IpAddr> => key_with("advertise_addr", |it| Some(ip(it))),
         /// Address or address template at which other datacenters reach this agent. Default:
         /// `advertise_addr`.

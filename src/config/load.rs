@@ -32,8 +32,8 @@ pub struct Flags {
     pub files: Vec<PathBuf>,
     /// The format of all files, regardless of extension (`-config-format`).
     pub format: Option<Format>,
-    /// Name and value of an environment variable that is treated as one more JSON file, after the
-    /// others.
+    /// The name and value of an environment variable that holds JSON. It is treated as one more
+    /// file, after all other files.
     pub variable: Option<(String, String)>,
     /// HCL fragments (`-hcl`), which override everything else.
     pub fragments: Vec<String>,
@@ -163,8 +163,8 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
             .any(|it| it.eq_ignore_ascii_case(key))
     };
     let defaults = if tree.entries().iter().all(|it| is_definition(&it.key)) {
-        // Definitions alone say nothing about the agent, so this machine's addresses must not
-        // matter.
+        // Definitions alone say nothing about the agent. Assume a loopback address, so that the
+        // result does not depend on this machine's addresses.
         r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
     } else {
         let message = "is not set: the agent needs it from another file or from -data-dir";
@@ -179,7 +179,7 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.duplicate_key_warnings());
     warnings.extend(unsupported::ignored_warnings(&node));
-    // Give aliases one name before merging, so that the last file wins under either.
+    // Rename each alias before merging, so that the last file wins whichever name it uses.
     node.rename_to_alias("ui_config", "enabled", "ui");
     node.rename_to_alias("ui_config", "content_path", "ui_content_path");
     node
@@ -217,8 +217,8 @@ fn find_files(
             path: path.clone(),
             source,
         };
-        // A file that is named explicitly must have a known format. In a directory, others are
-        // skipped.
+        // A file that is named explicitly must have a known format. In a directory, files of
+        // unknown format are skipped.
         if !fs::metadata(path).map_err(cannot_read)?.is_dir() {
             let path = path.clone();
             match format.or_else(|| Format::from_extension(&path)) {

@@ -106,11 +106,13 @@ impl Pool {
     }
 }
 
-/// Declares the settings of the pool `name`, which replaces `*` in their displayed names.
+/// Declares the settings of the pool `name`, which is `LAN` or `WAN`. In `/v1/agent/self`, `name`
+/// replaces the `*` in each field name.
 fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
     let mut key = keys::nested::<T>();
     key.reader = Box::new(move |source| {
-        // Selects the second half of setting names such as `retry_join|retry_join_wan`.
+        // For the WAN pool, use the second name in declarations such as
+        // `retry_join|retry_join_wan`.
         source.is_wan = name == "WAN";
         T::read(source)
     });

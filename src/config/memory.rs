@@ -15,7 +15,8 @@ pub(super) fn available_bytes() -> Option<u64> {
     machine.into_iter().chain(groups).min()
 }
 
-/// Parses `MemTotal`, which is in KiB, and returns it in bytes.
+/// Parses `MemTotal`, which is in KiB, and returns it in bytes. `procfs::Meminfo` is not used,
+/// because it fails if any one of many unrelated lines is missing.
 fn parse_mem_total(meminfo: &str) -> Option<u64> {
     let mut lines = meminfo.lines();
     let value = lines.find_map(|line| line.strip_prefix("MemTotal:"))?;

@@ -143,8 +143,8 @@ keys! {
         /// grow it; 0 means unlimited. Default: a quarter of the memory available to the process.
         max_kv_bytes: u64 = memory::available_bytes().map_or(0, |bytes| bytes / 4)
             => integer("limits.kv_max_bytes", 0..=i64::MAX).reloads(),
-        /// Maximum memory for a server's sessions, in bytes; each takes about 750. At the limit,
-        /// new sessions are rejected; 0 means unlimited.
+        /// Maximum memory for a server's sessions, in bytes; 0 means unlimited. A session takes
+        /// about 750 bytes. At the limit, new sessions are rejected.
         max_session_bytes: u64 = 134_217_728
             => integer("limits.session_max_bytes", 0..=i64::MAX).reloads(),
         /// Services and checks of this node.
@@ -158,7 +158,7 @@ keys! {
         /// Prevents the agent from running `herald exec` commands. With `false`, anyone who can
         /// write KV entries and fire events can run any program as the agent's user.
         disable_remote_exec: bool = true => key("disable_remote_exec").shown("DisableRemoteExec"),
-        /// This node's own entry in the catalog.
+        /// Settings of the leader's reconciler, including this node's own catalog entry.
         leader: leader::ReconcilerConfig = leader::ReconcilerConfig {
             node: identity.node_entry(),
             datacenter: identity.datacenter.clone(),
@@ -257,7 +257,8 @@ impl Config {
 
     /// Returns the configuration as JSON under Consul's names, without secrets.
     pub fn to_debug_json(&self) -> serde_json::Value {
-        // These derive from several settings. All other fields are declared next to their setting.
+        // These fields derive from several settings. All other fields are declared next to their
+        // setting.
         let mut json = serde_json::json!({
             // Nomad reads these two to find out whether there is a service mesh.
             "ConnectEnabled": false,

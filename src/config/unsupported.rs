@@ -1,6 +1,6 @@
-//! Consul settings for features that herald does not support yet. They are rejected by name rather
-//! than ignored, unless their value leaves the feature off. Settings that could have no effect in
-//! herald are accepted with any value.
+//! Consul settings for features that herald does not support yet. Such a setting is rejected by
+//! name, unless its value leaves the corresponding feature disabled. Settings that could have no
+//! effect in herald are accepted with any value.
 
 use herald_base::document::keys::{UNSUPPORTED, is_no_op};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
@@ -109,8 +109,8 @@ const IGNORED_WITH_WARNING: [&str; 3] = [
     "tls_prefer_server_cipher_suites",
 ];
 
-/// Metrics sinks other than Prometheus, and host names in metric names (a scraper adds the host as
-/// a label itself).
+/// The unsupported `telemetry` settings. They configure metrics sinks other than Prometheus, or
+/// host names in metric names. A Prometheus scraper adds the host as a label itself.
 const TELEMETRY: [&str; 22] = [
     "circonus_api_app",
     "circonus_api_token",
@@ -208,8 +208,9 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
     for (section, keys) in IGNORED_KEYS {
         fields.section(section).skip(keys);
     }
-    // Unlike the other features with a `disable_` setting, coordinates exist and cannot be turned
-    // off.
+    // The other unsupported `disable_` settings turn off features that herald lacks, so `true` is
+    // accepted. herald does have network coordinates and cannot turn them off, so here only `false`
+    // is accepted.
     if let Some(mut field) = fields.remove("disable_coordinates")
         && field.non_empty().and_then(bool::from_field) == Some(true)
     {

@@ -48,7 +48,8 @@ fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
     errors.collect()
 }
 
-/// Warns about an even server count, which tolerates no more failures than one server fewer.
+/// Warns about an even number of servers, which tolerates no more failures than the odd number
+/// below it.
 fn even_server_count(expect: u32) -> Option<String> {
     // 0 means that `bootstrap_expect` is not set.
     let fewer = expect.checked_sub(1)?;
@@ -66,8 +67,8 @@ fn even_server_count(expect: u32) -> Option<String> {
     }
 }
 
-/// Warns about a server whose node name is not a valid DNS label, which `dns` omits from NS
-/// answers. Client agents are never name servers.
+/// Warns about a server whose node name is not a valid DNS label, because NS answers omit such a
+/// server. Client agents are never name servers.
 fn invalid_server_name(identity: &Identity) -> Option<String> {
     let is_valid = !identity.server || is_dns_label(identity.node.as_str());
     (!is_valid).then(|| {

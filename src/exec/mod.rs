@@ -1,8 +1,9 @@
 //! Remote execution: the KV keys and the event through which `herald exec` runs a command on
 //! agents.
 //!
-//! The caller creates a session that deletes its keys, writes the `Job`, and sends an event with the
-//! `JobLocation`. Each agent (`worker`) then writes its `Reply`s. Consul uses the same keys:
+//! The caller creates a session whose keys are deleted when it ends. It then writes the `Job`, and
+//! sends an event with the `JobLocation`. Each agent (see `worker`) writes its `Reply` keys. Consul
+//! uses the same keys:
 //!
 //! ```text
 //! _rexec/<session>/job               the job, as JSON
@@ -43,7 +44,7 @@ pub(crate) struct Job {
     pub(crate) wait: u64,
 }
 
-/// A key that an agent writes, in the order of writing.
+/// A key that an agent writes for a job. The variants are in the order in which they are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub(crate) enum Reply {
     #[display("ack")]

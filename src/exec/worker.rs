@@ -1,7 +1,7 @@
 //! Runs the jobs that events announce to this agent, and writes their output to the KV store.
 //!
 //! **Invariant**: a program runs only after its acknowledgement is stored. It is killed as soon as
-//! a reply cannot be stored, so it does not long outlive its caller.
+//! a reply cannot be stored, so it ends soon after the caller's session does.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -158,8 +158,8 @@ impl Worker {
         Ok(code)
     }
 
-    /// Stores the program's output in chunks, with an empty one after each idle
-    /// `heartbeat_interval`. Returns the exit code.
+    /// Stores the program's output in chunks, and returns its exit code. If the program prints
+    /// nothing for `heartbeat_interval`, an empty chunk is stored as a heartbeat.
     async fn stream_output(
         &self,
         mut program: Subprocess,
@@ -170,7 +170,8 @@ impl Worker {
         for number in 0..MAX_CHUNKS {
             let (mut chunk, mut code, mut due) =
                 (Vec::new(), None, clock::now() + heartbeat_interval);
-            // Check the clock too: a future that is always ready never times out.
+            // Compare the clock with `due` as well, because `timeout_at` never fires while the
+            // program always has output ready.
             while code.is_none() && chunk.len() < CHUNK_BYTES && clock::now() < due {
                 let Ok(event) = timeout_at(due, program.next_event()).await else {
                     break;
@@ -221,7 +222,7 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
     let script = job.script.as_deref().map(ScriptFile::write).transpose();
     let script = script.map_err(|error| format!("cannot write the script: {error}"))?;
     let args = match (&script, &job.args) {
-        // A shell also runs a file without `#!`.
+        // Run the file through a shell, so that it also works without a `#!` line.
         (Some(file), _) => [shell_command("\"$0\""), vec![file.0.display().to_string()]].concat(),
         (None, Some(args)) if !args.is_empty() => args.clone(),
         (None, _) => shell_command(&job.command),

@@ -1,7 +1,8 @@
 //! Watches: each observes keys, a catalog view or events, and runs a handler on every change.
 //!
-//! `subject` describes what is read, and `view` is the polling loop; `herald watch` uses both as
-//! well. An agent runs the `definition`s in its configuration files, each with its `handler`.
+//! `subject` describes what a watch reads, and `view` has the polling loop. The `herald watch`
+//! command also uses both. `definition` reads the watches in an agent's configuration files, and
+//! `handler` runs their handlers.
 //!
 //! **Invariant**: a watch runs one handler at a time. Changes in the meantime coalesce into one
 //! more run.
@@ -109,8 +110,8 @@ impl Watches {
     }
 }
 
-/// Runs one watch until `cancel` fires. A running handler may finish, since it may be what
-/// triggered the reload.
+/// Runs one watch until `cancel` fires. A handler that is running at that time is allowed to
+/// finish, because the handler itself may have triggered the reload.
 async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: CancellationToken) {
     let WatchDefinition { subject, handler } = definition;
     let (watch, watch_metrics) = (subject.to_string(), &shared.metrics);

@@ -57,8 +57,9 @@ pub(crate) enum ReadError {
 }
 
 impl WatchOptions {
-    /// Validates the options and builds the subject. Errors prefix each name with `dash`: `-` for
-    /// flags, empty for fields.
+    /// Validates the options and builds the subject. In error messages, each option name is
+    /// prefixed with `dash`, which is `-` for command-line flags and empty for fields of a
+    /// configuration file.
     pub(crate) fn validate(&self, dash: &str) -> Result<Subject, String> {
         let kind = self.kind.as_deref();
         let kind = kind.ok_or_else(|| format!("{dash}type is missing: {TYPES}"))?;
@@ -176,6 +177,8 @@ impl Subject {
         Ok(Indexed { index, content })
     }
 
+    /// Reads an API path, with a blocking query unless `index` is 0. Returns the index of the
+    /// response and its JSON.
     async fn read_path(
         &self,
         client: &HttpClient,

@@ -51,8 +51,9 @@ impl Watcher {
                 Ok(Some(change)) => return change,
                 Ok(None) => failures = 0,
                 Err(error) => {
-                    // A server without a leader rejects immediately and cheaply, and a stopping
-                    // agent was healthy until then. Backing off would delay changes by up to a
+                    // These two errors are transient: a server without a leader rejects a read
+                    // immediately and cheaply, and a stopping agent was healthy until then. The
+                    // backoff does not grow for them, because that would delay changes by up to a
                     // minute.
                     let message = error.to_string();
                     let is_transient = ["No cluster leader", "agent is stopping"]
@@ -79,8 +80,8 @@ impl Watcher {
         let changed = self.last.is_none() || index != self.index;
         // A new index does not imply new content, so compare that too.
         let changed = changed && self.last.as_ref() != Some(&content);
-        // An index that went backwards belongs to another history, so start over. Event indexes are
-        // unordered.
+        // If the index went backwards, the state was replaced, so start over. This does not apply
+        // to events, whose indexes are not monotonic.
         let went_back = index < self.index && !self.subject.is_events();
         // Index 0 does not block, so use at least 1 to avoid a busy loop.
         self.index = if went_back { 0 } else { index.max(1) };

@@ -24,7 +24,7 @@ impl Resource {
     pub const QUERY: Self = Self("query");
     /// A service, by name.
     pub const SERVICE: Self = Self("service");
-    /// The sessions of a node, by its name.
+    /// The sessions of a node, by the node's name.
     pub const SESSION: Self = Self("session");
 
     /// Returns the permission to read `name`.
@@ -56,7 +56,7 @@ pub struct Permission<'a> {
     pub writes: bool,
 }
 
-/// Resolves tokens.
+/// Resolves tokens to their permissions.
 pub trait Authorizer: Debug + Send + Sync {
     /// Returns the permissions of a token, or of the anonymous caller. Returns `None` for an
     /// unknown token.

@@ -1,7 +1,8 @@
 //! Serves `?cached` reads from the views, on client agents and for remote datacenters.
 //!
-//! The first read starts a view of its response. Later reads are served from memory, even while no
-//! server is reachable, and report the response's age.
+//! The first read creates a view: a copy of the response that is kept up to date in the background.
+//! Later reads are served from memory, even while no server is reachable, and report the response's
+//! age.
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,13 +26,14 @@ pub(super) struct Caches {
     /// Views of the local datacenter. Unset on a server.
     pub(super) local: OnceLock<Views>,
     #[debug(skip)]
+    /// Finds or starts the views of a remote datacenter.
     pub(super) remote: OnceLock<RemoteViewsFn>,
 }
 
 impl Caches {
-    /// Returns the cached response to a read, once its index exceeds the one in `context` or the
-    /// wait times out. Returns `None` if the response is not cached and cannot be; the read then
-    /// takes its usual route.
+    /// Returns the cached response to a read, once its index exceeds the index in `context` or the
+    /// wait times out. Returns `None` if the response is not cached and cannot be added to the
+    /// cache; the caller then forwards the read as usual.
     ///
     /// # Errors
     /// Fails if the response was not cached and the read from the servers failed.
@@ -55,13 +57,13 @@ impl Caches {
         let is_hit = views.responses.subscribe(&read).is_some();
         // Index 0 means that the caller does not want to block.
         let min_index = context.index.filter(|index| *index > Index::ZERO);
-        // An evicted blocking query returns and is sent again. If it then evicted another, the two
-        // would keep displacing each other.
+        // Do not evict a response to make space for a blocking query. The query on the evicted
+        // response would return, be sent again and evict another response in turn.
         if !is_hit && min_index.is_some() && !views.responses.has_capacity() {
             return Ok(None);
         }
-        // Only a failed read is the caller's error. If the view merely could not be started, the
-        // subscription below fails and the read bypasses the cache.
+        // Only a failed read is reported to the caller. If the view could not be started for
+        // another reason, the subscription below fails and the read bypasses the cache.
         if let Err(ViewError::Read(error)) = views.fetch(ViewKey::Read(Arc::clone(&read))).await {
             return Err(error);
         }
@@ -70,8 +72,9 @@ impl Caches {
         };
         if let Some(min_index) = min_index {
             let change = async {
-                // The view may lag behind the caller's index. If it does not catch up, the servers'
-                // indexes were reset, and the caller must be notified.
+                // The view may lag behind the caller's index, so give it a moment to catch up. If
+                // it does not, the servers' indexes were reset, and the query returns so that the
+                // caller notices.
                 if timeout(
                     FUTURE_INDEX_WAIT,
                     versions.wait_for(|version| version.index >= min_index),

@@ -1,5 +1,5 @@
-//! The path that every method takes: route by datacenter, authorize, ensure consistency, block,
-//! read, redact.
+//! The steps that every call goes through: routing by datacenter, authorization, ensuring
+//! consistency, blocking, reading and redaction.
 //!
 //! Long, since reads, writes and lookups share these steps and must keep them in the same order.
 
@@ -46,8 +46,8 @@ pub struct Api {
 #[expect(clippy::large_enum_variant, reason = "an agent has only a few")]
 enum Role {
     Server(Server),
-    /// Two handles to the same servers: one for local calls, one for calls relayed to other
-    /// datacenters.
+    /// Two forwarders to the same servers: `local` for calls to this datacenter, and `relays` for
+    /// calls that the servers relay to other datacenters.
     Client {
         local: Arc<Forwarder>,
         relays: Arc<Forwarder>,
@@ -108,7 +108,8 @@ impl Api {
         self
     }
 
-    /// Sets a server's peers, which it calls to confirm a drain or to reach the leader.
+    /// Sets the other servers of this datacenter. A server calls them to reach the leader, and to
+    /// confirm that they have applied a change (see `Api::confirm_check`).
     #[must_use]
     pub fn with_peers(mut self, servers: Servers) -> Self {
         if let Role::Server(server) = &mut self.role {
@@ -138,8 +139,8 @@ impl Api {
     /// times out.
     ///
     /// # Errors
-    /// The request is invalid or denied, the state check fails, or no server can answer with the
-    /// requested consistency.
+    /// Fails if the request is invalid or denied, if `Read::check_state` rejects it, or if no
+    /// server can answer with the requested consistency.
     pub fn read<'a, M: Read>(
         &'a self,
         context: &'a RequestContext,
@@ -165,7 +166,8 @@ impl Api {
                     let (state, meta) = server.blocking_query(context, &scopes).await?;
                     (RowSource::State(state), meta)
                 }
-                // Boxed, or this large future would inflate every blocking query on a server.
+                // Box the future. It is large, and would otherwise increase the memory of every
+                // blocking query on a server.
                 Ok(Route::Forward(forwarder)) => {
                     Box::pin(self.read_remote(Ok(forwarder), context, &method, &encoded)).await?
                 }
@@ -174,7 +176,8 @@ impl Api {
                 }
             };
             if context.peer.is_some() {
-                // herald has no cluster peering, and must not return its own rows as a peer's.
+                // herald has no cluster peering, and must not return its own rows as those of a
+                // peer.
                 source = RowSource::State(Arc::default());
             }
             // Authorize again: the token may have been revoked during the wait.
@@ -195,8 +198,8 @@ impl Api {
         }
     }
 
-    /// Serves a read from the cache, or else forwards it. If all servers of a datacenter have
-    /// failed, the first argument is an error, but the response may still be cached.
+    /// Serves a read from the cache, or else forwards it. `forwarder` is an error if there is no
+    /// route to the datacenter; a cached response can still be returned in that case.
     async fn read_remote<M: Read>(
         &self,
         forwarder: Result<Arc<Forwarder>, MethodError>,
@@ -207,8 +210,8 @@ impl Api {
         let cached = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
-        // The cache holds the server's response as is, which is of no use if the selection has to
-        // be evaluated here.
+        // The cache holds the server's response unchanged. That response is of no use if this agent
+        // has to select the rows itself, because the servers run Consul.
         if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
             && let Some((response, meta)) = cached.await?
         {
@@ -363,10 +366,11 @@ impl Api {
 
 /// Methods used by the agent's other components.
 impl Api {
-    /// Starts the views of a client agent, which feed DNS through `writer`. Returns `None` on a
-    /// server.
+    /// Starts the views of a client agent, which store the records for DNS through `writer`.
+    /// Returns `None` on a server.
     ///
-    /// Each time a server responds, the callback receives the age of that server's state.
+    /// Each time a server responds, `on_contact` receives the time since that server last heard
+    /// from the leader.
     pub fn start_views(
         &self,
         writer: Writer,
@@ -471,7 +475,8 @@ impl Api {
         Ok(self.server()?.raft.status().leader_address)
     }
 
-    /// Restricts writes to operation kinds up to `kind`, the newest that all servers can apply.
+    /// Restricts writes to operations whose kind (the number that identifies a type of operation)
+    /// is at most `kind`, the newest that all servers can apply.
     pub fn set_max_operation_kind(&self, kind: u16) {
         if let Role::Server(server) = &self.role {
             server.newest_kind.store(kind, Ordering::Relaxed);

@@ -3,8 +3,9 @@
 //! A table at its limit stops growing, but still accepts deletions, status changes and other
 //! updates that add no bytes. Each table has its own limit, so that none can crowd out another.
 //!
-//! This module holds the limits and counts writes in flight; `store` counts what is stored. Writes
-//! that servers originate (members with `serfHealth`, the `consul` service) bypass it.
+//! This module holds the limits and counts the bytes of writes in flight; `store` counts the bytes
+//! that are stored. Writes that the servers make on their own (registering members with their
+//! `serfHealth` check, and the `consul` service) are not limited.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,9 +17,10 @@ use herald_store::{self as store, Reader, State, session};
 use herald_types::{Check, NODE_MAINTENANCE, maintained_service};
 
 /// Maximum size of a maintenance check that a full catalog still accepts. A node or service has at
-/// most two.
+/// most two maintenance checks.
 const MAINTENANCE_BYTES: u64 = 2048;
-/// Length to which the reason of a larger maintenance check is truncated.
+/// Length in bytes to which the reason of a maintenance check is truncated if the check does not
+/// fit.
 const REASON_BYTES: usize = 256;
 
 /// A table has no capacity for a new entry. No state changed; a retry succeeds once entries are
@@ -103,8 +105,8 @@ impl Capacity {
 
     /// Admits a write to the log and reserves its bytes until it completes.
     ///
-    /// A status change is never rejected because of its text: a full catalog accepts it with
-    /// truncated output.
+    /// A change of a check's status is never rejected because of its output: a full catalog accepts
+    /// the change and truncates the output.
     ///
     /// # Errors
     /// [`TableFullError`] if the write would exceed a table's limit.
@@ -148,7 +150,7 @@ impl Capacity {
         catalog: &Catalog,
         registrations: &mut [&mut Registration],
     ) -> Result<Option<CapacityPermit>, TableFullError> {
-        // With any new entry, charge the full size of all registrations as an upper bound.
+        // If any entry is new, reserve the full size of all registrations as an upper bound.
         if let Some(entry) = registrations
             .iter()
             .find_map(|it| first_new_entry(catalog, it))
@@ -201,6 +203,7 @@ impl TableBudget {
         self.max_bytes.store(max_bytes, Ordering::Relaxed);
     }
 
+    /// Reserves `bytes` for a write. `entry` describes the new entry in the error message.
     fn admit(
         self: &Arc<Self>,
         reader: &Reader,
@@ -265,9 +268,9 @@ fn stored_node<'a>(
         .or_else(|| catalog.node_by_id(node.id?))
 }
 
-/// Shrinks a registration to its status changes. A check whose status changes becomes the stored
-/// check with the new status, its output truncated to the stored length. The reason of a new
-/// maintenance check is truncated too.
+/// Shrinks a registration to its status changes. A check whose status changes is replaced by the
+/// stored check with the new status, and its new output is truncated to the length of the stored
+/// output. The reason of a new maintenance check is truncated too.
 fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
     let node_entry = stored_node(catalog, registration);
     for check in &mut registration.checks {
@@ -293,8 +296,8 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
     &text[..end.unwrap_or(0)]
 }
 
-/// Describes the first node, service or check that is not in `state`. Returns `None` if all are
-/// updates.
+/// Describes the first node, service or check of `registration` that is not in the catalog yet.
+/// Returns `None` if the registration only updates existing entries.
 fn first_new_entry(state: &Catalog, registration: &Registration) -> Option<String> {
     let Some(node_entry) = stored_node(state, registration) else {
         return Some(format!("node {:?}", registration.node.name.as_str()));
@@ -309,8 +312,8 @@ fn first_new_entry(state: &Catalog, registration: &Registration) -> Option<Strin
     new.map(|check| format!("check {:?}", check.id.as_str()))
 }
 
-/// Returns whether the check puts its node or service into maintenance, which must always be
-/// possible.
+/// Returns whether the check puts its node or service into maintenance. Such a check must be
+/// accepted even if the catalog is full.
 fn is_maintenance(check: &Check) -> bool {
     let id = check.id.as_str();
     match &check.service_id {

@@ -22,8 +22,8 @@ keys! {
         /// Maximum time that a blocking query waits.
         max_query_time: Duration = Duration::from_secs(600)
             => key("max_query_time").shown_as("MaxQueryTime", as_go_duration),
-        /// Returns the `wan` addresses of nodes and services in other datacenters, in DNS and over
-        /// HTTP.
+        /// Whether DNS and the HTTP API return the `wan` addresses of nodes and services in other
+        /// datacenters.
         translate_wan_addrs: bool => key("translate_wan_addrs").shown("TranslateWANAddrs"),
         /// Limits on keys, transactions and sessions.
         limits: Limits => nested(),
@@ -47,15 +47,16 @@ keys! {
             => duration_within("session_ttl_min", Duration::from_millis(1)..=MAX_SESSION_TTL)
                 .shown_as("SessionTTLMin", as_go_duration),
         /// Maximum number of sessions per node. A session belongs to the node of the agent that
-        /// receives the request, unless the request names another.
+        /// receives the request, unless the request names another node.
         max_sessions_per_node: usize = 10_000 => integer("limits.max_sessions_per_node", 1..=1_000_000),
-        /// Maximum number of prepared queries created from one address, out of the 10,000 that a
-        /// datacenter allows. Requests through a client agent count against the agent's address.
+        /// Maximum number of prepared queries that may be created from one IP address. A datacenter
+        /// allows 10,000 in total. A request that is sent through a client agent counts against
+        /// that agent's address.
         max_prepared_queries_per_client: usize = 5_000 => integer("limits.max_prepared_queries_per_client", 1..=10_000),
     }
 }
 
-/// Maximum TTL of a session, and its maximum lock-delay.
+/// Maximum TTL of a session. The same limit applies to its lock-delay.
 pub(super) const MAX_SESSION_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 impl Config {
@@ -69,8 +70,8 @@ impl Config {
             .min(self.max_query_time)
     }
 
-    /// Returns the wait time plus up to a sixteenth, so that clients with equal waits do not all
-    /// return together.
+    /// Returns the wait time plus a random jitter of up to 1/16 of it, so that clients with equal
+    /// waits do not all return together.
     pub(super) fn jittered_wait(&self, context: &RequestContext) -> Duration {
         let wait = self.wait_time(context);
         wait + (wait / 16).mul_f64(rand::rng().random())

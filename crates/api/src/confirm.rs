@@ -1,8 +1,9 @@
-//! Confirms that every live server has applied a change to a check, so that its DNS reflects it.
+//! Confirms that every live server has applied a change to a check, so that the DNS answers of all
+//! servers reflect the change.
 //!
 //! A commit only means that a majority has stored the change. Each server is therefore sent a stale
-//! blocking query for `Health.NodeChecks`, which it answers from its own state. Consul's servers do
-//! the same.
+//! blocking query for `Health.NodeChecks`, which it answers from its own state. This also works
+//! with servers that run Consul.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -69,7 +70,8 @@ impl Api {
         }
         // Wait concurrently, so that one slow server does not use up the others' deadline.
         let outcomes = join_all(waits).await;
-        // Allow for client agents that have just read the service and wait before reading it again.
+        // A client agent that has just read the service pauses before it reads again. Wait for that
+        // pause too, so that its DNS answers also reflect the change.
         sleep_until(deadline.min(clock::now() + 2 * MIN_READ_INTERVAL)).await;
         outcomes.into_iter().partition_map(|outcome| outcome)
     }
@@ -156,8 +158,9 @@ impl Replica<'_> {
     }
 }
 
-/// Builds a filter for one check, so that concurrent drains do not each fetch all checks of the
-/// node. The filter is empty, and selects everything, if a raw string cannot hold the ID.
+/// Builds a filter that selects one check, so that concurrent callers do not each fetch all checks
+/// of the node. Returns an empty filter, which selects everything, if the ID cannot be written
+/// between backticks.
 fn filter_for(id: &CheckId) -> String {
     if id
         .as_str()

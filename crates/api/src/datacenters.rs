@@ -39,8 +39,8 @@ struct Routes {
     datacenters: BTreeMap<Datacenter, RemoteDatacenter>,
 }
 
-/// A remote datacenter. Once it has left the pool it has no addresses, but is retained while in
-/// use.
+/// A remote datacenter. Once all its servers have left the pool it has no addresses, but the entry
+/// is retained while its forwarder is in use.
 #[derive(Debug)]
 struct RemoteDatacenter {
     forwarder: Arc<Forwarder>,
@@ -81,7 +81,7 @@ impl WanRouter {
         wan
     }
 
-    /// Returns the client for a remote datacenter's servers.
+    /// Returns the forwarder to a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
         let forwarder = self
             .routes()
@@ -97,7 +97,8 @@ impl WanRouter {
         };
         match forwarder {
             Some(forwarder) if forwarder.server_count() > 0 => Ok(forwarder),
-            // A gossip snapshot from before an upgrade lists servers without their ports.
+            // The datacenter has members, but none with a known RPC address. This happens when a
+            // gossip snapshot from before an upgrade lists the servers without their ports.
             _ if self.pool.members().iter().any(is_in_datacenter) => {
                 let message = "Remote DC has no server currently reachable";
                 Err(RemoteError::Unavailable(message.to_owned()).into())
@@ -148,8 +149,8 @@ impl WanRouter {
                 route.forwarder.servers.set(&new.alive, &new.failed);
                 route.addresses = new;
             }
-            // Retain an empty entry while its forwarder is in use, so that the users get the new
-            // addresses if the datacenter returns.
+            // Retain an entry without servers while its forwarder is in use, so that the holders of
+            // the forwarder get the new addresses if the datacenter returns.
             route.forwarder.server_count() > 0 || Arc::strong_count(&route.forwarder) > 1
         });
         routes.members = members;
@@ -167,6 +168,8 @@ impl WanRouter {
     }
 }
 
+/// Returns whether the member still belongs to the pool. A failed member does; one that has left
+/// does not.
 fn is_listed(member: &Member) -> bool {
     !matches!(member.status, MemberStatus::None | MemberStatus::Left)
 }

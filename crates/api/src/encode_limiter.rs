@@ -55,7 +55,8 @@ impl EncodeLimiter {
     /// # Errors
     /// [`EncodeLimitError::Busy`].
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, EncodeLimitError> {
-        // Small responses never wait, and no single response is too large to admit.
+        // Small responses never wait, so their size is not counted. The count is also capped, so
+        // that even the largest response can be admitted.
         let counted = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
         let reservation = self.backlog.try_reserve(counted.min(MAX_BACKLOG_BYTES / 2));
         reservation.ok_or(EncodeLimitError::Busy)

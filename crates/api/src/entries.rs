@@ -1,4 +1,5 @@
-//! Reads and writes catalog entries on behalf of the agent's own components, such as anti-entropy.
+//! Reads and writes catalog entries on behalf of the agent's own components, such as the
+//! anti-entropy sync.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use super::methods::register::{
 /// Maximum number of calls in flight.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// The target of an operation: a node and one of its entries. `None` means the node and everything
-/// on it.
+/// The target of an operation: a node, and one of its services or checks. `None` means the node
+/// itself and everything on it.
 type EntryKey = (NodeName, Option<String>);
 
 impl Api {
@@ -63,8 +64,9 @@ impl Api {
         Ok(self.server()?.reader.state())
     }
 
-    /// Applies `operations`, atomically on a server. A client agent makes one call per operation,
-    /// preserves the order of those that change the same entry, and returns index 0.
+    /// Applies `operations`. A server applies them atomically. A client agent makes one call per
+    /// operation, preserves the order of operations that change the same entry, and returns index
+    /// 0.
     ///
     /// # Errors
     /// [`MethodError`]; on a client agent some of the operations may have been applied.
@@ -115,8 +117,8 @@ impl Api {
                 self.write(context, Deregister::with_owner(node_id, deregistration))
                     .await
             }
-            // The node ID travels with each of the other calls, and only servers mark nodes
-            // unreachable.
+            // Neither needs a call: the node ID is sent with each of the other calls, and only
+            // servers mark nodes as unreachable.
             Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => Ok(()),
         }
     }

@@ -11,7 +11,7 @@ use super::capacity::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
 
-/// Prefix that each forwarding hop adds to the error of the next.
+/// Prefix that each hop adds to an error that it relays from the next hop.
 pub(super) const HOP_PREFIX: &str = "rpc error making call: ";
 
 /// Prefix of the error from a server that could not reach the next hop.
@@ -33,7 +33,8 @@ pub enum MethodError {
     /// The request is invalid; a retry fails again.
     #[error("{0}")]
     Invalid(String),
-    /// The request is invalid, but clients expect this exact message with Consul's status 500.
+    /// Like `MethodError::Invalid`, but returned with HTTP status 500 and Consul's exact message,
+    /// which clients depend on.
     #[error("{0}")]
     InvalidCompat(String),
     /// The request exceeds a size limit; a retry fails again.
@@ -54,7 +55,7 @@ pub enum MethodError {
     /// A table has no capacity for a new entry.
     #[error(transparent)]
     Full(#[from] TableFullError),
-    /// Some servers do not support this kind of operation.
+    /// Some servers run a version that does not support this kind of operation.
     #[error(transparent)]
     UnknownKind(#[from] UnknownKind),
     /// The write was not committed in time; the cause says whether the state may have changed.
@@ -85,7 +86,8 @@ pub enum RemoteError {
     /// Access was denied. No state changed; a retry fails until the rules change.
     #[error("{0}")]
     Denied(String),
-    /// The request is invalid. No state changed; a retry fails again.
+    /// The server found the request invalid, or a table rejected the write. No state changed; a
+    /// retry fails again.
     #[error("{0}")]
     Rejected(String),
     /// A table has no capacity for a new entry. No state changed.
@@ -120,9 +122,10 @@ impl MethodError {
             return miss.into();
         }
         let contains = |fragment| inner.contains(fragment);
-        // Check for rejections first: they quote names, which may contain any words.
+        // Check for rejections first: they quote user-supplied names, which could contain the
+        // phrases that identify the other errors.
         let kind = match is_rejection_message(inner) {
-            // Earlier builds name the limit by its old name.
+            // Older herald versions call these limits `*_octets_max`.
             true if contains("_max_bytes)") || contains("_octets_max)") => RemoteError::Full,
             true if contains("is reserved by node") => RemoteError::NameTaken,
             true => RemoteError::Rejected,
@@ -198,7 +201,8 @@ fn strip_hop_prefixes(mut message: &str) -> &str {
 /// does when its leader is dead.
 pub(super) fn is_forwarding_failure(message: &str) -> bool {
     let inner = strip_hop_prefixes(message);
-    // A bare `EOF` counts only behind a hop prefix: the server's own outgoing call was cut off.
+    // `EOF` counts only if it follows a hop prefix, which shows that it was the server's own
+    // outgoing call that was cut off.
     inner.starts_with(UNREACHABLE_PREFIX) || (inner != message && inner == "EOF")
 }
 

@@ -66,8 +66,8 @@ pub struct PoolKeys {
     pub messages: BTreeMap<String, String>,
     /// Number of members that have each key. Keys are in base64.
     pub keys: BTreeMap<String, usize>,
-    /// Number of members that use each key as their primary. Members that report none are counted
-    /// under the empty string; only a list operation reports primary keys.
+    /// Number of members that use each key as their primary key. Only a list operation reports
+    /// primary keys; members that report none are counted under the empty string.
     pub primary_keys: BTreeMap<String, usize>,
     /// Number of members queried.
     pub members: usize,
@@ -76,8 +76,9 @@ pub struct PoolKeys {
 }
 
 impl Api {
-    /// Runs a keyring operation on the members of both pools. Returns the WAN pool's result first,
-    /// if it was queried, then the LAN pool's, then those of remote datacenters.
+    /// Runs a keyring operation on the members of the LAN and WAN pools. Returns one result per
+    /// pool: first for the WAN pool, if it was queried, then for the local LAN pool, then for the
+    /// LAN pools of remote datacenters.
     pub async fn query_keyring(
         &self,
         context: &RequestContext,
@@ -155,7 +156,8 @@ impl Server {
             ))?);
             Ok(())
         };
-        // Report the failure in this datacenter's result, so that the others are still returned.
+        // Report the failure in this datacenter's result, so that the results of the other
+        // datacenters are still returned.
         if let Err(error) = queried.await {
             result.error = Some(error.to_string());
         }
@@ -282,7 +284,8 @@ impl PoolKeys {
     }
 }
 
-/// Returns one line for each pool that failed, followed by one for each message from its members.
+/// Returns the error lines for the pools that failed: for each pool its error, followed by the
+/// messages from its members.
 pub fn keyring_errors(results: &[PoolKeys]) -> Vec<String> {
     let mut lines = Vec::new();
     for result in results {

@@ -10,32 +10,36 @@
 //! 1. The HTTP layer, or `RpcService` on port 8300, decodes the request and calls `Api::read`.
 //! 2. `Read::new` validates it, and `Api::route` decides whether it runs here or is forwarded.
 //! 3. The `Authorizer` resolves the token, which must have the method's required permissions.
-//! 4. On a server, `Server::blocking_query` ensures the requested consistency, then waits until one
-//!    of the method's scopes changes, the wait times out or the leader is lost. A `Forwarder`
-//!    instead sends the request to a server, and to the next if that one fails.
-//! 5. The token is checked again. `ReadResponse` selects and redacts the rows. They borrow from the
-//!    state, so it passes them to the transport's encoder one at a time.
+//! 4. On a server, `Server::blocking_query` ensures the requested consistency. It then waits until
+//!    one of the method's scopes (the parts of the state that the read depends on) changes, the
+//!    wait times out or the leader is lost. If the read is forwarded, a `Forwarder` sends it to a
+//!    server instead, and retries on another server if the connection breaks.
+//! 5. The token is checked again. `ReadResponse` selects and redacts the rows. The rows borrow from
+//!    the state, and are passed to the transport's encoder one at a time.
 //!
 //! # Writes
 //!
 //! A write is routed the same way and authorized on the server. `Server::commit` restricts it to
 //! the operation kinds that all servers support, reserves its memory in `Capacity` and proposes it
-//! to Raft. A forwarded write is retried only if it cannot have been applied. For a drain,
-//! `Api::confirm_check` then waits until every live server has applied the change.
+//! to Raft. A forwarded write is retried only if it cannot have been applied. When an instance is
+//! drained (put into maintenance), `Api::confirm_check` then waits until every live server has
+//! applied the change.
 //!
 //! # Client agents and remote datacenters
 //!
-//! `views` is the partial catalog from which DNS answers there: a name is read once and then
-//! watched with blocking queries. It also serves `?cached` reads. A client agent reaches other
-//! datacenters through its own servers, whose `WanRouter` has a `Forwarder` for each.
+//! A client agent does not hold the catalog, and no agent holds that of another datacenter. In both
+//! cases DNS answers from `views`, a partial copy of the catalog: each name is read once and then
+//! watched with blocking queries. The views also serve `?cached` reads. A client agent reaches
+//! other datacenters through its own servers, whose `WanRouter` has one `Forwarder` per datacenter.
 //!
 //! # Invariants
 //!
 //! - No method returns rows or changes state before the [`Authorizer`] has been consulted.
 //! - A read that is not stale returns within 2 s of its server losing the leader.
-//! - A call crosses the WAN at most once, and a silent datacenter delays no local read.
+//! - A call crosses the WAN at most once, and an unresponsive datacenter does not delay local
+//!   reads.
 //! - Session TTLs and lock-delays are timed on the leader, not in the log. Each new leader restarts
-//!   them in full, so none is shorter than promised.
+//!   them in full, so none expires early.
 
 mod authorize;
 mod cache;

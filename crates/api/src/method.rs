@@ -41,8 +41,8 @@ pub trait Read: Sized + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the scopes that the read depends on. They determine the response's index and wake a
-    /// blocking query.
+    /// Returns the scopes (parts of the state) that the read depends on. They determine the
+    /// response's index, and a change to one of them wakes a blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
     /// Checks the read against a server's state, for example to reject a read of a missing row.
@@ -66,8 +66,8 @@ pub trait Read: Sized + Send + Sync + 'static {
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>>;
 
-    /// Returns whether a client agent should retain a row from a server, which may have ignored
-    /// parts of the request.
+    /// Returns whether a client agent should retain a row of a forwarded response. The server may
+    /// have ignored parts of the request, and then returns too many rows.
     fn retain_forwarded(&self, _: &Self::Row<'_>) -> bool {
         true
     }

@@ -34,7 +34,7 @@ pub struct ReadResponse<M> {
     pub(super) source: RowSource,
     pub(super) datacenter: Datacenter,
     pub(super) permissions: Arc<dyn TokenPermissions>,
-    /// Whether to translate addresses to their WAN form. Set only by the agent that received the
+    /// Whether to replace addresses with WAN addresses. Set only by the agent that received the
     /// client's request.
     pub translate_addresses: bool,
 }

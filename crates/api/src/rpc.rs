@@ -40,8 +40,9 @@ impl RpcService {
         }
     }
 
-    /// Decodes the context of a call, which must name a known datacenter. That error takes
-    /// precedence over validation errors, which agents treat as a name that does not exist.
+    /// Decodes the context of a call, which must name a known datacenter. Call this before
+    /// validating the request: agents take a validation error to mean that the name does not exist,
+    /// so an unknown datacenter must be reported first.
     pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, ServiceError> {
         let context = self.context_from_header(decode(call)?, call)?;
         if context.datacenter.is_none() {
@@ -53,7 +54,7 @@ impl RpcService {
     }
 
     /// Builds the context from a header. Refuses to forward a call that came from another
-    /// datacenter, since it could loop forever.
+    /// datacenter, since the call could otherwise loop forever.
     fn context_from_header(
         &self,
         header: Header<'_>,
@@ -75,8 +76,8 @@ impl RpcService {
 pub(super) const fn read<M: Read>() -> MethodEntry {
     (M::METHOD, |service, call| {
         Box::pin(async move {
-            // `read` does not borrow the request, so the block frees it before a blocking query
-            // waits.
+            // The future that `read` returns does not borrow the request, so the request is freed
+            // at the end of this block, before a blocking query starts to wait.
             let context;
             let response = {
                 let request = decode(call)?;

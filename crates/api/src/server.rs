@@ -24,7 +24,8 @@ use super::error::{MethodError, RemoteError};
 use super::forward::Forwarder;
 use super::wire::QueryMeta;
 
-/// The last contact reported if there has been none: the longest duration that agents can decode.
+/// The `last_contact` of a server that has never heard from a leader: the longest duration that
+/// agents can decode.
 const NO_CONTACT: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
 /// Maximum wait of a read whose index is ahead of the latest applied index.
@@ -50,7 +51,8 @@ pub struct Server {
     /// Routes to remote datacenters, or `None` if this server is not in the WAN pool.
     pub(super) wan_router: Option<Arc<WanRouter>>,
     pub(super) capacity: Arc<Capacity>,
-    /// The newest operation kind that all servers can apply.
+    /// The newest operation kind (the number that identifies a type of operation) that all servers
+    /// can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
     /// See [`Server::unreplicated`].
     pub(super) unreplicated: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
@@ -80,8 +82,8 @@ impl ReadMeta {
 }
 
 impl Server {
-    /// Returns this server's single instance of `T`, creating it on first use. Method groups use it
-    /// for unreplicated state, such as writes waiting for a batch.
+    /// Returns this server's single instance of `T`, creating it on first use. Methods use this for
+    /// state that is not replicated, such as writes that are waiting to be batched.
     pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut instances = self.unreplicated.lock();
         let value = instances
@@ -97,7 +99,7 @@ impl Server {
         self.membership.as_ref()?.wan.as_ref()
     }
 
-    /// Returns the client for a remote datacenter's servers.
+    /// Returns the forwarder to a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
         let wan = self
             .wan_router
@@ -106,8 +108,9 @@ impl Server {
         wan.remote(datacenter)
     }
 
-    /// Lists the known datacenters: the local one first, then by median round-trip time to their
-    /// servers, and by name if those are similar. Failed servers count; servers that left do not.
+    /// Lists the known datacenters. The local one comes first. The others are ordered by the median
+    /// round-trip time to their servers, and by name if those times are similar. Failed servers are
+    /// taken into account; servers that have left are not.
     pub(super) fn datacenters(&self) -> Vec<Datacenter> {
         let local = self.config.datacenter.clone();
         let Some(pool) = self.wan() else {
@@ -118,8 +121,9 @@ impl Server {
 
     /// Returns the state once the index of `scopes` exceeds `context.index`, or the wait times out.
     ///
-    /// An index ahead of the latest applied one predates a reset of the state. Such a query returns
-    /// at the next change or after a second, so that its client starts over.
+    /// If `context.index` is ahead of the latest applied index, the client obtained it before the
+    /// state was reset. Such a query returns at the next change or after a second, so that the
+    /// client starts over.
     ///
     /// # Errors
     /// [`FreshnessError::NoLeader`] within 2 s of this server losing the leader. Safe to retry. A stale
@@ -142,7 +146,7 @@ impl Server {
             let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
             let state = self.reader.state();
             let indexes = scopes.iter().map(|scope| state.index_of(scope));
-            // Never report 0: clients would take it for "no index" and stop blocking.
+            // Never report 0: clients would treat it as "no index" and stop blocking.
             let index = indexes.max().unwrap_or(Index(1));
             let Some(seen_index) = min_index.filter(|seen_index| index <= *seen_index) else {
                 return Ok((state, ReadMeta { index, ..meta }));
@@ -183,12 +187,12 @@ impl Server {
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest_kind = self.newest_kind.load(Ordering::Relaxed);
         let command = Command::new(rand::rng().random(), operations);
-        // Add the failover rows that the registrations imply, then fit the command to the oldest
-        // server: every server must be able to apply every log entry.
+        // Add the failover policies that the registrations imply. Then downgrade the command to
+        // what the oldest server version supports, because every server must be able to apply every
+        // log entry.
         let mut command = failover::with_policies(command).downgrade_to(newest_kind)?;
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
-        // The permits travel with the proposal, so the bytes stay reserved even if the caller gives
-        // up.
+        // The proposal owns the permits, so the bytes stay reserved even if the caller gives up.
         match self
             .raft
             .propose_with_guard(context, command, permits)
@@ -225,7 +229,8 @@ impl Server {
         method: &str,
         request: impl FnOnce() -> Vec<u8>,
     ) -> Result<Option<Vec<u8>>, MethodError> {
-        // This waits out an election, and detects a deposed leader.
+        // This waits for a running election to end, and detects whether this server has lost its
+        // leadership.
         self.raft.wait_until_fresh(Consistency::Default).await?;
         let status = self.raft.status();
         if status.is_leader() {
@@ -265,8 +270,8 @@ impl Server {
             meta.known_leader = status.leader.is_some() && !status.leader_lost;
             meta.last_contact = status.last_contact(clock::now()).unwrap_or(NO_CONTACT);
         } else {
-            // This server has no state yet. The cluster's state was never empty, so even a stale
-            // read must wait.
+            // This server has not received the state yet. Even a stale read must wait, or it would
+            // return an empty state that the cluster never had.
             self.raft.wait_until_fresh(Consistency::Default).await?;
         }
         Ok(meta)

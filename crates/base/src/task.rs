@@ -1,4 +1,5 @@
-//! Spawns, cancels and joins tasks and threads, so that a stopped component leaks none.
+//! Spawns, cancels and joins tasks and threads, so that none is left running after a component has
+//! stopped.
 
 use std::future::Future;
 use std::io;
@@ -33,8 +34,8 @@ impl Tasks {
         self.spawn_boxed(Box::pin(future), true);
     }
 
-    /// Spawns `future` and lets it run to completion. It must watch [`Tasks::stopping`] itself, and
-    /// may drain before it returns.
+    /// Spawns `future` and lets it run to completion. The future must watch [`Tasks::stopping`]
+    /// itself, and may finish its pending work before it returns.
     pub fn spawn_draining<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -42,8 +43,8 @@ impl Tasks {
         self.spawn_boxed(Box::pin(future), false);
     }
 
-    /// Boxes the future so that all tasks have one type. The runtime is monomorphised for each
-    /// future type, which would otherwise take a fortieth of the binary.
+    /// Takes a boxed future, so that all tasks have one type. Tokio's task code is monomorphised
+    /// for each future type, and the copies would make up 2.5% of the binary.
     fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, cancel_on_stop: bool) {
         let stop = self.stop.clone();
         #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]

@@ -58,7 +58,7 @@ impl Question {
         self
     }
 
-    /// Builds a query with a random id and RD set, as a stub resolver would.
+    /// Builds a query with a random ID and the recursion-desired flag, as a stub resolver would.
     fn message(&self) -> Message {
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
@@ -197,7 +197,8 @@ pub async fn send_query(
         let socket = connect_udp(server).await?;
         let mut buffer = vec![0; 65_535];
         loop {
-            // A resend keeps the id, so a delayed answer to an earlier attempt is accepted too.
+            // A resent query has the same ID, so a delayed answer to an earlier attempt is accepted
+            // too.
             socket.send(&bytes).await?;
             let Ok(received) = tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut buffer)).await
             else {
@@ -205,7 +206,7 @@ pub async fn send_query(
             };
             let length = received?;
             let datagram = buffer.get(..length).unwrap_or_default();
-            // Ignore datagrams whose id, the first two bytes, is not the query's.
+            // Ignore datagrams whose ID, in the first two bytes, differs from the query's.
             if datagram.get(..2) == bytes.get(..2) {
                 return Ok(datagram.to_vec());
             }
@@ -225,7 +226,7 @@ pub async fn send_pipelined(
     questions: &[Question],
     timeout: Duration,
 ) -> Result<Vec<Answer>, DnsQueryError> {
-    // Answers are matched by id, so ids must be unique: count up from a random start.
+    // Answers are matched by ID, so the IDs must be unique. Count up from a random start.
     let first_id = rand::random::<u16>();
     let id_at =
         |position: usize| first_id.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));

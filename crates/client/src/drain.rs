@@ -1,4 +1,4 @@
-//! The response and limits of `/v1/agent/service/drain`, shared by `http` and
+//! The response and limits of `/v1/agent/service/drain`, shared by the HTTP handler and
 //! `herald services drain`.
 
 use std::net::SocketAddr;

@@ -32,7 +32,7 @@ pub struct Explanation {
     pub instances: Option<Instances>,
     /// The answer to each kind of client.
     pub answers: Vec<ClientAnswer>,
-    /// The records for a client that accepts 1,232 bytes.
+    /// The records that a client with a UDP size limit of 1,232 bytes receives.
     pub records: Records,
     /// Other conditions that affect the answers.
     pub notes: Vec<String>,
@@ -70,7 +70,7 @@ pub struct Instances {
 pub struct InstanceReport {
     /// Name of its node.
     pub node: String,
-    /// Its id.
+    /// The instance's ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// Its own address, or else that of its node.
@@ -90,7 +90,7 @@ pub struct InstanceReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CheckReport {
-    /// Its id on the node of the instance.
+    /// The check's ID, unique on the instance's node.
     #[serde(rename = "ID")]
     pub id: String,
     /// The start of its output, or the maintenance reason.
@@ -111,7 +111,7 @@ pub struct ClientAnswer {
     pub records: usize,
     /// Length of the message.
     pub bytes: usize,
-    /// Whether TC is set.
+    /// Whether the truncation (TC) flag is set.
     pub truncated: bool,
     /// Codes and texts of extended errors (RFC 8914).
     #[serde(rename = "ExtendedErrors")]

@@ -1,5 +1,6 @@
 //! An HTTP client for herald's API over TCP, TLS, a Unix socket or an in-process pipe. Each request
-//! opens its own connection. Everything is bounded except the length of a streamed response.
+//! opens its own connection. Requests have a timeout and responses a size limit; the body of a
+//! streamed response has neither.
 
 use std::io;
 use std::ops::ControlFlow;

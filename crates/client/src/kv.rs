@@ -103,8 +103,8 @@ impl KvClient {
             .await
     }
 
-    /// Lists the keys that start with `prefix`, each truncated after its next `separator` unless
-    /// that is empty.
+    /// Lists the keys that start with `prefix`. If `separator` is not empty, each key is truncated
+    /// after the first separator that follows the prefix.
     ///
     /// # Errors
     /// [`RequestError`]. A prefix without keys is not an error.
@@ -190,7 +190,8 @@ impl KvClient {
     }
 
     fn path(&self, key: &str, parameters: impl IntoIterator<Item = String>) -> String {
-        // The agent normalizes empty and dot segments in a path, which would change the key.
+        // The agent normalizes empty, `.` and `..` segments in a path, which would change the key.
+        // If the key has such segments, percent-encode its slashes.
         let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
         let is_plain = !segments.any(|segment| matches!(segment, "" | "." | ".."));
         let separator = if is_plain { "/" } else { "%2F" };

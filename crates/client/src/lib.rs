@@ -6,9 +6,9 @@
 //! 1. `HttpClient` opens a new connection to the agent at its `HttpAddress`: over TCP, TLS, a Unix
 //!    socket or an in-process pipe.
 //! 2. `exchange::send` performs one HTTP/1 exchange on it. Health checks share this step.
-//! 3. `HttpClient::send` returns the `HttpResponse` whatever its status. `get`, `read`, `put` and
-//!    `write` turn any status but 200 into a `RequestError`, and `stream` passes the body on chunk
-//!    by chunk.
+//! 3. `HttpClient::send` returns the `HttpResponse` whatever its status. `get`, `put`,
+//!    `send_and_decode` and `send_json` turn any status but 200 into a `RequestError`. `stream`
+//!    passes the body to a callback, one chunk at a time.
 //!
 //! `KvClient` adds typed KV calls. Its reads take an optional `BlockingQuery` and return the index
 //! for the next one. `SessionClient` creates, renews and destroys sessions; `keep_alive` renews one

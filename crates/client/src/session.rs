@@ -29,7 +29,7 @@ pub enum Behavior {
 /// A session that this process has created.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Its id.
+    /// The session's ID.
     pub id: String,
     ttl: Duration,
     /// When the create request was sent. The servers started the TTL no earlier than this.

@@ -1,4 +1,5 @@
-//! The interface between the engine and the code that answers: one call per query.
+//! The interface between the DNS engine, which does the socket I/O, and the handler, which answers
+//! one query per call.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,9 +54,10 @@ pub enum Reply {
     Drop,
     /// Memory cannot answer. Pass the query, still intact in the buffer, to the slow path.
     Slow,
-    /// The name is for the recursors. Pass the query to the slow path.
+    /// The recursors must resolve the name. Pass the query to the slow path.
     Forward,
-    /// A secondary may be requesting the zone or its serial. Pass the query to the zone's primary.
+    /// A secondary name server may be requesting the zone or its serial. Pass the query to the
+    /// `Primary`, which serves zone transfers.
     Transfer,
     /// The buffer holds an answer that ends in an alias. Pass it to the slow path, which follows
     /// the alias.
@@ -89,8 +91,11 @@ pub trait Handler: Send + 'static {
     /// the longest possible answer (65,535 bytes).
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
 
-    /// Answers on the slow path, using the upstream results fetched so far. [`Reply::Slow`] leaves
-    /// the query intact in the buffer, and means SERVFAIL unless [`Handler::take_miss`] returns a miss.
+    /// Answers on the slow path, using the upstream results fetched so far.
+    ///
+    /// If this returns [`Action::SlowPath`], the query is still intact in the buffer. The caller
+    /// then fetches what [`Handler::take_miss`] returns and tries again, or sends SERVFAIL if there
+    /// is no miss.
     fn handle_with_upstream(
         &mut self,
         received: &ReceivedQuery,
@@ -100,7 +105,8 @@ pub trait Handler: Send + 'static {
         self.handle(received, buffer)
     }
 
-    /// Answers on the slow path. Returns `None` if there is no answer.
+    /// Answers on the slow path. Returns the next action and the message that it applies to, or
+    /// `None` if there is no answer.
     ///
     /// # Errors
     /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.

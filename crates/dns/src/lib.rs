@@ -13,14 +13,16 @@
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
-//! If memory cannot answer, the `Reply` sends the query to `server::slow_path`. That tries
-//! `StaticZones`, then memory again while `Upstream` fetches each `LookupMiss`: a catch-up with the
-//! leader, a name that a client agent has not cached, or a prepared query's result. `Recursors`
-//! resolves external names, and `server::aliases` follows CNAMEs across all sources.
+//! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to
+//! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
+//! memory, and `Upstream` resolves each `LookupMiss` that the lookup reports: it catches up with
+//! the leader, fetches a name that a client agent has not cached, or executes a prepared query.
+//! `Recursors` resolves external names, and `server::aliases` follows CNAMEs across all sources.
 //!
-//! A remote datacenter's names are answered by the same code from a partial catalog, which
-//! `upstream::remote_dc` fills on the first miss and then watches. A service with `dns-failover`
-//! and no eligible local instance tries its failover datacenters in the same way.
+//! The same code answers the names of a remote datacenter. It uses a partial catalog of that
+//! datacenter, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a
+//! service has the `dns-failover` meta key and no eligible local instance, its failover datacenters
+//! are queried in the same way.
 //!
 //! Once the leader has enabled zone transfers, each change to the zone raises its serial, and
 //! `transfer::notify` notifies the secondaries. `Primary` builds AXFR and IXFR responses from the

@@ -10,7 +10,7 @@ use super::notice::Notice;
 /// Time since the pool started. This is the only clock that the protocol layers see.
 pub type Time = Duration;
 
-/// A request to open a stream.
+/// A request to open a TCP stream to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamRequest {
     /// Ping `node` over TCP, because UDP packets to it seem to be lost. An ack comes back as
@@ -43,8 +43,8 @@ struct Packet {
     range: std::ops::Range<usize>,
 }
 
-/// The packets, requests and notices that inputs have caused. Reused: [`Actions::clear`] keeps the
-/// buffers.
+/// The packets, stream requests and notices that the protocol's inputs have produced. One value is
+/// reused for all inputs, so [`Actions::clear`] keeps the allocated buffers.
 #[derive(Debug, Default)]
 pub struct Actions {
     bytes: Vec<u8>,

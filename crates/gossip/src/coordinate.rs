@@ -29,7 +29,7 @@ const MAX_ERROR: f64 = 1.5;
 const ERROR_WEIGHT: f64 = 0.25;
 /// Maximum fraction of the spring force that one sample applies.
 const FORCE_WEIGHT: f64 = 0.25;
-/// Number of samples that the adjustment averages.
+/// Number of recent samples from which the adjustment (see `update_adjustment`) is averaged.
 const ADJUSTMENT_SAMPLES: usize = 20;
 /// Number of round trips per peer in the median filter.
 const FILTER_SAMPLES: usize = 3;
@@ -189,7 +189,8 @@ impl Vivaldi {
         self.peers.remove(node);
     }
 
-    /// Updates the coordinate from a round trip to `node`, which reported the coordinate `other`.
+    /// Updates this node's coordinate from a round trip to `node`, which reported the coordinate
+    /// `other`.
     ///
     /// # Errors
     /// The sample is implausible. Nothing was changed.
@@ -256,7 +257,8 @@ impl Vivaldi {
         self.apply_force(force, &origin);
     }
 
-    /// Moves by `force` away from `other`.
+    /// Moves this node's coordinate away from `other` by `force` seconds. A negative force moves it
+    /// closer.
     fn apply_force(&mut self, force: f64, other: &Coordinate) {
         let (direction, magnitude) = self.direction_from(other);
         for (component, share) in self.own.vector.iter_mut().zip(direction) {

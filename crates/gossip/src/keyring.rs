@@ -75,7 +75,8 @@ impl FromStr for Key {
     }
 }
 
-/// A keyring change was rejected. The first two messages match those that peers send.
+/// A keyring change was rejected. The messages of `Unknown` and `Primary` match those that peers
+/// send.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// The key to use is not installed.
@@ -116,7 +117,7 @@ impl Keyring {
     /// Returns a keyring with `key` appended, unless it is already installed.
     ///
     /// # Errors
-    /// There are [`MAX_KEYS`] already.
+    /// The keyring already has [`MAX_KEYS`] keys.
     pub fn install(&self, key: Key) -> Result<Self, KeyringError> {
         let mut keyring = self.clone();
         // Check this before the limit, so that installing a key again succeeds on a full keyring.
@@ -133,7 +134,7 @@ impl Keyring {
     /// Returns a keyring with `key` as the primary. The other keys keep their order.
     ///
     /// # Errors
-    /// It is not installed.
+    /// `key` is not installed.
     pub fn use_key(&self, key: &Key) -> Result<Self, KeyringError> {
         if !self.keys.contains(key) {
             return Err(KeyringError::Unknown);
@@ -147,7 +148,7 @@ impl Keyring {
     /// Returns a keyring without `key`, which need not be installed.
     ///
     /// # Errors
-    /// It is the primary.
+    /// `key` is the primary key.
     pub fn remove(&self, key: &Key) -> Result<Self, KeyringError> {
         if self.primary() == key {
             return Err(KeyringError::Primary);
@@ -202,7 +203,8 @@ impl Keyring {
         let encoded_keys: Vec<String> = self.keys.iter().map(Key::to_base64).collect();
         let text =
             serde_json::to_vec_pretty(&encoded_keys).map_err(|error| to_error(error.into()))?;
-        // A temporary file left by a crash may have different permissions.
+        // Remove any temporary file left by a crash instead of reusing it, because it may have
+        // different permissions.
         match fs::remove_file(&temporary) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(to_error(error)),
             _ => {}
@@ -254,6 +256,7 @@ pub struct SaveError {
     pub source: io::Error,
 }
 
+/// Creates a file that only its owner can access, writes `text` to it and syncs it.
 fn write_new(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -283,7 +286,7 @@ mod tests {
         Key::new(&[byte; 16]).unwrap()
     }
 
-    /// Primary 1, then 2 and 3.
+    /// Returns a keyring with the keys 1 (primary), 2 and 3.
     fn three_keys() -> Keyring {
         let keyring = Keyring::new(key(1)).install(key(2)).unwrap();
         keyring.install(key(3)).unwrap()

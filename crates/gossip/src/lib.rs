@@ -30,12 +30,13 @@
 //!    suspicion.
 //! 2. Serf reports it as left if a leave intent came first, and as failed otherwise. Intents are
 //!    ordered by Lamport time, not by arrival.
-//! 3. That takes about five seconds, so servers also run a `FastProber`. After a hint, such as a
-//!    closed RPC connection, it pings the member every 50 ms and reports its `Reachability` within
-//!    about 600 ms. The result never changes the member's SWIM state.
+//! 3. That takes about five seconds, so servers also run a `FastProber`. After a sign of failure,
+//!    such as a closed RPC connection, it pings the member every 50 ms and reports its
+//!    `Reachability` within about 600 ms. The result never changes the member's SWIM state.
 //!
-//! **Invariant**: a single task changes the state of a pool and reads its packets. Streams run in
-//! separate tasks, which pass it complete messages. No task holds a lock while waiting.
+//! **Invariant**: a single task, the driver, changes the state of a pool and reads its packets. TCP
+//! streams run in separate tasks, which pass complete messages to the driver. No task holds a lock
+//! while waiting.
 //!
 //! # Example
 //!
@@ -58,7 +59,7 @@ pub mod tags;
 pub mod transport;
 pub mod wire;
 
-// What a pool takes and returns, so that a program needs only this crate.
+// Re-exported because they appear in the API of `Pool`, so a program needs only this crate.
 pub use herald_base::metrics::Metrics;
 pub use herald_base::task::Tasks;
 pub use herald_types::{Member, MemberStatus, Network};

@@ -1,4 +1,4 @@
-//! The pools of one agent.
+//! The gossip pools that an agent belongs to, and the names of the events sent in them.
 
 use super::pool::Pool;
 
@@ -12,7 +12,7 @@ pub const NEW_LEADER_EVENT: &str = "consul:new-leader";
 /// The gossip pools that this agent belongs to. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Membership {
-    /// The agents of its datacenter.
+    /// The pool of all agents in this agent's datacenter.
     pub lan: Pool,
     /// The servers of all datacenters. `None` on a client agent or if WAN gossip is disabled.
     pub wan: Option<Pool>,

@@ -34,12 +34,12 @@ pub enum Notice {
         query: QueryId,
         /// The responding node.
         from: Name,
-        /// `None` is an acknowledgement.
+        /// The response, or `None` if the node only acknowledged the query.
         payload: Option<Vec<u8>>,
     },
     /// A query sent by this node has reached its deadline.
     QueryFinished(QueryId),
-    /// The leave has propagated, so the agent may stop.
+    /// This node's leave has propagated, so the agent may stop.
     LeftPool,
     /// The admission rules rejected a node. The driver counts and logs this.
     Rejected {
@@ -50,7 +50,7 @@ pub enum Notice {
         /// Why it was rejected.
         reason: String,
     },
-    /// Two nodes use one name; at most one notice a minute for each name.
+    /// Two nodes use the same name. This notice is sent at most once a minute for each name.
     Conflict {
         /// The name.
         node: Name,
@@ -84,7 +84,8 @@ pub enum MemberChange {
 pub struct Reachability {
     /// The node's name.
     pub node: Name,
-    /// True if a watched node responded; false if a probe round did not reach the node.
+    /// Whether the node is reachable. It is true when a node that was unreachable before responds
+    /// again, and false when a round of fast probes did not reach the node.
     pub reachable: bool,
 }
 
@@ -123,7 +124,7 @@ pub enum KeyOperation {
     List,
 }
 
-/// A record for the snapshot file, one line each.
+/// A record of the snapshot file. Each record is one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotRecord {
     /// A member is alive at an address.

@@ -25,13 +25,13 @@ use super::swim::Name;
 /// A file is never compacted below this size.
 const MIN_COMPACT_BYTES: u64 = 128 * 1_024;
 
-/// Bytes allowed per member before the file is compacted.
+/// File size allowed per member. A file that exceeds the total is compacted.
 const COMPACT_BYTES_PER_MEMBER: u64 = 256;
 
-/// Maximum file size at startup. This program never writes a larger file.
+/// Maximum size of a file that is loaded at startup. herald never writes a larger file.
 const MAX_FILE_BYTES: u64 = 256 * 1_024 * 1_024;
 
-/// Interval between writes, and so the most that a crash can lose.
+/// Minimum interval between writes. A crash can lose the records of this much time.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Buffers records until [`Snapshot::run_writer`] persists them.
@@ -74,7 +74,7 @@ impl SnapshotFile {
     /// `rejoin_after_leave` is set.
     ///
     /// # Errors
-    /// It cannot be read or written, or is longer than 256 MiB.
+    /// The file cannot be read or written, or is larger than 256 MiB.
     pub(crate) fn open(path: &Path, rejoin_after_leave: bool) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
@@ -123,7 +123,7 @@ impl SnapshotFile {
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
         self.size_bytes += u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
-        // A line with tags is about four times as long.
+        // A `member` line includes the tags, so it is about four times as long as an `alive` line.
         let members = self.state.alive.len() + 4 * self.state.members.len();
         let members = u64::try_from(members).unwrap_or(u64::MAX);
         if self.size_bytes > MIN_COMPACT_BYTES.max(members.saturating_mul(COMPACT_BYTES_PER_MEMBER))
@@ -306,7 +306,7 @@ impl Snapshot {
             };
             match result {
                 Ok(()) => failing = false,
-                // Log only the first of consecutive failures, as on a full disk.
+                // A full disk fails every write, so log only the first of consecutive failures.
                 Err(error) if !failing => {
                     failing = true;
                     let path = returned_file.path.display();

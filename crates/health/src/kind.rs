@@ -13,8 +13,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which an alias polls its target, in case no change notification arrives.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
-/// Standard methods, matched case-insensitively because `Get` is common in guides (RFC 9110 §9,
-/// RFC 5789).
+/// The standard HTTP methods (RFC 9110 §9, RFC 5789). They are matched case-insensitively, because
+/// many guides write `Get`.
 const METHODS: [&str; 9] = [
     "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
 ];
@@ -99,7 +99,7 @@ pub struct HttpCheck {
     pub tls_skip_verify: bool,
     /// Server name to verify. Empty means the URL's host.
     pub tls_server_name: Box<str>,
-    /// Whether redirects are not followed.
+    /// Whether to evaluate a redirect response itself instead of following it.
     pub disable_redirects: bool,
 }
 
@@ -157,7 +157,8 @@ pub enum CheckKind {
         schedule: Schedule,
         /// The container.
         container: Box<str>,
-        /// Shell for one-line scripts of old registrations; programs are started without one.
+        /// The `Shell` field of the registration. It is stored, but not used: programs are started
+        /// without a shell.
         shell: Box<str>,
         /// Program and arguments.
         args: Vec<String>,
@@ -200,7 +201,7 @@ impl CheckKind {
     /// HTTP/2 ping, container, program, OS service.
     ///
     /// # Errors
-    /// The first rule that is violated.
+    /// Returns the error of the first rule that the settings violate.
     pub fn from_settings(settings: CheckSettings) -> Result<Self, CheckKindError> {
         let is_alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let has_target = settings.has_target();

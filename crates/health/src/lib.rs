@@ -20,8 +20,8 @@
 //!    reads its target through the driver's [`AliasResolver`].
 //! 4. Any failure becomes a critical [`CheckResult`] whose output is the error message.
 //! 5. The driver passes `CheckInput::Finished`. The machine counts consecutive results, and
-//!    publishes the new status once a threshold is reached. After too long in critical state, it
-//!    requests that the service be deregistered.
+//!    publishes the new status once a threshold is reached. If the check stays critical for too
+//!    long, the machine requests that its service be deregistered.
 //!
 //! A TTL check never runs. Each `CheckInput::Report` restarts its TTL, and the timer turns it
 //! critical on expiry.

@@ -45,7 +45,7 @@ pub(crate) struct App {
     pub(crate) body_limits: body::BodyLimits,
     /// Memory budget shared by all request bodies.
     pub(crate) body_budget: body::BodyBudget,
-    /// The clients of `/v1/agent/monitor`.
+    /// Limits the number of `/v1/agent/monitor` streams per client address.
     pub(crate) log_subscribers: Arc<ConnectionLimiter>,
     /// Limits how many large responses are encoded at once, since each takes a thread and much
     /// memory.

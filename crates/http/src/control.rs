@@ -42,7 +42,7 @@ pub struct ReloadError {
 /// A reload in progress. It continues even if the future is dropped.
 pub type ReloadFuture = Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>>;
 
-/// A leave failed. The agent stays in its gossip pools and keeps running; a retry may succeed.
+/// The agent failed to leave. It stays in its gossip pools and keeps running; a retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct LeaveError {
@@ -50,9 +50,9 @@ pub struct LeaveError {
     pub reason: String,
 }
 
-/// A leave in progress. It continues even if the future is dropped, and resolves once the other
-/// members have been notified. The agent stops shortly afterwards, once the caller has its
-/// response.
+/// A graceful leave in progress. It continues even if the future is dropped, and resolves once the
+/// other members have been notified. The agent stops shortly afterwards, when the caller has
+/// received its response.
 pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
 
 /// A server of the cluster, as seen by this agent.
@@ -86,8 +86,8 @@ pub trait Control: Send + Sync + 'static {
     /// Rereads the configuration and applies every setting that can change at run time.
     fn reload(&self) -> ReloadFuture;
 
-    /// Makes the agent leave its gossip pools and stop. The leave starts immediately; a second call
-    /// waits for the same leave.
+    /// Makes the agent leave its gossip pools and stop. Leaving starts immediately, and a second
+    /// call waits for the result of the first.
     fn leave(&self) -> LeaveFuture;
 
     /// Returns the members of the LAN pool, or of the WAN pool if `wan` is set.

@@ -25,8 +25,8 @@ pub(crate) struct ApiError {
     text: Cow<'static, str>,
     retry: bool,
     close: bool,
-    /// Failed reads of replicated state still carry index headers, because clients parse those
-    /// first.
+    /// Whether the response has index headers. Failed reads of the replicated state need them,
+    /// because clients parse those headers before they look at the error.
     indexed: bool,
 }
 
@@ -63,8 +63,8 @@ impl ApiError {
         self
     }
 
-    /// Closes the connection after the response, because the next request could not be
-    /// distinguished from the rest of this one.
+    /// Closes the connection after the response. This is necessary if part of the request is
+    /// unread, because it would be mistaken for the next request.
     pub(crate) fn with_connection_close(mut self) -> Self {
         self.close = true;
         self

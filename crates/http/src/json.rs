@@ -111,12 +111,13 @@ pub(crate) fn indent(compact: &[u8]) -> Vec<u8> {
     text
 }
 
+/// Copies the rest of a JSON string, up to and including its closing quote.
 fn copy_string(bytes: &mut impl Iterator<Item = u8>, text: &mut Vec<u8>) {
     while let Some(byte) = bytes.next() {
         text.push(byte);
         match byte {
             b'"' => return,
-            // Skip the escaped byte, so that `\"` does not end the string.
+            // Copy the escaped byte without examining it, so that `\"` does not end the string.
             b'\\' => text.extend(bytes.next()),
             _ => {}
         }

@@ -9,13 +9,15 @@
 //!
 //! 1. `server` accepts the connection if the total and per-address limits allow it (otherwise 503
 //!    or 429), and enforces the idle, header and write timeouts.
-//! 2. It checks `Host` and `Origin` against DNS rebinding and cross-site writes, redirects a path
-//!    that is not clean, and calls the router. A path without a route goes to `unsupported`.
-//! 3. The middleware in `routes` checks the declared body size, parses the query, rejects
-//!    namespaces and partitions, and authorizes the groups that do not call API methods.
+//! 2. `server` checks `Host` and `Origin` against DNS rebinding and cross-site writes, redirects a
+//!    path that has empty, `.` or `..` segments, and calls the router. A path without a route goes
+//!    to `unsupported`.
+//! 3. The middleware in `routes` checks the declared body size, parses the query, and rejects
+//!    namespaces and partitions. It also authorizes the request, unless an API method will do so.
 //! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
-//! 5. A read takes a `Get`, which runs the query (possibly blocking), encodes the rows and adds the
-//!    `X-Consul-*` headers. A write calls `Api` or `Local`. Errors become an `ApiError`.
+//! 5. A read handler takes a `Get`, which runs the query (possibly blocking), encodes the rows and
+//!    adds the `X-Consul-*` headers. A write handler takes a `Call` or a `LocalCall`, and calls
+//!    `Api` or `Local`. Errors become an `ApiError`.
 //! 6. On the way out, the middleware indents and compresses the body. A large read response is
 //!    charged to `ResponseBudget` until it has been sent.
 //!
@@ -85,8 +87,9 @@ keys! {
         /// picks a free port; see [`Handle::addresses`].
         listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
             => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(as_tcp_url).collect()),
-        /// Host names that clients may use on a loopback address, in addition to this machine's own
-        /// names. Web pages served from these hosts may also send writes.
+        /// Additional names accepted in the `Host` header of requests that arrive on a loopback
+        /// address. This machine's own names are always accepted. Web pages served from the listed
+        /// hosts may also send writes, on any address.
         allowed_hosts: Vec<String>
             => key_with("http_config.allowed_hosts", |all| all.list(domain)),
         /// Serves the web console at `/ui/`. `ui_config.enabled` is an alias.
@@ -99,8 +102,8 @@ keys! {
         body_timeout: Duration = Duration::from_secs(30),
         /// Maximum bytes buffered for all request bodies together. Further requests get 503.
         max_total_body_bytes: usize = 256 * 1024 * 1024,
-        /// Maximum bytes of read responses that clients have yet to receive; one address may use
-        /// half. Further requests get 503.
+        /// Maximum total bytes of read responses that clients have not received yet. One client
+        /// address may use half of this limit. Further requests get 503.
         max_response_bytes: usize = 256 * 1024 * 1024,
         /// Maximum size of a request header, at least 8,192 bytes. Larger headers get 431.
         max_header_bytes: usize = 65_536,
@@ -122,14 +125,15 @@ keys! {
                 let count = field.integer(0..=1_000_000)?;
                 Some(ClientLimit::uniform(if count == 0 { MAX_CONNECTIONS } else { count }))
             }).reloads().shown_as("HTTPMaxConnsPerClient", |limit| limit.remote.into()),
-        /// Any duration above zero enables metrics in Prometheus format. The agent retains metrics
-        /// for as long as it runs, regardless of this value.
+        /// Any duration above zero enables metrics in Prometheus format. The length of the duration
+        /// has no other effect: the agent retains metrics for as long as it runs.
         prometheus_retention: Duration = Duration::from_secs(24 * 3_600)
             => key("telemetry.prometheus_retention_time")
                 .shown_as("Telemetry.PrometheusRetentionTime", as_go_duration),
         /// Grace period for requests in flight when the agent stops.
         drain_timeout: Duration = Duration::from_secs(1),
-        /// Inherited sockets, used instead of binding where one matches a listen address.
+        /// Sockets inherited from systemd. If one matches a listen address, it is used instead of
+        /// binding a new socket.
         sockets: InheritedSockets,
     }
 }

@@ -44,7 +44,8 @@ impl Query {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Returns whether `name` is present, regardless of its value: `?stale=false` is also stale.
+    /// Returns whether `name` is present, regardless of its value. For example, `?stale=false`
+    /// still selects a stale read.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
@@ -55,7 +56,7 @@ impl Query {
     /// 400: the value is not a `u64` written in digits only.
     pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
         let text = self.get(name).unwrap_or("0");
-        // `u64::from_str` accepts a leading `+`.
+        // `u64::from_str` accepts a leading `+`, which is not valid here.
         let number = text.parse().ok().filter(|_| !text.starts_with('+'));
         number.ok_or_else(|| {
             let (text, max) = (quote_truncated(text), u64::MAX);
@@ -65,8 +66,8 @@ impl Query {
         })
     }
 
-    /// Parses a boolean parameter. It is false if absent or `0`, `f` or `false`, and true if empty
-    /// or `1`, `t` or `true` (in any usual capitalisation).
+    /// Parses a boolean parameter. It is false if it is absent, and true if it is present without a
+    /// value. Any other value is parsed with `parse_bool`.
     ///
     /// # Errors
     /// 400 `Invalid value for ?name`: any other value.

@@ -166,7 +166,7 @@ impl Get {
                     .with_index_headers());
             };
             let mut result = result.map_err(ApiError::from_read)?;
-            // Only clients in another datacenter need the WAN addresses.
+            // Addresses are translated to WAN addresses only for reads of a remote datacenter.
             result.translate_addresses =
                 app.api.translates_wan_addresses() && app.api.is_remote(context);
             Ok(result)

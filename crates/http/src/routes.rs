@@ -40,7 +40,8 @@ const WRITE_METHODS: &str = "OPTIONS,PUT";
 /// Larger bodies are indented and compressed on a blocking thread.
 const MAX_INLINE_BYTES: usize = 64 * 1024;
 
-/// A function that adds a group's routes, and the resource that callers need permission on.
+/// A function that adds a group's routes, and the resource on which callers need permission. The
+/// resource is `None` if the middleware does not authorize the group.
 pub(crate) type RouteGroup = (fn(Routes) -> Routes, Option<Resource>);
 
 /// A router builder to which each endpoint group adds its routes.
@@ -116,8 +117,8 @@ impl Routes {
 
     /// Builds the router from these routes and those of `groups`.
     pub(crate) fn into_router(self, groups: &[RouteGroup], app: SharedApp) -> Router {
-        // A route layer runs only for matched paths, and each group gets its own with its own
-        // resource.
+        // A route layer runs only for matched paths. Each group gets a separate layer, because the
+        // groups require permission on different resources.
         let wrap = |routes: Self, required| {
             routes.router.route_layer(from_fn_with_state(
                 (app.clone(), required),
@@ -233,8 +234,8 @@ fn authorize(
     Ok(())
 }
 
-/// Rejects any namespace but the default one, the namespace header with any value, and any
-/// partition.
+/// Rejects a request that names a namespace other than `default` in its query, has an
+/// `X-Consul-Namespace` header, or names a partition.
 fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
     let is_set = |key: &&&str| query.get_non_empty(key).is_some();
     let is_non_default = |key: &&str| {

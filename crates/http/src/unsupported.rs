@@ -1,7 +1,7 @@
 //! The Consul endpoints that herald does not support, and the responses they get.
 //!
-//! Clients treat 404 as "no such key" and carry on with empty data. All of them treat 501 with a
-//! message as an error.
+//! These endpoints do not respond with 404, because clients treat that as "no such key" and carry
+//! on with empty data. All clients treat a 501 with a message as an error.
 
 use axum::http::{StatusCode, Uri};
 

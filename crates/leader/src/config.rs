@@ -33,7 +33,8 @@ pub struct LocalServer {
     pub bootstrap: bool,
     /// Number of servers to wait for before bootstrapping with them. 0 disables this.
     pub bootstrap_expect: u32,
-    /// Whether join addresses are configured, so that a cluster may exist that it has not seen yet.
+    /// Whether join addresses are configured. If so, a cluster may exist that this server has not
+    /// seen yet.
     pub has_join_addresses: bool,
     /// The rules for managing voters while this server leads.
     pub autopilot: Autopilot,
@@ -47,11 +48,12 @@ keys! {
         stabilization_time: Duration = Duration::from_secs(10)
             => key("autopilot.server_stabilization_time")
                 .shown_as("AutopilotServerStabilizationTime", as_go_duration),
-        /// Removes dead servers from the voters when that lowers the quorum.
+        /// Whether the leader removes dead servers from the voters. It does so only when that
+        /// lowers the quorum.
         cleanup_dead_servers: bool = true
             => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
-        /// Minimum number of voters left after removing dead servers. Must be odd; 0 and 1 mean the
-        /// default.
+        /// The minimum number of voters that must remain after dead servers are removed. The value
+        /// must be odd. 0 and 1 select the default.
         min_voters: usize = 3
             => key_with("autopilot.min_quorum", parse_min_quorum).shown("AutopilotMinQuorum"),
     }

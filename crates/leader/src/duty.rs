@@ -13,8 +13,8 @@ pub(super) const MAX_OPERATIONS: usize = 128;
 /// Delay before a duty retries after [`propose`] has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Commits an operation under this leadership only; it is never forwarded to a later leader.
-/// Returns `None` on failure.
+/// Commits an operation only if this server is still the leader. It is never forwarded to a later
+/// leader. Returns `None` on failure.
 pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
     let context = RequestContext {
         leader_only: true,

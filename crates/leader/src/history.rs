@@ -1,4 +1,5 @@
-//! Enables the history once every server supports it, and records each leadership in it.
+//! Enables the cluster's history of changes once every server supports it, and records each new
+//! leader in it.
 //!
 //! **Invariant**: no command is timestamped while any server in the cluster may be unable to read
 //! timestamps.
@@ -22,6 +23,7 @@ pub fn start_history(members: impl MemberSource, reader: Reader, raft: &Raft, ta
     Announcer(raft.clone()).start(raft, tasks);
 }
 
+/// The duty that records this server's leadership in the history.
 struct Announcer(Raft);
 
 impl Duty for Announcer {

@@ -5,24 +5,26 @@
 //!
 //! - `nodes` maintains a catalog node with the check `serfHealth` for each gossip member.
 //! - `voters` is autopilot: it keeps the Raft membership in line with the servers in gossip.
-//! - `reachability` marks agents that miss fast probes, which removes their instances from answers.
+//! - `reachability` marks agents that miss fast probes, which removes their instances from DNS
+//!   answers.
 //! - `history` enables timestamps on commands, and records each leadership in the history.
 //! - `zone` keeps the serial of the transferred zone above those of the secondaries.
 //!
 //! # How a cluster forms
 //!
-//! 1. `bootstrap` runs on a server without a log. With the setting `bootstrap`, it creates a
-//!    cluster alone, unless its peers are already in one. With `bootstrap_expect`, it waits for
-//!    that many servers, checks that none is in a cluster, and the one with the smallest ID
-//!    bootstraps with all.
+//! 1. `bootstrap` runs on a server without a log. With the setting `bootstrap`, the server creates
+//!    a cluster alone, unless its peers are already in one. With `bootstrap_expect`, it waits for
+//!    that many servers and checks that none is in a cluster. The server with the smallest ID then
+//!    bootstraps a cluster of all of them.
 //! 2. The leader adds any other reachable server as a learner. The learner is promoted once it has
 //!    kept up for ten seconds and its vote raises the fault tolerance.
 //! 3. A server that has left is removed. A dead voter is removed only if that lowers the quorum.
 //!
-//! # How a dead machine leaves the answers
+//! # How the instances of a dead machine are removed from DNS
 //!
-//! 1. The fast probe finds its agent unreachable, and `reachability` commits an unreachable mark.
-//!    The leader keeps probing, and clears the mark at the first ack. Flapping nodes are held down.
+//! 1. The fast probe finds the machine's agent unreachable, and `reachability` commits an
+//!    unreachable mark. The leader keeps probing, and clears the mark at the first ack. A node that
+//!    is marked repeatedly keeps its mark for longer each time.
 //! 2. Some seconds later, gossip declares the member failed. `nodes` confirms that, and `plan`
 //!    turns its `serfHealth` critical, which replaces the mark.
 //!
@@ -30,8 +32,8 @@
 //!
 //! - A server that has a log never bootstraps.
 //! - No removal leaves the alive voters without a majority.
-//! - Gossip alone neither moves a voter nor removes it.
-//! - A leader acts on no failure that it has not confirmed itself.
+//! - Gossip alone neither changes a voter's address nor removes the voter.
+//! - A leader acts only on failures that it has confirmed itself.
 //! - Gossip about the leader never removes the leader's own node.
 
 mod bootstrap;

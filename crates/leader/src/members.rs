@@ -66,8 +66,8 @@ impl MemberSource for Arc<[Member]> {
     }
 }
 
-/// Returns the newest operation kind that every server of a datacenter can apply. Failed servers
-/// count, since they may come back.
+/// Returns the number of the newest operation kind that every server of a datacenter can apply.
+/// Failed servers are included, since they may come back.
 pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
     let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers
@@ -77,8 +77,8 @@ pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
 }
 
 /// Returns whether every server in the cluster is known to support operations of this kind. A
-/// server unknown to gossip counts as unsupported, since gossip knows no members just after
-/// startup.
+/// server that gossip does not list is assumed not to support them, because gossip lists no members
+/// just after startup.
 pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
     let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
@@ -89,7 +89,7 @@ pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> b
             .iter()
             .any(|it| it.id.map(ServerId::from) == Some(id))
     };
-    // An older server outside the cluster counts too, because it would be added.
+    // An older server that is not in the cluster yet counts too, because the leader will add it.
     older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_capable(it.id))
 }
 

@@ -1,5 +1,5 @@
 //! Publishes the zone for secondary name servers, with this leader's settings and a serial above
-//! theirs.
+//! the serials that the secondaries have.
 //!
 //! A secondary ignores a serial below its own, which a new or restored cluster may have. A server
 //! cannot detect that it was restored, so each new leader queries the secondaries and republishes
@@ -103,8 +103,8 @@ impl<M: MemberSource> Publisher<M> {
         let serials = self.query_secondaries(config).await;
         let current = self.reader.peek(|state| state.zone.version().cloned());
         if let (Some(current), Some(seen)) = (&current, &*seen) {
-            // A secondary that was unreachable until now may hold a serial from another history,
-            // even a lower one.
+            // A secondary that was unreachable until now may hold a zone from before a restore or
+            // from another cluster, even if its serial is lower.
             let is_diverged = |(address, serial): &(SocketAddr, Serial)| {
                 serial.is_after(current.serial) || !seen.contains(address)
             };
@@ -112,8 +112,8 @@ impl<M: MemberSource> Publisher<M> {
                 return Some(());
             }
         }
-        // An older server would halt at the first zone command. Once one is applied, all support
-        // it.
+        // An older server would halt at the first zone command. If a zone has been published
+        // before, all servers are known to support the command.
         if current.is_none()
             && !all_can_apply(zone::KIND, &self.raft.status(), &self.members.members())
         {

@@ -45,8 +45,8 @@ impl AliasIndex {
         }
     }
 
-    /// Returns the aliases that watch `service`. For `None`, which stands for the node's checks,
-    /// returns all aliases.
+    /// Returns the aliases that watch `service`. `None` stands for a change of a node check, which
+    /// affects all aliases.
     pub(super) fn watching(&self, service: Option<&ServiceId>) -> Vec<CheckId> {
         match service {
             None => self.by_target.values().flatten().cloned().collect(),

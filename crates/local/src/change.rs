@@ -14,7 +14,8 @@ use super::definition::{CheckDefinition, ServiceDefinition};
 use super::error::{MaintenanceError, RegisterError, UnknownCheck, UnknownService};
 use super::journal::Record;
 
-/// A change to this node's services and checks. A maintenance without a reason is being disabled.
+/// A change to this node's services and checks. In the maintenance variants, a `reason` of `None`
+/// disables maintenance.
 #[derive(Debug)]
 pub(super) enum Change {
     RegisterService {

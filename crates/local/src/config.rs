@@ -38,23 +38,25 @@ keys! {
         max_output_bytes: usize = 4_096
             => integer("check_output_max_size", 1..=1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
-        /// Networks that checks may connect to even though they are link-local or host a cloud
-        /// metadata service.
+        /// Checks may not connect to link-local addresses or cloud metadata services, unless the
+        /// address is in one of these networks.
         check_allowed_networks: Vec<Network> => key("check_allowed_networks").reloads(),
-        /// Maximum delay before a check's new output is synced to the catalog when its status has
-        /// not changed.
+        /// When the output of a check changes but its status does not, the agent waits at most this
+        /// long before it syncs the new output to the catalog.
         check_update_interval: Duration = Duration::from_secs(300)
             => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", as_go_duration),
-        /// How long a drain survives a new registration of the instance with the same address and
-        /// port. After such a registration, the drain ends when this time is up.
+        /// Minimum duration of a drain, counted from its start, if the instance registers again
+        /// with the same address and port.
         drain_hold_time: Duration = Duration::from_secs(30) => key("drain_hold_time").reloads(),
-        /// Allows checks that run programs, including checks registered over HTTP.
+        /// Allows script checks, which run programs, whether they are defined in configuration
+        /// files or registered over HTTP.
         enable_script_checks: bool => key("enable_script_checks").reloads(),
-        /// Allows checks that run programs, but only from this agent's configuration files.
+        /// Allows script checks, which run programs, but only if they are defined in this agent's
+        /// configuration files.
         enable_local_script_checks: bool => key("enable_local_script_checks").reloads(),
         /// Maximum number of check runs in flight.
         max_runs: usize = 512,
-        /// Maximum number of those runs that execute programs.
+        /// Maximum number of check runs in flight that execute programs.
         max_programs: usize = 64,
     }
 }
@@ -62,8 +64,8 @@ keys! {
 /// The timing of catalog syncs.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct SyncConfig {
-    /// The interval between full syncs in a cluster of up to 128 nodes, plus up to as much again in
-    /// jitter. Default 60 s.
+    /// The interval between full syncs in a cluster of up to 128 nodes. Up to 100% of random jitter
+    /// is added. Default 60 s.
     #[default(Duration::from_secs(60))]
     pub interval: Duration,
     /// The number of nodes; larger clusters sync less often. Default one.
@@ -71,7 +73,7 @@ pub struct SyncConfig {
     /// The backoff after a first failure; it doubles with each further one. Default 100 ms.
     #[default(Duration::from_millis(100))]
     pub min_backoff: Duration,
-    /// The maximum backoff, plus up to as much again in jitter. Default 15 s.
+    /// The maximum backoff. Up to 100% of random jitter is added. Default 15 s.
     #[default(Duration::from_secs(15))]
     pub max_backoff: Duration,
     /// How long a change waits for the catalog before it is acknowledged anyway. Default 250 ms.

@@ -14,8 +14,8 @@ use herald_types::{
 pub struct ServiceDefinition {
     /// The service.
     pub service: Service,
-    /// Its checks, in the order in which those without an ID are numbered. Their `service_id` is
-    /// ignored.
+    /// The service's checks. A check without an ID gets one from its position in this list. The
+    /// `service_id` of these checks is ignored.
     pub checks: Vec<CheckDefinition>,
 }
 
@@ -23,9 +23,10 @@ pub struct ServiceDefinition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckDefinition {
     /// The check ID. A service check without one gets `service:<id>`, or `service:<id>:1`, `:2` …
-    /// if the registration has several checks. A standalone check defaults to its name. For a
-    /// registered check, this is the ID that it requested, if another service's check has taken
-    /// that ID.
+    /// if the registration has several checks. A standalone check defaults to its name.
+    ///
+    /// Once the check is registered, this field is `None`, unless the check had to move to another
+    /// ID because another service's check took the requested one. It then holds the requested ID.
     pub id: Option<CheckId>,
     /// A human-readable name. For a service check it defaults to `Service '<name>' check`.
     pub name: Box<str>,
@@ -158,6 +159,7 @@ pub(super) mod tests {
         }
     }
 
+    /// Returns the assigned ID and the TTL in seconds of each check.
     fn ids(checks: &[CheckDefinition]) -> Vec<(String, u64)> {
         let definition = ServiceDefinition {
             service: service("web", "w1"),

@@ -1,13 +1,13 @@
-//! Syncs registrations to the journal before applying them. Other changes, such as check results,
-//! are written within a second.
+//! Writes registrations to the journal and syncs the file before they are applied. Other changes,
+//! such as check results, are written within a second.
 //!
-//! One task owns the files. Changes that queue up during a write share the next one. Each is
-//! planned first, so that an invalid change is rejected without a write. All plans are then written
-//! and synced together, and the changes are applied in arrival order. If the write fails, none is
-//! applied.
+//! One task owns the files. Changes that queue up during a write are batched into the next write.
+//! Each change is first planned, that is, validated and turned into journal records, so that an
+//! invalid change is rejected without a write. The records of the batch are then written and synced
+//! together, and the changes are applied in arrival order. If the write fails, none is applied.
 //!
-//! TTL reports take effect immediately, whatever the disk does. Those that arrive during a write
-//! share the next one, and their responses wait for it.
+//! TTL reports take effect immediately, even if the disk is slow or failing. Reports that arrive
+//! during a write are batched into the next write, and their responses wait for that write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +28,8 @@ use super::journal::{FileError, JournalFiles, Record};
 
 /// Maximum number of changes queued for the disk.
 pub(super) const MAX_QUEUED_CHANGES: usize = 4_096;
-/// Maximum total size of the queued changes, as [`Change::estimate_bytes`] estimates it. Each is held in memory
-/// twice.
+/// Maximum total size of the queued changes, as [`Change::estimate_bytes`] estimates it. Each
+/// change is held in memory twice.
 pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Maximum number of changes per write.
 const MAX_BATCH_LEN: usize = 512;
@@ -42,7 +42,8 @@ pub(super) struct QueuedChange {
     /// The change's share of [`MAX_BACKLOG_BYTES`]. It is held here, because the change stays queued
     /// if the caller is cancelled.
     pub(super) reservation: Reservation,
-    /// Receives the generation that the catalog sync must reach.
+    /// Receives the result. On success, this is the generation that the catalog sync must reach, or
+    /// `None` if nothing needs to be synced.
     pub(super) reply: oneshot::Sender<Result<Option<u64>, ChangeError<Rejection>>>,
 }
 
@@ -60,7 +61,7 @@ pub(super) struct JournalWriter {
     shared: Arc<Shared>,
     files: Arc<Mutex<JournalFiles>>,
     metrics: JournalMetrics,
-    /// Whether a failure of deferred writes has been logged and has not yet recovered.
+    /// Whether the last deferred write failed, in which case the failure has already been logged.
     failing: bool,
 }
 

@@ -16,10 +16,13 @@
 //!
 //! # A check
 //!
-//! All checks share one timer. When one is due, the `RunDispatcher` starts its run within the
-//! concurrency `Limits`. A status change is synced immediately; a new output alone waits for
-//! `check_update_interval`. Maintenance and drains are critical checks. The sync removes checks
-//! last, so a drained instance that registers again is never served with its old address.
+//! All checks share one timer. When a check is due, the `RunDispatcher` starts its run within the
+//! concurrency `Limits`. A status change is synced immediately; a change of the output alone waits
+//! for `check_update_interval`.
+//!
+//! Maintenance mode and drains are implemented as critical checks. A drain is a maintenance that
+//! ends when the instance registers again. The sync removes checks last, so a drained instance that
+//! registers with a new address is never served with its old one.
 //!
 //! `Local::load` reconciles the definitions from configuration files, all or nothing, and leaves
 //! HTTP registrations alone. `events` retains the latest user events whose filters match this node.
@@ -230,13 +233,13 @@ impl Local {
         self.shared.services_changed.subscribe()
     }
 
-    /// Adds or replaces a service, and ends its drain. Existing checks that are not in `definition`
-    /// are retained unless `replace_checks` is set. Those that are in it keep their status and
-    /// output.
+    /// Adds or replaces a service, and ends its drain if it has one. Existing checks that are not
+    /// in `definition` are retained unless `replace_checks` is set. Existing checks that are in
+    /// `definition` keep their status and output.
     ///
     /// Returns once the change is in the journal, if there is one, and in the catalog, so that DNS
-    /// answers with it. The wait for the catalog is bounded; after a timeout the sync continues in
-    /// the background.
+    /// answers include it. The wait for the catalog is bounded; after a timeout the sync continues
+    /// in the background.
     ///
     /// # Errors
     /// [`RegisterError`], or the change cannot be persisted. Nothing changed.
@@ -388,7 +391,7 @@ impl Local {
         result
     }
 
-    /// Persists and applies a change whose type of error is `E`.
+    /// Persists and applies a change. `E` must be the error type of that kind of change.
     async fn commit<E: TryFrom<Rejection>>(&self, change: Change) -> Result<(), ChangeError<E>> {
         let result = self.persist_and_apply(change).await;
         result.map_err(|error| match error {
@@ -444,6 +447,7 @@ impl Local {
         drop(tokio::time::timeout(REPORT_WRITE_TIMEOUT, written).await);
     }
 
+    /// Waits until the catalog sync has reached `generation`, or until `ack_timeout` has passed.
     async fn wait_until_synced(&self, generation: Option<u64>) {
         let Some(generation) = generation else {
             return;

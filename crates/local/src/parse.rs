@@ -19,7 +19,8 @@ use super::definition::{CheckDefinition, ServiceDefinition};
 /// Upper limit for the number of consecutive results that a check needs to change status.
 const MAX_THRESHOLD: i64 = 1_000_000;
 
-/// An unvalidated service, with its checks in the order in which they are numbered.
+/// An unvalidated service with its checks. A check without an ID gets one from its position in the
+/// list.
 #[derive(Debug)]
 pub struct RawService {
     service: NodeService<'static>,
@@ -76,7 +77,7 @@ pub enum DefinitionError {
     /// [`CheckDefinition::validate_url`] returns this.
     #[error("Invalid check: HTTP must begin with http:// or https://, as in {example:?}")]
     Url {
-        /// What was probably meant, without a password.
+        /// The URL that was probably meant, with any credentials removed.
         example: String,
     },
     /// The metadata is not acceptable.
@@ -105,7 +106,7 @@ impl RawService {
                 fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field)),
             );
             fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
-            // Passthrough fields from files are validated but not stored.
+            // In files, these fields are validated but not stored.
             fields.get_with("Locality", |it| it.map(String::from_field));
             fields.get::<String>("SocketPath");
             service.meta.take_if(|meta| meta.0.is_empty());
@@ -152,7 +153,8 @@ pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, Definiti
     Ok(service)
 }
 
-/// Consumes a string field that has no effect. In a request body, any type of value is accepted.
+/// Consumes a string field that has no effect, and returns its value if it comes from a file. In a
+/// request body, any type of value is accepted.
 fn ignored_field(fields: &mut Fields<'_>, name: &'static str) -> String {
     fields.get_with(name, |field| match field.dialect() {
         Dialect::File => field.get(),
@@ -191,12 +193,14 @@ impl RawCheck {
             return None;
         }
         if is_file {
-            // The service validates it again, but validating here reports the check's own line.
+            // The check is validated again with its service, but an error here reports the check's
+            // own line.
             field.ok_or_reject(raw.clone().into_definition())?;
         }
         Some(raw)
     }
 
+    /// Reads the fields that standalone and nested checks share. `id` is the name of the ID field.
     fn read(fields: &mut Fields<'_>, id: &'static str) -> Self {
         if fields.dialect() == Dialect::File {
             fields.alias("CheckID", "ID");

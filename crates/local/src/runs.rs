@@ -1,7 +1,7 @@
 //! Starts check runs and passes their results back to the core.
 //!
-//! One task per run class waits for a due run and a free permit, and spawns the run as its own
-//! task.
+//! There are two classes of runs: those that start a program, and all others. For each class, one
+//! task waits for a due run and a free permit, and spawns the run as its own task.
 //!
 //! **Invariant**: a run that ends without a result, because it panicked or the agent is stopping,
 //! is still recorded, so that its check is scheduled again.
@@ -101,8 +101,8 @@ impl RunDispatcher {
         }
     }
 
-    /// Resolves a check that only specifies a path against its service's port and address, or else
-    /// the node's address.
+    /// Completes a check that only specifies a path, using its service's address and port. If the
+    /// service has no address, the node's address is used. Returns `None` for any other check.
     fn resolve_against_service(&self, definition: &CheckDefinition) -> Option<CheckKind> {
         let state = self.shared.published.load();
         let service = state.service(definition.service_id.as_ref()?)?;

@@ -28,14 +28,20 @@ pub(super) struct Shared {
     pub(super) node: ArcSwap<Node>,
     pub(super) node_name: NodeName,
     pub(super) ack_timeout: Duration,
+    /// Signals that entries must be synced to the catalog.
     pub(super) sync_wake: Notify,
+    /// Signals that there are changes to write to the journal after a delay.
     pub(super) journal_wake: Notify,
+    /// Signals that a TTL report is waiting to be written to the journal.
     pub(super) report_wake: Notify,
+    /// Signals that a server has joined.
     pub(super) servers_wake: Notify,
+    /// Signals that the core's next deadline has changed.
     timer_wake: Notify,
     light_wake: Notify,
     heavy_wake: Notify,
-    /// The generation up to which the catalog has been synced.
+    /// The generation up to which the catalog has been synced. The core increments its generation
+    /// for each change that needs a sync.
     pub(super) synced: watch::Sender<u64>,
     /// The number of check state changes that have been persisted.
     pub(super) persisted_states: watch::Sender<u64>,
@@ -115,6 +121,7 @@ impl Shared {
         }
     }
 
+    /// Makes the core's state visible to readers, and updates the metrics.
     pub(super) fn publish(&self, core: &mut Core) {
         self.metrics.update(core);
         let (new, old) = (core.state(), self.published.load());
@@ -141,6 +148,7 @@ impl Shared {
     }
 }
 
+/// Sleeps until the deadline, or forever if there is none.
 pub(super) async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,

@@ -16,7 +16,7 @@ pub struct LocalState {
     pub(super) checks: OrdMap<CheckId, Arc<LocalCheck>>,
     /// Check IDs by service, with node checks under `None`.
     checks_by_service: OrdMap<Option<ServiceId>, OrdSet<CheckId>>,
-    /// Number of checks by status.
+    /// The number of checks, indexed by `Status as usize`.
     by_status: [usize; 3],
 }
 

@@ -54,7 +54,8 @@ pub enum ProposeError {
         /// The maximum number of queued commands.
         limit: usize,
     },
-    /// Not applied in time, but may still be applied. Registrations are safe to repeat.
+    /// The command was not applied in time, but may still be applied. Registrations are safe to
+    /// repeat.
     #[error("write may have been stored, but its outcome is unknown (waited at most {limit:?})")]
     Deadline {
         /// The timeout.
@@ -73,10 +74,11 @@ pub enum ProposeError {
         limit: usize,
     },
     /// This server's disk is full, so it can neither store entries nor follow a leader. Nothing
-    /// changed; safe to retry immediately on another server. The message starts with the text that
-    /// makes client agents do so.
+    /// changed; safe to retry immediately on another server. The message starts with
+    /// `No cluster leader`, which makes client agents try another server.
     #[error("No cluster leader: the disk of this server is full")]
-    // A leader responds with `NoLeader` instead, so that the follower waits for a new one.
+    // Never sent between servers: a leader with a full disk responds with `NoLeader`, so that the
+    // follower waits for a new leader.
     #[serde(skip)]
     DiskFull,
     /// The queued writes use too much memory. Nothing changed; safe to retry after a delay.

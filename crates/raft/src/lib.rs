@@ -7,7 +7,7 @@
 //!
 //! # A write
 //!
-//! 1. `Proposer` encodes the command and queues it, with a bound and a deadline.
+//! 1. `Proposer` encodes the command and adds it to a bounded queue, with a deadline.
 //! 2. `Batcher` collects queued commands. The leader submits a batch to openraft; a follower
 //!    forwards it to the leader. A command is retried only if it cannot have been committed.
 //! 3. `LogStore` syncs the batch to disk, and `network` replicates it to the other servers.
@@ -16,23 +16,25 @@
 //!
 //! # A read
 //!
-//! `Raft::wait_until_fresh` obtains a read index from the leader, under its lease or after a quorum
-//! round, and waits until that index is applied locally. Concurrent reads share a round.
+//! `Raft::wait_until_fresh` obtains a read index from the leader, and waits until that index is
+//! applied locally. The leader answers either under its lease or after a majority has confirmed its
+//! leadership. Concurrent reads share one request.
 //!
 //! # Startup and recovery
 //!
 //! 1. `Storage::open` locks the directory, verifies the log and loads the latest snapshot.
 //! 2. `start` applies the committed entries after the snapshot, and publishes the state once.
-//! 3. A server that is not at its address in the log is dialled where gossip sees it
-//!    (`AddressHints`). It must prove that it knows the cluster id before it is sent anything.
+//! 3. If a server is not at the address that the log records for it, it is dialled at its address
+//!    in gossip (`AddressHints`). It must prove that it knows the cluster id before it is sent
+//!    anything.
 //! 4. If a majority is lost for good, `StoppedServer` makes one server the only voter of a new
-//!    cluster, which rejects servers that have the old log.
+//!    cluster. The new cluster rejects servers that still have the old log.
 //!
 //! # Invariants
 //!
 //! - An acknowledged command is durable on a majority and applied on this server.
-//! - openraft never sees `ENOSPC`: the log store blocks until there is space. Nor does it see a
-//!   snapshot error that leaves the log intact.
+//! - openraft never sees `ENOSPC`: the log store blocks until there is space.
+//! - openraft never sees a snapshot error, as long as the log is intact: the operation is retried.
 //! - A server that lost its log votes for nobody until it has caught up (`VoteGuard`).
 //! - No other crate uses openraft, except for the log's benchmark.
 
@@ -91,10 +93,12 @@ keys! {
     /// When the log is compacted. A snapshot is also taken after 64 MiB of commands.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct CompactionConfig {
-        /// Number of log entries after which a server takes the next snapshot; 0 means the default.
+        /// Number of log entries after which a server takes the next snapshot. 0 selects the
+        /// default.
         snapshot_threshold: u64 = 65_536 => key_with("raft_snapshot_threshold", parse_entry_count),
-        /// Number of log entries retained after a snapshot, up to 64 MiB; 0 means the default. A
-        /// follower that lags further behind is sent the snapshot.
+        /// Number of log entries that a server keeps after taking a snapshot, limited to 64 MiB in
+        /// total. A follower that lags further behind is sent the snapshot instead. 0 selects the
+        /// default.
         trailing_logs: u64 = 10_240 => key_with("raft_trailing_logs", parse_entry_count),
     }
 }
@@ -114,13 +118,14 @@ keys! {
         peer: Peer = peer,
         /// Directory for the log and snapshots. `None` keeps both in memory (`-dev`).
         directory: Option<PathBuf> = directory,
-        /// Scales the timers of Raft. 1 to 5 all give a heartbeat of 100 ms and an election after
-        /// 600 to 800 ms. 6 to 10 stretch these times; 10 doubles them.
+        /// Scales the Raft timeouts. With any value from 1 to 5, the leader sends a heartbeat every
+        /// 100 ms, and an election starts after 600 to 800 ms without one. Values from 6 to 10
+        /// lengthen these times, up to double at 10.
         multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
         /// When snapshots are taken, and how much of the log is retained.
         compaction: CompactionConfig => nested(),
-        /// How long a request waits for the cluster to have a leader. A server that had a leader
-        /// fails reads sooner: within 2 s of losing it.
+        /// How long a request waits for the cluster to have a leader. On a server that has lost its
+        /// leader, reads fail sooner, within 2 s of the loss.
         hold_timeout: Duration = Duration::from_secs(7)
             => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", as_go_duration),
         /// Limits of the proposal queue.
@@ -150,7 +155,8 @@ impl Config {
     }
 }
 
-/// Server addresses from gossip, used as hints when a server is not at its address in the log.
+/// Server addresses from gossip. They are tried when a server is not at the address that the log
+/// records for it.
 pub trait AddressHints: Send + Sync + 'static {
     /// Returns the address that gossip has for the server, if any.
     fn address(&self, id: ServerId) -> Option<SocketAddr>;
@@ -200,7 +206,8 @@ pub async fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
-    // The network starts first, but the cluster id is known only once the node has joined one.
+    // The network is created before the node, so it learns the cluster id through a channel once
+    // the node has one.
     let (cluster, cluster_rx) = watch::channel(None);
     let (id, tls) = (storage.config.id, storage.config.tls.clone());
     let network = network::Network::new(id, cluster_rx, hints, tls, metrics, tasks);
@@ -251,8 +258,8 @@ impl Raft {
         Arc::clone(&self.status.borrow())
     }
 
-    /// Subscribes to the status. Changes to the last contact or to log indexes alone do not notify,
-    /// except when the first entry is applied.
+    /// Subscribes to the status. Subscribers are not notified if only the time of the last contact
+    /// or the log indexes change, except when the first entry is applied.
     pub fn subscribe_status(&self) -> watch::Receiver<Arc<Status>> {
         self.status.clone()
     }
@@ -261,7 +268,8 @@ impl Raft {
     /// is applied locally. If there is no leader, waits for one up to the hold timeout.
     ///
     /// # Errors
-    /// [`ProposeError`]. The command may have changed state only after `Deadline`.
+    /// [`ProposeError`]. After `Deadline`, the command may have been applied. After any other
+    /// error, it was not.
     pub async fn propose(
         &self,
         context: &RequestContext,
@@ -270,7 +278,7 @@ impl Raft {
         self.propose_with_guard(context, command, ()).await
     }
 
-    /// Like [`Raft::propose`], but holds a guard until the command has an outcome, even if the
+    /// Like [`Raft::propose`], but keeps `guard` alive until the proposal has finished, even if the
     /// caller is cancelled first.
     ///
     /// # Errors
@@ -306,8 +314,8 @@ impl Raft {
         })
     }
 
-    /// Makes this server, while it is the leader, add a timestamp to commands whenever `rule`
-    /// allows. Only the first call has any effect. Without a rule, commands have no timestamp.
+    /// Sets the rule that says whether this server, while it is the leader, adds a timestamp to
+    /// commands. Only the first call has any effect. Without a rule, commands have no timestamp.
     pub fn set_timestamp_rule(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
         self.node.core.timestamp_rule.get_or_init(|| Box::new(rule));
     }
@@ -318,8 +326,11 @@ impl Raft {
     }
 
     /// Waits until the local state is as fresh as `consistency` requires, and returns an index that
-    /// is applied locally. Stale reads return immediately. Default reads catch up with the leader
-    /// under its lease, and consistent reads with the leader after a majority has confirmed it.
+    /// is applied locally.
+    ///
+    /// Stale reads return immediately. Default reads wait for an index that the leader reports
+    /// under its lease. Consistent reads wait for an index that the leader reports after a majority
+    /// has confirmed its leadership.
     ///
     /// # Errors
     /// [`FreshnessError`].
@@ -379,13 +390,14 @@ impl Raft {
         self.node.change_membership(change).await
     }
 
-    /// Returns the leader's contact with each other server. Empty if this server is not the leader.
+    /// Returns how responsive and up to date each other server is, as seen by the leader. Empty if
+    /// this server is not the leader.
     pub fn contacts(&self) -> BTreeMap<ServerId, Contact> {
         self.node.core.contacts()
     }
 
-    /// Makes this server report from now on, when the leader queries it, that it is leaving
-    /// permanently.
+    /// Marks this server as leaving the cluster permanently. The leader learns this the next time
+    /// that it requests this server's identity.
     pub fn announce_leave(&self) {
         self.node.core.leaving.store(true, Ordering::Relaxed);
     }

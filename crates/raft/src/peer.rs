@@ -38,7 +38,7 @@ pub(super) trait PeerService: Send + Sync + 'static {
     /// Handles entries or a heartbeat from the leader.
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure>;
 
-    /// Handles a candidate's vote request, or its pre-vote request if the flag is set.
+    /// Handles a candidate's vote request, or its pre-vote request if `pre_vote` is set.
     async fn vote(&self, request: VoteRequest, pre_vote: bool)
     -> Result<VoteResponse, NodeFailure>;
 
@@ -88,7 +88,7 @@ pub(super) trait PeerService: Send + Sync + 'static {
     /// Returns this server's current term and last log index.
     fn log_position(&self) -> LogPosition;
 
-    /// Returns whether another server of the cluster has this address.
+    /// Returns whether another server of the cluster has the IP address `address`.
     fn is_member(&self, address: IpAddr) -> bool;
 }
 
@@ -103,7 +103,8 @@ pub(super) enum PeerError {
     Unknown(String),
 }
 
-/// Sends requests to other servers: the client side of the non-openraft methods of [`PeerService`].
+/// Sends requests to other servers. This is the client side of those methods of [`PeerService`]
+/// that openraft does not call itself.
 #[async_trait]
 pub(super) trait PeerClient: Send + Sync + 'static {
     /// Forwards commands to the presumed leader. Returns one result per command.

@@ -2,14 +2,15 @@
 //! server.
 //!
 //! That server continues alone, as a cluster with a new id, and the others join it as new servers.
-//! Keeping more than one log would gain nothing: the surviving log with the highest last term, and
-//! then the highest index, has every committed entry that any of them has. It would also be unsafe:
-//! each log would end in a hand-made entry, so Raft could not determine which of them is missing
-//! entries.
 //!
-//! **Invariant**: the new cluster and a server with its old log reject each other, so the old
-//! voters can neither outvote the new one nor mix with it. They can still run as the old cluster
-//! alongside the new one, so none may be started with its old log.
+//! Keeping more than one log would gain nothing. The surviving log with the highest last term (and,
+//! on a tie, the highest index) has every committed entry that any surviving log has. It would also
+//! be unsafe: each log would end in an entry that recovery wrote, so Raft could not determine which
+//! log is missing entries.
+//!
+//! **Invariant**: the new cluster and any server that still has the old log reject each other. The
+//! old voters can therefore neither outvote the new cluster nor join it. They could still run as a
+//! second cluster, so no server may be started with its old log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,7 +32,7 @@ use super::types::{Entry, LogId, Peer, ServerId, Vote};
 
 /// Maximum wait for the log to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit on the number of directories that have been moved aside.
+/// Limit on the number of old log directories that `StoppedServer::move_aside` creates.
 const MAX_OLD_DIRECTORIES: u32 = 1_000;
 
 /// Failure to recover a log. Nothing changed, unless the disk failed.
@@ -135,7 +136,8 @@ impl StoppedServer {
             payload: EntryPayload::Membership(servers.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
-        // Any missing entries are lost now, so the server may vote again.
+        // This log now defines the cluster's history, so it counts as complete and the server may
+        // vote again.
         clear_marker(&self.directory)?;
         Ok(peer)
     }
@@ -146,7 +148,8 @@ impl StoppedServer {
     /// The directory cannot be renamed.
     pub fn move_aside(&self) -> Result<PathBuf, RecoverError> {
         for number in 1..MAX_OLD_DIRECTORIES {
-            // Never overwrite an earlier one: the operator may still need that log.
+            // Never overwrite a directory that was moved aside earlier: the operator may still need
+            // that log.
             let aside = self.directory.with_extension(format!("old-{number}"));
             if !aside.try_exists()? {
                 std::fs::rename(&self.directory, &aside)?;

@@ -59,20 +59,22 @@ pub struct Status {
     pub leader: Option<ServerId>,
     /// The leader's address.
     pub leader_address: Option<SocketAddr>,
-    /// Whether this server may be missing committed writes: it has had no leader for longer than an
-    /// election takes, has applied nothing for 5 s while behind, or has stopped. Non-stale reads
-    /// then fail immediately.
+    /// Whether this server may be missing committed writes, in which case reads that are not stale
+    /// fail immediately. This is true if the server has had no leader for longer than an election
+    /// takes, if it is behind and has applied nothing for 5 s, or if it has stopped.
     pub leader_lost: bool,
     /// When this server last heard from a leader or, as the leader, from a majority. `None` if it
     /// never has.
     pub last_heard: Option<Instant>,
     /// The servers in the latest known membership; empty before bootstrap.
     pub servers: Vec<Server>,
-    /// Whether the cluster is in joint consensus, needing majorities of both the old and the new
-    /// voters. It stays so if the leader failed in the middle of a change.
+    /// Whether the cluster is in joint consensus, in which it needs majorities of both the old and
+    /// the new voters. The cluster remains in joint consensus if the leader fails in the middle of
+    /// a membership change.
     pub joint_consensus: bool,
-    /// Whether this server may be missing entries that it once had, because its log was removed or
-    /// it is new.
+    /// Whether this server may be missing entries that it once had. This is true after a start
+    /// without a log, until the server has caught up, because a new server cannot be told from one
+    /// whose log was removed.
     pub log_incomplete: bool,
     /// The index of the last log entry.
     pub last_log: Index,
@@ -99,9 +101,11 @@ impl Status {
         self.role == Role::Leader
     }
 
-    /// Returns whether the local server, `local_id`, holds a state that the cluster once had. A new
-    /// server does not until it has caught up. A voter does, and so does a learner that has applied
-    /// everything it knows to be committed.
+    /// Returns whether the local server, `local_id`, holds a state that the cluster once had, even
+    /// if it is outdated.
+    ///
+    /// This is true of the leader, of a voter, and of a learner that has applied everything that it
+    /// knows to be committed. It is false of a new server until that server has caught up.
     pub fn has_state(&self, local_id: ServerId) -> bool {
         let in_cluster = |server: &Server| {
             server.id == local_id && (server.voter || self.applied >= self.committed)

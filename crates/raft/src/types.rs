@@ -64,7 +64,7 @@ pub struct Peer {
     pub address: SocketAddr,
 }
 
-/// The leader's contact with another server.
+/// How responsive and up to date another server is, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contact {
     /// Whether the server is currently responding.
@@ -98,8 +98,8 @@ pub enum ClusterRelation {
     OtherCluster,
 }
 
-/// An encoded command (`store::read_local`). It is encoded once, and the same bytes go on the wire and
-/// on every server's disk.
+/// A command as encoded by `herald_store::stored`. It is encoded once, and the same bytes go on the
+/// wire and on every server's disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display("a command of {} bytes", _0.len())]
 pub struct Proposal(#[serde(with = "byte_string")] pub Bytes);

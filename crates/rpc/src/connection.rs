@@ -1,4 +1,5 @@
-//! Reads the protocol byte of a connection and dispatches to its handler.
+//! Reads the first byte of a connection, which selects its protocol, and dispatches to that
+//! protocol's handler. A mux is a yamux session: one connection with many streams.
 //!
 //! **Invariant**: a connection identifies its protocol within the handshake timeout, or it is
 //! closed and counted.
@@ -42,7 +43,8 @@ pub(super) struct Server {
     /// Quota of open streams, across all muxes.
     pub(super) streams: QuotaPool,
     pub(super) tasks: Tasks,
-    /// Whether the warning about subscriptions has been logged. It is logged only once.
+    /// Whether the warning that streaming subscriptions are unsupported has been logged. It is
+    /// logged only once.
     pub(super) subscribe_warned: AtomicBool,
 }
 
@@ -95,8 +97,8 @@ impl Server {
         self.dispatch(protocol_byte, inner, peer, verified).await
     }
 
-    /// Returns the identity and memory quotas of a caller. `verified` says whether it presented a
-    /// certificate.
+    /// Returns the identity and memory quotas of a caller. `verified` says whether the caller
+    /// presented a certificate signed by a configured CA.
     pub(super) fn peer_context(&self, peer: SocketAddr, verified: bool) -> PeerContext {
         let peer = peer.ip();
         PeerContext {
@@ -124,7 +126,7 @@ impl Server {
             protocol::MUX => {
                 self.metrics.accepted.with(["session"]).inc();
                 self.serve_mux(connection, peer, verified).await;
-                // A closed mux is an early hint that the agent is down, ahead of gossip.
+                // A closed mux suggests that the agent is down, before gossip detects it.
                 self.notify_disconnect(peer);
             }
             protocol::SNAPSHOT => {
@@ -157,7 +159,7 @@ impl Server {
         Ok(())
     }
 
-    /// Serves a mux. Its streams close with it.
+    /// Serves a mux until it closes, which also closes its streams.
     async fn serve_mux<C: IoStream>(
         self: &Arc<Self>,
         connection: C,
@@ -187,8 +189,8 @@ impl Server {
         };
         let guards = (GaugeGuard::new(&self.metrics.streams), permit);
         let (server, context) = (Arc::clone(self), Arc::clone(context));
-        // Boxed because a spawned future is stored twice, which would be most of an idle stream's
-        // memory.
+        // The future is boxed because spawning stores it twice. Unboxed, the two copies would be
+        // most of an idle stream's memory.
         self.tasks.spawn(Box::pin(async move {
             // Move both guards into the task.
             let _guards = &guards;

@@ -27,7 +27,8 @@ pub(super) fn set_socket_options(socket: &Socket) {
 /// Connects to `server` and sends `protocol_byte`, inside TLS if `tls` is set.
 ///
 /// # Errors
-/// Connecting or the TLS handshake failed. The message matches Consul's, which clients know.
+/// Connecting or the TLS handshake failed. The message matches Consul's, because clients recognise
+/// that text.
 pub async fn dial(
     server: SocketAddr,
     protocol_byte: u8,

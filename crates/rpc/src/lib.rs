@@ -7,20 +7,23 @@
 //! # An inbound call
 //!
 //! 1. `Listener` accepts the connection, within a total and a per-address limit.
-//! 2. `connection` reads the protocol byte, after a TLS handshake if the peer requests one. The
-//!    byte selects plain RPC, a yamux session (a mux), a snapshot request, or Raft, which goes to a
-//!    `ConnectionHandler`. Any other connection is closed and counted.
+//! 2. `connection` reads the first byte, after a TLS handshake if the peer requests one. This
+//!    protocol byte selects plain RPC, a yamux session (called a mux in this crate), a snapshot
+//!    request, or Raft, which goes to a `ConnectionHandler`. Any other connection is closed and
+//!    counted.
 //! 3. For a mux, `yamux::serve` yields streams, each served by its own task.
 //! 4. `CallServer` reads a header and a body with `ValueReader`, calls the `Service`, and writes
 //!    the response. The memory for both is charged to per-peer quotas (`PeerContext`).
 //!
 //! # An outbound call
 //!
-//! 1. `Caller` takes the first server of the `Rotation`. It retries for up to 7 s while the server
-//!    reports no leader, and tries the next server if it cannot connect.
-//! 2. `Pool` acquires a permit and a stream on its one mux to that server, dialling if necessary.
-//! 3. The request is sent and the response read. `CallError` says whether a failed call may have
-//!    been executed, and `RotatePolicy` which errors move a server to the back.
+//! 1. `Caller` takes the first server of the `Rotation`, which is the order in which servers are
+//!    tried. It retries for up to 7 s while the server reports no leader, and tries the next server
+//!    if it cannot connect.
+//! 2. `Pool` acquires a concurrency permit and a stream. It keeps one mux per server, and dials if
+//!    there is none.
+//! 3. The request is sent and the response is read. `CallError` says whether a failed call may have
+//!    been executed. `RotatePolicy` says which errors move a server to the back of the rotation.
 //! 4. While a blocking query waits, `probe` pings its server, so that a dead server is noticed long
 //!    before the query times out.
 //!
@@ -59,11 +62,11 @@ pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
 pub mod protocol {
     /// Sequential RPCs, without multiplexing.
     pub const RPC: u8 = 0x00;
-    /// Consul's own Raft protocol. Never served.
+    /// Consul's own Raft protocol, which herald does not serve.
     pub const CONSUL_RAFT: u8 = 0x01;
     /// TLS. Another protocol byte follows inside the session.
     pub const TLS: u8 = 0x03;
-    /// A yamux session whose streams each carry RPCs.
+    /// A yamux session (a mux), whose streams each carry RPCs.
     pub const MUX: u8 = 0x04;
     /// A single snapshot request.
     pub const SNAPSHOT: u8 = 0x05;
@@ -119,7 +122,7 @@ pub trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> IoStream for T {}
 
-/// Serves connections whose protocol is not the agent RPC.
+/// Takes over the connections of a protocol that this crate does not implement, such as Raft.
 pub trait ConnectionHandler: Send + Sync + 'static {
     /// Serves one connection until it closes.
     fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()>;

@@ -28,21 +28,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the peer to close a connection that we have shut down.
 const LINGER: Duration = Duration::from_secs(1);
-/// Responses up to this size do not count against the quota, since every stream can afford one.
+/// Responses up to this size do not count against the quota. They are small enough for every stream
+/// to hold one.
 const UNMETERED_RESPONSE_BYTES: usize = 4_096;
 /// The unit in which larger responses are counted, in bytes.
 const RESPONSE_QUOTA_UNIT: usize = 1_024;
 /// Maximum bytes of pending responses, across all streams.
 const MAX_RESPONSE_MEMORY: usize = 256 << 20;
-/// Maximum bytes of pending responses per peer address. A single larger response takes the whole
-/// quota.
+/// Maximum bytes of pending responses per peer address. A single response that is larger than this
+/// is still sent, and takes the address's whole quota.
 const MAX_RESPONSE_MEMORY_PER_PEER: usize = 64 << 20;
 /// Responses up to this size are sent in one write with their header.
 const MAX_COALESCED_BYTES: usize = 65_536;
 /// An empty msgpack map, sent as the body of an error response.
 const EMPTY_BODY: &[u8] = &[0x80];
 
-/// Serves streams of calls. Clones share their limits.
+/// Serves the calls that arrive on a stream or a plain connection.
 #[derive(Clone)]
 pub(super) struct CallServer {
     pub(super) service: Arc<dyn Service>,
@@ -63,12 +64,12 @@ pub(super) struct PeerContext {
     pub(super) response_memory: Quota,
 }
 
-/// What the calls arrive on.
+/// The kind of channel on which the calls arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallTransport {
     /// A whole connection. A disconnect can only be detected by reading.
     Connection,
-    /// A stream of a mux. Its task watches for a reset.
+    /// A stream of a yamux session. The task that serves the stream detects a reset.
     Stream,
 }
 
@@ -115,7 +116,8 @@ impl CallServer {
         drop(tokio::time::timeout(RESPONSE_TIMEOUT, shutdown).await);
         if let Err(error) = result {
             tracing::debug!("stopped serving calls from {}: {error}", context.peer);
-            // Only a TCP connection is reset by unread data; a stream of a mux is not.
+            // Closing a TCP connection with unread data resets it. A yamux stream does not have
+            // that problem.
             if transport == CallTransport::Connection {
                 linger(reader.stream()).await;
             }
@@ -142,7 +144,7 @@ impl CallServer {
                         }
                     }
                 }
-                // The header was valid, so the caller can still be sent the error.
+                // The header was valid, so the error can still be sent to the caller.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
             // After an invalid body, the start of the next request cannot be found.
@@ -156,8 +158,8 @@ impl CallServer {
         Ok(())
     }
 
-    /// Reads one request. An invalid body is returned as an inner error, so that it can be reported
-    /// under the request's header.
+    /// Reads one request. If only the body is invalid, returns the header together with the body's
+    /// error, so that the error can be sent as the response to that request.
     async fn receive(
         &self,
         reader: &mut ValueReader<impl IoStream>,
@@ -175,7 +177,7 @@ impl CallServer {
     }
 
     async fn call(&self, method: &str, body: &[u8], context: &PeerContext) -> CallResult {
-        // This future is dropped if the caller disconnects, so only a guard can count that.
+        // This future is dropped if the caller disconnects, so a drop guard counts abandoned calls.
         let mut abandoned = AbandonGuard(Some(&self.metrics));
         let call = Call {
             method,
@@ -220,7 +222,7 @@ impl CallServer {
             .await;
         };
         write_response(stream, header, outcome).await?;
-        // The stream bounds whatever it still has buffered.
+        // The stream has its own limit on the bytes that it still buffers.
         drop(reservation);
         stream.flush().await
     }
@@ -240,8 +242,8 @@ async fn await_unless_disconnected(
     Ok(tokio::time::timeout(HALF_CLOSED_TIMEOUT, call).await?)
 }
 
-/// Discards what the peer still sends. Closing a connection with unread data resets it, and the
-/// peer could lose the last response.
+/// Reads and discards what the peer still sends, for at most `LINGER`. Closing a connection with
+/// unread data would reset it, and the peer could lose the last response.
 pub(super) async fn linger(stream: &mut impl IoStream) {
     let mut bytes = [0; 512];
     let drain = async { while stream.read(&mut bytes).await.is_ok_and(|count| count > 0) {} };
@@ -260,7 +262,8 @@ impl Drop for AbandonGuard<'_> {
     }
 }
 
-/// Writes a response, in a single write unless it is large enough to be split anyway.
+/// Writes a response. The header and the body go in a single write, unless the body is larger than
+/// `MAX_COALESCED_BYTES`.
 async fn write_response(
     stream: &mut impl IoStream,
     header: RequestHeader,

@@ -33,7 +33,7 @@ pub(super) async fn serve(
         stream.shutdown().await
     });
     sent.await.map_err(timed_out)??;
-    // A restore request is followed by the snapshot data.
+    // A restore request is followed by the snapshot data, which must be drained before closing.
     linger(stream).await;
     Ok(())
 }

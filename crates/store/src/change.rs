@@ -21,8 +21,8 @@ impl NameScope {
         self.is_prefix.then_some((self.table, self.name.len()))
     }
 
-    /// Returns this name and its prefixes of the given shapes, so that waking watchers takes only a
-    /// few lookups.
+    /// Returns the scopes that a change of this name wakes: the name itself and its prefixes of the
+    /// given shapes. Trying only the watched prefix lengths keeps the number of lookups small.
     pub(super) fn enclosing(&self, shapes: &[PrefixShape]) -> impl Iterator<Item = Self> {
         let fits = |(table, length): &&_| *table == self.table && *length <= self.name.len();
         let prefixes = shapes.iter().filter(fits).map(|&(table, length)| Self {

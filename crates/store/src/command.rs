@@ -45,8 +45,8 @@ impl Command {
             .unwrap_or(0)
     }
 
-    /// Adapts the command to servers that only know kinds up to `newest`. A server halts on an
-    /// unknown kind.
+    /// Adapts the command to servers that only know kinds up to `newest`. This is necessary because
+    /// a server halts when it has to apply an unknown kind.
     ///
     /// # Errors
     /// Fails if an operation of a newer kind is not optional.
@@ -85,6 +85,7 @@ impl Outcome {
     }
 }
 
+/// Serializes an `Index`, which has no serde implementation of its own.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Index")]
 struct IndexNumber(u64);

@@ -6,8 +6,8 @@
 //!
 //! # A write
 //!
-//! 1. `Command::downgrade_to` fits a list of `Operation`s to the kinds that all servers know, and
-//!    `stored` encodes it for the Raft log.
+//! 1. `Command::downgrade_to` adapts a list of `Operation`s to the kinds (operation numbers) that
+//!    all servers support, and `stored` encodes it for the Raft log.
 //! 2. Once it is committed, the single `Writer` applies it. `State::apply` picks the table, which
 //!    validates before it mutates. A `StoreError` rejects the command and changes nothing.
 //! 3. Other tables react at the same index. For example, a critical check invalidates its sessions,
@@ -24,9 +24,9 @@
 //! # Adding a table
 //!
 //! A table is a module with a `Table`, an operation and `apply`, plus a few lines in this file.
-//! `Table` provides query indexes, wake-ups and a snapshot section. Give it the next free number
-//! and make that `LATEST_KIND`: its writes are then rejected until every server advertises that
-//! kind. `coordinate` is a small example; `kv` has several tables.
+//! `Table` provides query indexes, wake-ups and a snapshot section. Give the operation the next
+//! free kind and set `LATEST_KIND` to it. Writes to the table are then rejected until every server
+//! advertises that kind. `coordinate` is a small example; `kv` has several tables.
 //!
 //! # Invariants
 //!
@@ -79,7 +79,8 @@ pub use self::table::{Row, Table, Value};
 pub use self::watch::Watcher;
 pub use self::writer::{CorruptState, Recovery, Writer};
 
-/// The highest operation kind that this release can apply. Servers advertise it through gossip.
+/// The highest operation kind that this release can apply. A kind is the number that identifies an
+/// operation in the log. Servers advertise this value through gossip.
 ///
 /// Kinds increase and are never reused. New tables and operations are numbered from 16 up.
 pub const LATEST_KIND: u16 = zone::KIND;
@@ -133,7 +134,8 @@ pub enum Operation {
     RecordLeader(NodeName, u64),
     /// Sets the failover datacenters of a service name.
     Failover(Box<failover::Operation>),
-    /// Resets the zone, with at least the given serial.
+    /// Publishes the zone anew with the given settings, and with a serial no lower than the given
+    /// one.
     Zone(zone::Version),
 }
 
@@ -146,7 +148,7 @@ pub enum Reply {
     Transaction(txn::TxnResults),
 }
 
-/// Why a table rejected an operation. Only append variants, as with [`Reply`].
+/// Why a table rejected an operation. Sent between servers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(transparent)]
 pub enum StoreError {
@@ -243,7 +245,8 @@ impl Operation {
         }
     }
 
-    /// Strips optional parts of a kind above `max_kind`. Returns whether anything is left to apply.
+    /// Strips the optional parts whose kind is above `max_kind`. Returns whether anything is left
+    /// to apply.
     fn downgrade_to(&mut self, max_kind: u16) -> bool {
         match self {
             Self::Catalog(operation) => {
@@ -256,7 +259,8 @@ impl Operation {
         }
     }
 
-    /// Returns the number of sequential changes, each of which may be rejected.
+    /// Returns the number of changes that the operation makes in sequence, each of which may be
+    /// rejected.
     fn step_count(&self) -> usize {
         match self {
             Self::Transaction(steps) => steps.len(),
@@ -283,8 +287,8 @@ impl State {
     pub fn index_of(&self, scope: &Scope) -> Index {
         match scope {
             Scope::Catalog(key) => self.catalog.index_of(key),
-            // Tables that the scope does not belong to report 0, so the maximum is the right
-            // table's index.
+            // Every table except the one that the scope belongs to reports 0, so the maximum is the
+            // index of that table.
             Scope::Names(names) => self
                 .tables()
                 .map(|table| table.index_of(names))
@@ -354,7 +358,7 @@ impl State {
     }
 
     /// Applies one operation and lets the other tables react. `published` is the state that readers
-    /// see meanwhile.
+    /// see until the current batch is published.
     fn apply(
         &mut self,
         operation: Operation,
@@ -417,7 +421,7 @@ impl State {
         Ok(None)
     }
 
-    /// Runs `command`, then revises the zone with the catalog changes that it made.
+    /// Runs `command`, then records its catalog changes in the zone.
     fn with_revision<T>(
         &mut self,
         changes: &mut Changes,
@@ -428,7 +432,8 @@ impl State {
             return command(self, changes);
         }
         let before = Arc::clone(&self.catalog);
-        // Set the batch's marks aside, so that the zone sees only those of this command.
+        // Set the batch's dirty set aside, so that the zone sees only the entries that this command
+        // changes.
         let batch_marks = std::mem::take(&mut changes.catalog.dirty);
         let outcome = command(self, changes);
         let marks = std::mem::replace(&mut changes.catalog.dirty, batch_marks);
@@ -438,11 +443,12 @@ impl State {
         };
         self.zone
             .revise((&before, &self.catalog), &marks, changes.catalog.time, ctx);
-        // The DNS views are rebuilt once per batch and still need this command's marks.
+        // The DNS views are rebuilt once per batch and still need this command's dirty entries.
         changes.catalog.dirty.extend(marks);
         outcome
     }
 
+    /// Updates the tables that depend on a node after the node or one of its checks has changed.
     fn react(&mut self, event: &NodeEvent, ctx: &mut ApplyContext<'_>) {
         self.coordinates.react(event, ctx);
         for id in self.sessions.invalidated_by(event) {

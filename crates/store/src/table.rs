@@ -1,9 +1,10 @@
 //! A generic table with one value per name. It provides query indexes, watcher wake-ups and a
 //! snapshot section.
 //!
-//! Recent removals are recorded by name, as tombstones. Older ones are folded into a single index,
-//! which applies to every missing name and every prefix. Indexes therefore never go backwards, and
-//! memory stays bounded. A removal wakes only the blocking queries on that name and its prefixes.
+//! Recent removals are recorded by name, as tombstones. When old tombstones are pruned, only the
+//! highest of their indexes is retained, and it becomes the minimum index of every missing name and
+//! every prefix. Indexes therefore never go backwards, and memory stays bounded. A removal wakes
+//! only the blocking queries on that name and its prefixes.
 
 use std::io;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -39,7 +40,7 @@ pub struct Table<const NUMBER: u16, V, const MAX_TOMBSTONES: usize = 0> {
 pub struct Row<V> {
     /// The value.
     pub value: V,
-    /// Index that last changed it.
+    /// The index that last changed the value.
     pub modify_index: Index,
 }
 
@@ -101,7 +102,7 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
     /// Adds or replaces a row.
     pub(super) fn put(&mut self, name: &str, value: V, ctx: &mut ApplyContext<'_>) {
         // The new row's index supersedes its tombstone. Check first, because `remove` copies tree
-        // nodes even on a miss.
+        // nodes even if the key is absent.
         if self.tombstones.contains_key(name) {
             self.tombstones.remove(name);
         }
@@ -164,7 +165,8 @@ fn range<'a, V>(
 
 /// Returns the first string that sorts after all strings with `prefix`, if there is one.
 fn prefix_end(prefix: &str) -> Option<String> {
-    // `char::MAX` has no successor, so increment the last character before any trailing ones.
+    // `char::MAX` has no successor, so strip it from the end and increment the last remaining
+    // character.
     let mut name = prefix.trim_end_matches(char::MAX).to_owned();
     let last = name.pop()?;
     // A range of `char` skips the surrogate gap, which adding 1 would not.
@@ -261,7 +263,7 @@ mod tests {
 
     impl Value for u64 {}
 
-    /// Puts `a/1`, `a/2`, `b` and `a` at the indexes 1 to 4.
+    /// Returns a table in which `a/1`, `a/2`, `b` and `a` were written at the indexes 1 to 4.
     fn filled() -> Numbers {
         let (mut table, changed) = (Numbers::default(), &mut Vec::new());
         for (number, name) in (1..).zip(["a/1", "a/2", "b", "a"]) {
@@ -271,6 +273,7 @@ mod tests {
         table
     }
 
+    /// Removes `name` at index 9, and returns the scopes that the removal wakes.
     fn remove(table: &mut Numbers, name: &str) -> Vec<NameScope> {
         let mut changed = Vec::new();
         table.remove(

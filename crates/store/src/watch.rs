@@ -21,8 +21,8 @@ use super::change::PrefixShape;
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     lists: DashMap<Scope, Arc<WaitList>>,
-    /// The number of prefix watchers per shape. A changed name is only looked up with these prefix
-    /// lengths.
+    /// The number of prefix watchers for each table and prefix length. A changed name is only
+    /// looked up with these prefix lengths.
     shapes: Mutex<BTreeMap<PrefixShape, usize>>,
 }
 
@@ -53,8 +53,8 @@ impl Watches {
         }
     }
 
-    /// Wakes the watchers of `key` if `has_changed` returns true. It is only called if there are
-    /// watchers.
+    /// Wakes the watchers of `key` if `has_changed` returns true. `has_changed` is only called if
+    /// the key has watchers.
     pub(super) fn wake_if(&self, key: &Scope, has_changed: impl FnOnce(&Scope) -> bool) {
         // Clone the list out of the map, so that the predicate runs without the shard lock.
         let wait_list = self.lists.get(key).map(|entry| Arc::clone(&entry));
@@ -69,7 +69,7 @@ impl Watches {
         self.lists.is_empty()
     }
 
-    /// Returns all watched keys, for a change of unknown extent.
+    /// Returns all watched keys, for when it is not known which of them changed.
     pub(super) fn keys(&self) -> Vec<Scope> {
         self.lists.iter().map(|entry| entry.key().clone()).collect()
     }

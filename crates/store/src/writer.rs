@@ -1,11 +1,10 @@
-//! Applies the log and publishes the state together with its projection, the views that DNS answers
-//! from.
+//! Applies the log, and publishes the state together with the views that DNS answers from.
 //!
 //! **Invariant**: the `Writer` is not `Clone`. On a server, the Raft state machine owns it.
 //!
 //! **Invariant**: a command is applied in full or, if it is rejected, not at all.
 //!
-//! **Invariant**: a batch is published in this order: projection, state, wake-ups, outcomes. A
+//! **Invariant**: a batch is published in this order: DNS views, state, wake-ups, outcomes. A
 //! caller that has seen an outcome or an index finds at least that state in DNS and HTTP.
 
 use std::collections::HashSet;
@@ -92,7 +91,8 @@ impl Writer {
     /// Replaces the state with that of a snapshot, and wakes all watchers whose scope differs.
     ///
     /// # Errors
-    /// [`CorruptState`]: `state` is older than what is applied, or differs at the same index; nothing changed.
+    /// [`CorruptState`] if `state` is older than the applied state, or differs from it at the same
+    /// index. Nothing changed.
     pub fn install(&mut self, mut state: State) -> Result<(), CorruptState> {
         let (index, applied_index) = (state.applied, self.state.applied);
         if index < applied_index {
@@ -147,7 +147,7 @@ impl Writer {
         applied.map_err(|violation| corrupt(index, violation))
     }
 
-    /// Publishes the projection and then the state. Returns the previous state.
+    /// Publishes the DNS views and then the state. Returns the previously published state.
     fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, CorruptState> {
         let projection = &self.shared.projection;
         if let Err(violation) = self.state.project(&self.published, changes, projection) {
@@ -158,6 +158,7 @@ impl Writer {
         Ok(self.publish_state())
     }
 
+    /// Publishes the working state, and returns the previously published one.
     fn publish_state(&mut self) -> Arc<State> {
         self.published = Arc::new(self.state.clone());
         self.shared.state.swap(Arc::clone(&self.published))
@@ -176,7 +177,7 @@ impl Writer {
     }
 
     /// Wakes the watchers of changed names and of their prefixes, once each. Indexes are not
-    /// compared, because computing that of a prefix takes a scan.
+    /// compared, because computing the index of a prefix requires a scan.
     fn wake_names(&self, changed: &[NameScope]) {
         let (watches, mut woken) = (&self.shared.watches, HashSet::new());
         let shapes = watches.shapes();
@@ -187,7 +188,7 @@ impl Writer {
 }
 
 /// A state being restored at startup. Readers see an empty state until [`Recovery::finish`], so
-/// entries are modified in place and the projection is built only once.
+/// entries are modified in place and the DNS views are built only once.
 #[derive(Debug)]
 pub struct Recovery {
     writer: Writer,
@@ -228,8 +229,8 @@ fn apply_all(
     published: &State,
     changes: &mut Changes,
 ) -> Result<Outcome, InvariantViolation> {
-    // A single step is rejected before it mutates anything. Only several steps need a copy to roll
-    // back to.
+    // A single step is rejected before it mutates anything, so only a command with several steps
+    // needs a copy of the state to roll back to.
     let mutating = operations.iter().skip_while(|it| it.is_read_only());
     let steps: usize = mutating.map(Operation::step_count).sum();
     let before = (steps > 1).then(|| state.clone());

@@ -135,7 +135,7 @@ pub struct CheckDefinition {
 /// A check in the catalog. Its service name and tags come from the instance it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// Id, unique on its node.
+    /// The check's ID, unique on its node.
     pub id: CheckId,
     /// Human-readable name.
     pub name: Box<str>,

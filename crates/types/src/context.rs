@@ -19,7 +19,8 @@ pub enum Consistency {
 }
 
 /// A caller's constraints on cached responses (`?cached` with `Cache-Control`, RFC 9111 §5.2.1). As
-/// in Consul, the ages apply only to reads that no blocking query keeps up to date.
+/// in Consul, these limits do not apply to cached responses that a background blocking query keeps
+/// up to date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachePolicy {
     /// Age at which a cached response is refreshed from the servers first. `None` accepts any age.
@@ -36,8 +37,8 @@ pub struct RequestContext {
     pub token: Option<Arc<str>>,
     /// The target datacenter; `None` is the local one.
     pub datacenter: Option<Datacenter>,
-    /// The peered cluster to read from; `None` is this one. herald has no peers, so a read that
-    /// names one returns nothing.
+    /// The peered cluster to read from; `None` means the local cluster. herald has no peers, so a
+    /// read that names one returns nothing.
     pub peer: Option<Arc<str>>,
     /// How fresh the response must be.
     pub consistency: Consistency,

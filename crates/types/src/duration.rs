@@ -117,7 +117,8 @@ fn invalid(text: &str) -> DurationError {
     }
 }
 
-/// Sums the components of a string such as `1h30m`, in nanoseconds.
+/// Sums the components of a string such as `1h30m`, in nanoseconds. `unsigned` is the input without
+/// its sign, and `text` is the whole input, for error messages.
 fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
     let mut remainder = unsigned;
     let mut total = 0_u128;
@@ -149,6 +150,7 @@ fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(end)
 }
 
+/// Returns the length in nanoseconds of `unit`, which follows `number` in the input `text`.
 fn parse_unit(unit: &str, text: &str, number: &str) -> Result<u128, DurationError> {
     match unit {
         _ if number.is_empty() => Err(invalid(text)),

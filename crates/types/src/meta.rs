@@ -40,7 +40,8 @@ impl Meta {
     pub fn from_pairs(pairs: impl IntoIterator<Item = (String, String)>) -> Self {
         let boxed = |(key, value): (String, String)| (key.into(), value.into());
         let pairs: Box<[(Box<str>, Box<str>)]> = pairs.into_iter().map(boxed).collect();
-        // Fast path: pairs from the log or a snapshot, which hold millions, are already sorted.
+        // Fast path: pairs from the Raft log or a snapshot are already sorted, and a snapshot can
+        // hold millions of them.
         if pairs.is_sorted_by(|(left, _), (right, _)| left < right) {
             return Self(pairs);
         }
@@ -61,8 +62,8 @@ impl Meta {
         Ok(meta)
     }
 
-    /// Validates service metadata like [`Meta::validated`]. It never appears in DNS records, so
-    /// keys may contain anything except control characters.
+    /// Validates service metadata like [`Meta::validated`]. Service metadata never appears in DNS
+    /// records, so its keys may contain anything except control characters.
     ///
     /// # Errors
     /// The first pair that breaks a rule.

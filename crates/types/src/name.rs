@@ -92,8 +92,8 @@ fn compare_folded(left: &str, right: &str) -> Ordering {
             unequal => return unequal,
         }
     }
-    // One side has less than a word left. Compare zero-padded words; if they are equal, the shorter
-    // string is a prefix of the longer.
+    // One side has fewer than eight bytes left. Compare the next eight bytes, padded with zeros. If
+    // they are equal, the shorter string is a prefix of the longer one.
     first_word(left_rest)
         .cmp(&first_word(right_rest))
         .then_with(|| left.len().cmp(&right.len()))
@@ -120,8 +120,8 @@ fn first_word(bytes: &[u8]) -> u64 {
 
 /// Converts eight bytes to ASCII lower case and returns them as an integer that sorts the same way.
 ///
-/// Names are compared at every step of an ordered map lookup. A byte loop here took a third of the
-/// time needed to apply a change.
+/// Names are compared at every step of an ordered map lookup. With a loop over single bytes, this
+/// comparison took a third of the time needed to apply a catalog change.
 fn fold_word(bytes: [u8; 8]) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = 0x80 * ONES;
@@ -227,11 +227,11 @@ name! {
     ServiceName, "service name", validate_labels
 }
 name! {
-    /// Id of a service instance, unique on its node: 1 to 1,024 bytes of any kind.
+    /// The ID of a service instance, unique on its node: 1 to 1,024 bytes of any kind.
     ServiceId, "service id", |what, text| validate_length(what, text, MAX_ID_BYTES)
 }
 name! {
-    /// Id of a check, unique on its node: 1 to 1,024 bytes of any kind.
+    /// The ID of a check, unique on its node: 1 to 1,024 bytes of any kind.
     CheckId, "check id", |what, text| validate_length(what, text, MAX_ID_BYTES)
 }
 

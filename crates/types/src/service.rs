@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use super::{Address, Meta, PassthroughFields, ServiceId, ServiceName};
 
-/// Id and name of the service that every server registers for itself.
+/// The ID and name of the service that every server registers for itself.
 pub const SERVERS_SERVICE: &str = "consul";
 
-/// The DNS weights of an instance (RFC 2782). Its health decides which one is served.
+/// The DNS weights of an instance (RFC 2782). The instance's health decides which one is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Weights {
     /// Weight while all checks pass: 1 to 65,535.
@@ -59,13 +59,13 @@ pub type TaggedAddresses = BTreeMap<Box<str>, TaggedAddress>;
 /// A service instance as registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Id, unique on its node.
+    /// The instance's ID, unique on its node.
     pub id: ServiceId,
     /// Name under which it is looked up.
     pub name: ServiceName,
     /// Tags in registered order and spelling; lookups ignore ASCII case.
     pub tags: Arc<[Arc<str>]>,
-    /// Own address; [`Address::None`] means the node's.
+    /// The instance's own address. With [`Address::None`], it uses the address of its node.
     pub address: Address,
     /// Port, or 0 if there is none.
     pub port: u16,

@@ -58,8 +58,8 @@ impl fmt::Display for Failover {
     }
 }
 
-/// Finds the tagged address to use from other datacenters. Users set `wan`; agents add the other
-/// two tags.
+/// Finds the tagged address to use from other datacenters, by calling `find` with each WAN tag in
+/// order of preference. Users set `wan`; agents add `wan_ipv4` and `wan_ipv6`.
 pub fn find_wan_address<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
     ["wan", "wan_ipv4", "wan_ipv6"].into_iter().find_map(find)
 }
@@ -113,8 +113,9 @@ impl Service {
     }
 }
 
-/// Whether `v6` is served in addition to `wan`. It must differ from the LAN address, which agents
-/// copy into that tag automatically.
+/// Whether the `wan_ipv6` address `v6` is served in addition to the address `wan`. That requires
+/// `wan` to be an IPv4 address. `v6` must also differ from `lan`, because agents copy the LAN
+/// address into that tag automatically.
 fn is_second_address(v6: &Address, wan: &Address, lan: &Address) -> bool {
     v6 != lan && wan.ip().is_some_and(|ip| ip.is_ipv4())
 }

@@ -21,10 +21,10 @@ use herald_base::activation::InheritedSockets;
 use herald_base::clock;
 use herald_base::log::warn_if_unsupported;
 
-/// A second signal within this time counts as a duplicate, because `timeout` and terminals signal a
-/// program and then its whole process group.
+/// A second signal within this time counts as a duplicate of the first, because `timeout` and
+/// terminals send a signal to the program and then to its whole process group.
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(250);
-/// Timeout for a graceful leave. The leave's own timeouts never add up to more.
+/// Timeout for a graceful leave as a whole.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait at exit for runtime threads that do not finish by themselves.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(50);
@@ -120,7 +120,7 @@ const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     ),
 ];
 
-/// Returns the settings that those variables imply.
+/// Returns the settings that `INTERFACE_VARIABLES` imply. `variable` reads an environment variable.
 fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for (key, variables) in INTERFACE_VARIABLES {
@@ -205,7 +205,7 @@ fn publish_address(agent: &Agent) {
 enum StopRequest {
     /// Leave the cluster gracefully first.
     Leave,
-    /// Stop immediately.
+    /// Stop immediately, and exit with `code`.
     Stop {
         /// The exit code.
         code: u8,
@@ -225,9 +225,9 @@ impl StopRequest {
     }
 }
 
-/// Leaves the cluster and returns the exit code, which is 0 once the other members know. HTTP and
-/// DNS keep serving, because lookups arrive until the others have removed this agent. A second
-/// signal aborts the wait.
+/// Leaves the cluster and returns the exit code, which is 0 if the other members have been
+/// informed. HTTP and DNS keep serving meanwhile, because lookups keep arriving until the other
+/// members have removed this agent. A second signal aborts the wait.
 async fn leave_gracefully(agent: &Agent, signals: &mut Signals) -> u8 {
     print("==> Gracefully shutting down agent...\n");
     let caught_at = clock::now();

@@ -100,8 +100,9 @@ flags! {
     "enable-local-script-checks" Boolean => "enable_local_script_checks",
     /// Allow script checks, including those registered over HTTP.
     "enable-script-checks" Boolean => "enable_script_checks",
-    /// File with the gossip key from `herald keygen`, such as `@gossip.key`; or the key itself,
-    /// which all users of the machine can then read. Existing keys in `-data-dir` take precedence.
+    /// File that contains the gossip key from `herald keygen`, such as `@gossip.key`. The key
+    /// itself is also accepted, but all users of the machine can then read it. Existing keys in
+    /// `-data-dir` take precedence.
     "encrypt" Text("@path") => "encrypt",
     /// Port for HTTP; -1 disables it, 0 lets the system choose. Default 8500.
     "http-port" Number("port") => "ports.http",
@@ -110,8 +111,8 @@ flags! {
     "join" Item("address") => "start_join",
     /// Server of another datacenter to join, as with `-join`.
     "join-wan" Item("address") => "start_join_wan",
-    /// Log file, written in addition to standard output; its creation time is added to its name. A
-    /// directory means herald.log in that directory.
+    /// Log file to write in addition to standard output. The file's creation time is added to its
+    /// name. If the path is a directory, the file is herald.log in that directory.
     "log-file" Text("path") => "log_file",
     /// Size in bytes at which the log file is rotated; 0 means unlimited. Default 0.
     "log-rotate-bytes" Number("bytes") => "log_rotate_bytes",
@@ -180,7 +181,8 @@ flags! {
     /// Metadata of this node; may be repeated.
     "node-meta" Pair("key:value") => "node_meta",
 
-    // The hidden flags are for unsupported features, and may only turn them off.
+    // The hidden flags belong to unsupported Consul features. They accept only values that disable
+    // the feature.
     /// Network that may write over HTTP.
     "allow-write-http-from" Item("network") => "http_config.allow_write_http_from" hidden,
     /// Do not derive the node ID from the host, which herald never does.

@@ -69,7 +69,8 @@ impl AgentSelf {
             !peers.is_empty(),
             "The agent knows no servers: use -dns-addr"
         );
-        // This agent is one of the primaries, but would not answer at the address that is printed.
+        // Warn if this agent is one of the primaries but does not listen on the address that is
+        // printed for it.
         if listener.ip() != self.member.advertised
             && peers.iter().any(|it| it.ip() == self.member.advertised)
         {
@@ -110,8 +111,8 @@ fn validate_name(name: &str) -> Result<String> {
     parse_domain(name).map_err(|reason| anyhow!("The agent's {reason}"))
 }
 
-/// Returns the address at which other machines reach the agent, or `None` if it was queried
-/// locally.
+/// Returns the address at which other machines reach the agent, or `None` if the agent runs on this
+/// machine.
 fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     let (HttpAddress::Plain(target) | HttpAddress::Secure(target)) = http else {
         return None;

@@ -1,5 +1,5 @@
-//! `herald forward-config`: prints settings that make a resolver forward to herald, or a name
-//! server transfer its zone.
+//! `herald forward-config`: prints the settings that make a resolver forward queries to herald, or
+//! that make a secondary name server transfer herald's zone.
 //!
 //! - `agent` queries a running agent for its address and domains.
 //! - `reverse` turns networks into reverse zones.
@@ -32,10 +32,10 @@ const DEFAULT_DNS_PORT: u16 = 8600;
 /// The domain to use if neither a flag nor an agent supplies one.
 const DEFAULT_DOMAIN: &str = "consul";
 
-/// Prints settings that make a resolver forward herald's names to this agent. The first lines say
-/// which file they belong in. The resolver is one of systemd-resolved, dnsmasq, unbound, bind,
-/// coredns, knot-resolver, pdns-recursor and resolv.conf. With -secondary it prints settings for a
-/// name server that transfers the zone.
+/// Prints settings that make a resolver forward herald's names to this agent. The first lines of
+/// the output say which file the settings belong in. The resolver is one of systemd-resolved,
+/// dnsmasq, unbound, bind, coredns, knot-resolver, pdns-recursor and resolv.conf. With -secondary,
+/// the command prints settings for a name server that transfers the zone.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -53,13 +53,15 @@ pub(super) struct Options {
     #[arg(long, value_name = "network", value_parser = reverse::parse_network)]
     reverse: Vec<Network>,
     /// Secondary name server to print settings for, instead of a resolver: bind, knot, nsd or
-    /// powerdns. Its primaries are -dns-addr, or all servers on this agent's DNS port.
+    /// powerdns. It transfers the zone from the -dns-addr addresses or, by default, from all herald
+    /// servers, using the same DNS port as this agent.
     #[arg(long, value_name = "name")]
     secondary: Option<Secondary>,
     /// Name of the TSIG key, for -secondary. Default: `dns_config.transfer.key_name` of the agent.
     #[arg(long, value_name = "name", value_parser = parse_domain)]
     key_name: Option<String>,
-    /// File with that key's secret in base64. Agents never reveal the secret.
+    /// File with the base64 secret of the TSIG key, for -secondary. The secret cannot be read from
+    /// an agent.
     #[arg(long, value_name = "path")]
     key_file: Option<PathBuf>,
     /// Resolver to print settings for.

@@ -50,7 +50,7 @@ impl Primaries {
         self.servers.iter().map(write).join(separator)
     }
 
-    /// Renders the key's part with `write`, or returns an empty string if there is no key.
+    /// Calls `write` with the key's name and secret, or returns an empty string if there is no key.
     fn with_key(&self, write: impl Fn(&str, &str) -> String) -> String {
         let key = self.key.as_ref();
         key.map(|key| write(&key.name, &key.secret))

@@ -48,8 +48,8 @@ pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
     Ok(print_line(&json)?)
 }
 
-/// Writes the keys printed by `herald kv export`, one at a time. Malformed data writes nothing; a
-/// key that the agent rejects stops the import at that key.
+/// Writes the keys printed by `herald kv export`, one at a time. If the data is malformed, nothing
+/// is written. If the agent rejects a key, the import stops there.
 #[derive(Debug, clap::Parser)]
 pub(super) struct ImportOptions {
     #[command(flatten)]

@@ -27,7 +27,7 @@ pub(super) struct Options {
     /// Show all keys with this prefix, as key:value.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     recurse: bool,
-    /// Separator after which -keys truncates a name; -separator= shows full names.
+    /// With -keys, names are cut off after this separator. An empty separator shows the full names.
     #[arg(long, value_name = "text", default_value = "/")]
     separator: String,
     /// The key, or the prefix.

@@ -9,8 +9,8 @@ use crate::cli::{Exit, block_on, flags};
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
 
-/// Writes a value to a key. The value may start with a dash; if it looks like a flag, put two
-/// dashes before it.
+/// Writes a value to a key. The value may start with a dash. If it could be mistaken for a flag,
+/// pass two dashes as a separate argument before it.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
@@ -22,8 +22,8 @@ pub(super) struct Options {
     /// Decode the value from base64.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     base64: bool,
-    /// Write only if the key's modify index equals -modify-index; without that flag, only if the
-    /// key does not exist.
+    /// Write only if the key's modify index equals -modify-index. Without -modify-index, write only
+    /// if the key does not exist.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     cas: bool,
     /// Number to store with the key, for use by clients.
@@ -32,7 +32,7 @@ pub(super) struct Options {
     /// Expected modify index of the key, for -cas.
     #[arg(long, value_name = "index", default_value_t = 0)]
     modify_index: u64,
-    /// Write only if -session holds the key's lock, and release it.
+    /// Write only if -session holds the key's lock, and release the lock.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     release: bool,
     /// Session for -acquire and -release.

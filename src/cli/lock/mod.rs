@@ -3,8 +3,8 @@
 //! `protocol` implements the lock on KV entries.
 //!
 //! **Invariant**: the program starts after the lock is acquired, and has exited before the lock is
-//! released. It is stopped one TTL after the last renewal; servers keep a session for twice as
-//! long.
+//! released. If the session cannot be renewed, the program is stopped one TTL after the last
+//! renewal. The servers keep the session for twice the TTL, so nobody else holds the lock yet.
 
 mod protocol;
 
@@ -38,7 +38,8 @@ const TTL: Duration = Duration::from_secs(15);
 const ACQUISITION_FAILED: &str = "Lock acquisition failed";
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: |signal| matches!(signal, Signal::SIGINT | Signal::SIGTERM),
-    // A suspended command would stop renewing its session, yet its program would resume on `fg`.
+    // If this command were suspended, it would stop renewing its session, yet `fg` would resume the
+    // program as if it still held the lock.
     may_suspend: false,
 };
 
@@ -56,8 +57,8 @@ pub(super) struct Options {
     /// Exit with 2 if the program fails or is killed. Otherwise its failure is only reported.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     child_exit_code: bool,
-    /// Number of times to retry a failed read of the held lock, one second apart, before it counts
-    /// as lost.
+    /// Number of retries, one second apart, if monitoring the lock fails. After that the lock is
+    /// considered lost.
     #[arg(long, value_name = "count", default_value_t = 3)]
     monitor_retry: i64,
     /// Maximum number of concurrent holders. Above 1 the lock is a semaphore; all contenders must
@@ -233,8 +234,8 @@ impl Job<'_> {
         program.with_context(|| format!("exec: {:?}", words[0]))
     }
 
-    /// Terminates the program after a failure (title and error), or after an interrupt if `failure`
-    /// is `None`.
+    /// Terminates the program, and returns whether it exited successfully. `failure` holds the
+    /// title and the error to report, or is `None` after an interrupt.
     async fn stop(&self, mut program: ForegroundProcess, failure: Option<(&str, Error)>) -> bool {
         // Signal first: printing to a full pipe could block and keep the program alive.
         let termination = program.terminate().await;

@@ -1,9 +1,9 @@
 //! Locks and semaphores on KV entries, in the layout of Consul's Go client library.
 //!
 //! A lock is the key `PREFIX/.lock`, acquired by a session. A semaphore stores its limit and
-//! holders in that key as JSON, changed only by check-and-set. Each contender also acquires
-//! `PREFIX/SESSION`, which is deleted with its session: a holder without that key is dead and does
-//! not count.
+//! holders in that key as JSON, and changes it only by check-and-set. Each contender for a
+//! semaphore also acquires the key `PREFIX/SESSION`, which is deleted together with the session. A
+//! listed holder whose key is missing is dead and does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -25,7 +25,8 @@ const SEMAPHORE_FLAGS: u64 = 16_210_313_421_097_356_768;
 const BLOCKING_WAIT: Duration = Duration::from_secs(15);
 /// Delay after a failed read, and between attempts during a lock-delay.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum attempts to release a contended semaphore. Destroying the session also frees the slot.
+/// Maximum attempts to release a contended semaphore. If all fail, the slot is freed when the
+/// session is destroyed.
 const MAX_RELEASE_ATTEMPTS: usize = 16;
 
 /// One session's handle on a lock, or on a semaphore if the limit is above 1.

@@ -43,7 +43,7 @@ struct ListOptions {
     read: ReadFlags,
 }
 
-/// Removes a server from the Raft configuration. Run this against the leader.
+/// Removes a server from the Raft configuration. The agent that you connect to must be the leader.
 #[derive(Debug, clap::Parser)]
 struct RemoveOptions {
     #[command(flatten)]

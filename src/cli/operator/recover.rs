@@ -11,17 +11,20 @@ use super::super::{Exit, block_on, flags, print};
 use crate::agent::{RecoverError, StoppedServer};
 use crate::config::raft_directory;
 
-/// Recovers a cluster that has permanently lost a majority of its servers. Operates on the data
-/// directory of a stopped server. Without -keep it changes nothing and reports this server's state.
-/// With -keep=ID, that server continues alone with its data when it next starts; on every other
-/// server the same command moves the old log aside, so that it joins as a new server.
+/// Recovers a cluster that has permanently lost a majority of its servers. The command operates on
+/// the data directory of a stopped server. Without -keep it changes nothing and reports this
+/// server's state.
+///
+/// To recover, run it with the same -keep=ID on every remaining server. The server with that ID
+/// keeps its data and restarts as a single-server cluster. On the other servers, the command moves
+/// the old Raft log aside, so that they join as new servers.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Data directory of the server, which must be stopped.
     #[arg(long, value_name = "path")]
     data_dir: Option<PathBuf>,
-    /// ID of the one server whose data to keep. One is enough: the server with the highest term,
-    /// and among those the highest index, has everything that the others have.
+    /// ID of the one server whose data to keep. Choose the server with the highest term and, on a
+    /// tie, the highest index; it has everything that the others have.
     #[arg(long, value_name = "id")]
     keep: Vec<NodeId>,
 }

@@ -136,8 +136,8 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
     outcome
 }
 
-/// Returns the end of the error message for an `unknown` ID. `registered` holds the agent's
-/// services by ID.
+/// Returns the hint that ends the error message for the ID `unknown`. `registered` holds the
+/// agent's services by ID.
 fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
     // A common error is to give the service name instead of an instance ID.
@@ -296,7 +296,8 @@ fn service_for_api(service: Value) -> Value {
             value => target.push(check_for_api(value)),
         }
     }
-    // `checks` is numbered before `check`, as in the agent.
+    // The entries of `checks` come before that of `check`, so that they get the same numbered IDs
+    // as in the agent's own files.
     checks.append(&mut trailing_checks);
     if !checks.is_empty() {
         translated.insert("checks".to_owned(), Value::Array(checks));
@@ -334,7 +335,7 @@ fn check_for_api(check: Value) -> Value {
         let key = key.replace('_', "").to_ascii_lowercase();
         match key.as_str() {
             "id" => ("checkid".to_owned(), unwrap_single(value)),
-            // Real lists, which must stay lists even with one element.
+            // The API expects lists here, even if they have only one element.
             "args" | "scriptargs" => (key, value),
             _ => (key, unwrap_single(value)),
         }

@@ -1,10 +1,15 @@
 //! Parses HCL version 1, as Consul's users write it, into the same tree as JSON.
 //!
-//! Blocks and assigned objects are equivalent. A repeated block merges into the first, member by
-//! member. Lists are concatenated, and so are repeated `service`, `services`, `check` and `checks`
-//! blocks, whose label is their name. For any other repeated key the last value wins. Labels of
-//! other blocks become keys of nested objects. Items may share a line, with or without commas.
-//! `${…}` is left as it is. Input that starts with `{` is parsed as JSON.
+//! Blocks and assigned objects are equivalent. If a key is repeated:
+//!
+//! - Blocks are merged member by member.
+//! - Lists are concatenated.
+//! - `service`, `services`, `check` and `checks` blocks are collected into a list.
+//! - For any other value, the last one wins.
+//!
+//! The label of a service or check block is its name. Labels of other blocks become keys of nested
+//! objects. Items may share a line, with or without commas. `${…}` is left as it is. Input that
+//! starts with `{` is parsed as JSON.
 
 mod scan;
 
@@ -180,7 +185,7 @@ impl Parser<'_> {
             Token::Word(word) if word == "true" => Value::Boolean(true),
             Token::Word(word) if word == "false" => Value::Boolean(false),
             Token::Word(word) => {
-                // A long word may be a secret.
+                // Do not print a long word, because it may be a secret.
                 let word = if word.len() < 16 { &word } else { "the value" };
                 let message = format!("{word} must be quoted");
                 return Err(self.problem(line, message));

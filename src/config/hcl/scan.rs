@@ -214,8 +214,8 @@ impl<'a> Scanner<'a> {
         digits
     }
 
-    /// Scans a heredoc, from `<<MARK` to a line that is `MARK`. `<<-MARK` strips the closing line's
-    /// indentation if all other lines share it.
+    /// Scans a heredoc, from `<<MARK` to a line that is `MARK`. With `<<-MARK`, the indentation of
+    /// the closing line is removed from every line, provided that they all start with it.
     fn heredoc(&mut self, line: usize) -> Result<String, ScanError> {
         let opener = self.take_while(|ch| ch != '\n');
         self.next();

@@ -223,8 +223,8 @@ fn number(text: &str) -> Result<usize, String> {
     text.parse().map_err(|_| format!("{text} is not a count"))
 }
 
-/// Returns the private or public addresses that others can reach, ordered by default route first,
-/// then IPv4 before IPv6, then larger network.
+/// Returns the private or the public addresses that other machines can reach. The interface of the
+/// default route comes first, then IPv4 before IPv6, then larger networks before smaller ones.
 fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
     let matches = |iface: &&Interface| {
         iface.has_flag(InterfaceFlags::IFF_UP)
@@ -239,8 +239,8 @@ fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
     selection
 }
 
-/// Returns the addresses of interfaces whose name matches, ordered by IPv4 before IPv6, then larger
-/// network.
+/// Returns the addresses of the interfaces whose name matches `pattern`. IPv4 comes before IPv6,
+/// then larger networks before smaller ones.
 fn matching_interfaces(all: &[Interface], pattern: &str) -> Result<Vec<Interface>, String> {
     let pattern = compile_regex(pattern)?;
     let matches = |iface: &&Interface| pattern.is_match(&iface.name);

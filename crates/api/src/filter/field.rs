@@ -80,8 +80,9 @@ pub enum RowKind {
     Member,
 }
 
-/// Declares the fields of a row, each with its variant, selector, `FieldType` and value. With
-/// variants, reading a field is one `match`, which can be inlined, unlike a function pointer.
+/// Declares the fields of a row, each with its enum variant, selector, `FieldType` and value.
+/// Fields are identified by enum variants rather than function pointers, so that reading one is a
+/// single `match` that the compiler can inline.
 macro_rules! fields {
     ($kind:ident: $fields:ident of $row:ident: $type:ident {
         $($field:ident $name:literal: $holds:ident = $value:expr,)*

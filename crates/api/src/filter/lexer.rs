@@ -255,6 +255,7 @@ impl<'a> Lexer<'a> {
         self.text.get(self.position.offset..)?.chars().next()
     }
 
+    /// Consumes and returns the next character.
     fn bump(&mut self) -> Option<char> {
         let ch = self.peek()?;
         if ch == '\n' {

@@ -51,6 +51,7 @@ struct Parser<'a> {
     lexer: Lexer<'a>,
     token: Token,
     position: Position,
+    /// Number of conditions parsed so far.
     conditions: usize,
 }
 

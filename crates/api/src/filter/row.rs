@@ -14,8 +14,8 @@ use herald_types::{
 pub enum Value<'a> {
     /// A string.
     String(&'a str),
-    /// An address or ID formatted inline. The longest is an IPv6 address with an embedded IPv4
-    /// address.
+    /// An IP address or node ID, formatted without allocating. The capacity fits the longest such
+    /// value, an IPv6 address with an embedded IPv4 address.
     Inline(InlineString<45>),
     /// A number.
     Number(i64),
@@ -31,7 +31,7 @@ pub enum Value<'a> {
     Addresses(&'a BTreeMap<Box<str>, Address>),
     /// Addresses with ports by label.
     TaggedAddresses(&'a TaggedAddresses),
-    /// A list of which filters can only test whether it is empty.
+    /// A list whose elements are not available. A filter can only test whether it is empty.
     List {
         /// Whether the list is empty.
         is_empty: bool,

@@ -1,6 +1,7 @@
 //! The syntax tree of a filter, before its selectors are resolved.
 
-/// An expression over conditions of type `C`. A group in parentheses stays a node of its own.
+/// An expression over conditions of type `C`. A group in parentheses is not flattened into its
+/// parent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Expression<C = Condition> {
     /// Joined by `and`: two or more.

@@ -33,8 +33,9 @@ impl<'a> CatalogSubset<'a> {
 }
 
 impl Forwarder {
-    /// Fetches the whole catalog, blocking on the index of its services and nodes. Checks change
-    /// too often to refetch everything each time, so they count only if the read depends on them.
+    /// Fetches the whole catalog. As a blocking query, waits for a change of its services or nodes.
+    /// Checks change too often to refetch everything each time, so a change of a check ends the
+    /// wait only if `watches_checks` is set.
     pub(crate) async fn fetch_all_instances(
         &self,
         context: &RequestContext,
@@ -52,7 +53,7 @@ impl Forwarder {
         // Block until any one list changes, then read the other indexes without blocking.
         let (first, position, _) = select_all(queries).await;
         let mut index = first?;
-        // That list's index is already known.
+        // The index of the list that responded first is already known.
         methods.remove(position);
         for other in methods {
             index = index.max(self.fetch_index(&non_blocking, other).await?);

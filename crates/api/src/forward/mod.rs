@@ -1,14 +1,14 @@
 //! Forwards calls from a client agent to its servers, and from a server to a remote datacenter. A
-//! forwarded read retains its selectors.
+//! read is forwarded with its filter and other selection options.
 //!
-//! This module decides when to retry; `servers` holds the connections. `catalog_fetch` and
-//! `view_fetch` turn responses into catalog fragments, for the agent's own components and for DNS
-//! respectively.
+//! This module decides when to retry; `servers` holds the connections. `catalog_fetch` builds a
+//! partial catalog from responses for the agent's own components, and `view_fetch` does the same
+//! for DNS.
 //!
 //! **Invariant**: a read is retried on another server when its connection breaks. A write is
 //! retried only if nothing was sent or no leader accepted it.
 //!
-//! **Invariant**: a response carries the servers' index.
+//! **Invariant**: the index of a forwarded response is the one that the server reported.
 //!
 //! Source: calls observed from Consul agents.
 
@@ -64,7 +64,7 @@ impl Forwarder {
         }
     }
 
-    /// Makes this the source for the views of a remote datacenter.
+    /// Sets the remote datacenter that views read from when they use this forwarder.
     pub(super) fn with_view_datacenter(self, datacenter: Datacenter) -> Self {
         Self {
             view_datacenter: Some(datacenter),
@@ -95,8 +95,8 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
-        // Blocking queries hold a permit for minutes, so they have their own callers and cannot
-        // starve short calls.
+        // A blocking query holds a stream permit for minutes. Blocking queries therefore use a
+        // separate `Caller`, with its own permits, so that they cannot starve short calls.
         let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
             Some(_) if is_stale => (&servers.blocking_queries, self.config.wait_time(context)),
             Some(_) => (
@@ -105,12 +105,13 @@ impl Forwarder {
             ),
             None => (&servers.calls, Duration::ZERO),
         };
-        // Note the server before the call, because the rotation may change during the wait.
+        // Look up the target server before the call, because the order of the servers may change
+        // during the wait.
         let target = servers.rotation.first();
         let response = self
             .send_hedged(caller, context, wait, method, request)
             .await?;
-        // A server without a leader sees no changes, so send the caller's next query elsewhere.
+        // A server without a leader sees no changes, so make the next query go to another server.
         if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
             && servers.path != ServerPath::Relayed
             && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
@@ -155,7 +156,7 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let mut header = WriteHeader::new(context, self.config.target_datacenter(context));
-        // The mark stops the receiver from forwarding the call across the WAN a second time.
+        // This flag stops the receiver from forwarding the call across the WAN a second time.
         header.crossed_wan = self.servers.path == ServerPath::Wan;
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
@@ -201,7 +202,8 @@ impl Forwarder {
         }
     }
 
-    /// Sends a read, and retries on the next server whenever the connection breaks.
+    /// Sends a read, and retries on the next server whenever the connection breaks. `wait` is how
+    /// long the query may block, and `limit` is the timeout on top of that.
     async fn send_with_retries(
         &self,
         caller: &Caller,
@@ -211,7 +213,7 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let wait_deadline = clock::now() + wait;
-        // Servers add up to a sixteenth of jitter.
+        // Servers add a jitter of up to 1/16 of the wait.
         let deadline = wait_deadline + wait / 16 + limit;
         let request = || {
             // Each attempt gets the remainder of the wait.
@@ -224,8 +226,8 @@ impl Forwarder {
         let (mut retries, mut budget) = (RetryBudget::default(), limit);
         let servers = self.servers.len();
         loop {
-            // A read that is not stale must fail quickly without a reachable server, because lock
-            // holders rely on it.
+            // If no server is reachable, a read that is not stale must fail quickly. Lock holders
+            // rely on such reads to learn that they may have lost their lock.
             if context.consistency != Consistency::Stale {
                 self.servers.calls.ensure_reachable().await?;
             }
@@ -238,8 +240,8 @@ impl Forwarder {
                 {
                     tracing::debug!("retrying {method}: {error}");
                 }
-                // The remote server could not reach its leader. Try another after a short delay, by
-                // which time there may be a new one.
+                // The remote server could not reach its leader. Try another server after a short
+                // delay, by which time a new leader may have been elected.
                 Err(CallerError::Call(CallError::Remote(message)))
                     if self.servers.path == ServerPath::Wan
                         && is_forwarding_failure(&message)

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Maximum duration of a run of broken connections. Together with a subsequent wait for a leader,
-/// it stays below the default lock-delay of 15 s.
+/// How long a read is retried, counted from its first broken connection. This time plus a
+/// subsequent wait for a leader stays below the default lock-delay of 15 s.
 const MAX_RETRY_WINDOW: Duration = Duration::from_secs(5);
-/// A call that lasts longer than this was blocking on a healthy server: a leaderless server fails a
-/// call after 7 s, and an unresponsive one after 2 s.
+/// A call that lasts longer than this was blocking on a healthy server. A call to a server without
+/// a leader fails after 7 s, and a call to an unresponsive server after 2 s.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
 /// Counts the broken connections of one read since it last reached a healthy server.
@@ -19,8 +19,8 @@ pub(super) struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// Records a call that was `sent_at` and failed `now`. Returns whether to try another of the
-    /// `servers`.
+    /// Records a call that was sent at `sent_at` and has failed at `now`. Returns whether to retry
+    /// on another server. `servers` is the number of servers.
     pub(super) fn should_retry(&mut self, servers: usize, sent_at: Instant, now: Instant) -> bool {
         // The earlier failures belong to a past outage, so start counting again.
         if now > sent_at + HEALTHY_AFTER {

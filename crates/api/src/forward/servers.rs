@@ -16,9 +16,10 @@ use herald_types::{Consistency, Datacenter};
 
 /// Maximum number of concurrent blocking queries that keep views up to date.
 const MAX_VIEW_WATCHES: usize = 1_024;
-/// The same limit for a client agent's views of all remote datacenters together.
+/// Like `MAX_VIEW_WATCHES`, but for a client agent's views of all remote datacenters together.
 const MAX_RELAYED_VIEW_WATCHES: usize = 2_000;
-/// Maximum number of blocking queries per remote server. A server accepts 4,096 streams on one mux.
+/// Maximum number of blocking queries per remote server. A server accepts 4,096 streams on one
+/// yamux connection.
 const MAX_WAN_BLOCKING_QUERIES: usize = 2_800;
 /// Timeout for connecting to a server in a remote datacenter.
 const WAN_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ const WAN_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a datacenter counts as unreachable after a call has failed on all of its servers.
 const UNREACHABLE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How calls get from this agent to the state that answers them.
+/// Where the servers are, and whether they answer calls themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ServerPath {
     /// The servers are in this datacenter and hold the state.
@@ -42,20 +43,21 @@ pub(super) enum ServerPath {
 #[derive(Clone, Debug)]
 pub struct Servers {
     pub(super) path: ServerPath,
+    /// The servers' addresses, in the order in which they are tried.
     pub(super) rotation: Arc<Rotation>,
     /// For non-blocking calls.
     pub(super) calls: Caller,
-    /// For blocking queries, which hold their permits for a long time.
+    /// For blocking queries, which hold their stream permits for a long time.
     pub(super) blocking_queries: Caller,
-    /// For blocking queries that are not stale. Shares the same permits.
+    /// For blocking queries that are not stale. Shares its permits with `blocking_queries`.
     pub(super) consistent_blocking_queries: Caller,
-    /// For the blocking queries that keep views up to date. There can be very many, and they must
-    /// not delay clients' queries.
+    /// For the blocking queries that keep views up to date. These can be very numerous, and must
+    /// not delay the queries of API clients.
     pub(super) view_watches: Caller,
     /// The earliest time to send a heartbeat, or `None` if the servers do not support them.
     pub(super) heartbeats_from: Arc<ArcSwapOption<Instant>>,
     has_consul: Arc<AtomicBool>,
-    /// The last read that failed on all servers.
+    /// The time and consistency mode of the last read that failed on all servers.
     last_failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
 }
 
@@ -87,8 +89,9 @@ impl Servers {
         )
     }
 
-    /// Returns a handle to the same servers for calls that they relay. It has its own permits, so
-    /// that an unresponsive datacenter cannot delay local calls.
+    /// Returns a handle to the same servers, for calls that they relay to other datacenters. The
+    /// handle has its own stream permits, so that an unresponsive datacenter cannot delay local
+    /// calls.
     pub(crate) fn as_relays(&self) -> Self {
         Self {
             has_consul: Arc::clone(&self.has_consul),
@@ -100,8 +103,8 @@ impl Servers {
         }
     }
 
-    /// Builds the callers on one pool. They share one mux per server, because servers limit
-    /// connections per address.
+    /// Builds all callers on one pool. They share one yamux connection per server, because servers
+    /// limit the connections per client address.
     fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath) -> Self {
         let default_limit = pool.max_streams();
         let (rotate_policy, max_blocking_queries, max_view_watches) = match path {
@@ -139,9 +142,9 @@ impl Servers {
         }
     }
 
-    /// Sets the live and the failed servers as gossip reports them, and aborts calls waiting on a
-    /// failed one. Failed servers of a remote datacenter are still tried last, because gossip takes
-    /// up to a minute to notice their return.
+    /// Sets the live and the failed servers as gossip reports them, and aborts calls that are
+    /// waiting on a failed server. In a remote datacenter, failed servers are still tried, after
+    /// the live ones, because gossip takes up to a minute to notice that they are back.
     pub fn set(&self, servers: &[SocketAddr], failed: &[SocketAddr]) {
         if self.path == ServerPath::Wan {
             self.rotation.set(&[servers, failed].concat());
@@ -172,8 +175,8 @@ impl Servers {
             .store(Some((clock::now(), consistency).into()));
     }
 
-    /// Returns whether a comparable read failed recently. Servers without a leader still answer
-    /// stale reads.
+    /// Returns whether a recent failure on all servers suggests that a read with this consistency
+    /// would fail too. Servers without a leader fail other reads, but still answer stale ones.
     pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
         self.last_failure
             .load()
@@ -196,8 +199,8 @@ impl Servers {
         self.len() == 0
     }
 
-    /// Starts a task that returns to the preferred server every few minutes, so that agents stay
-    /// balanced across servers.
+    /// Starts a task that switches back to this agent's preferred server every few minutes, so that
+    /// agents stay balanced across the servers.
     pub fn start_rebalancing(&self, tasks: &Tasks) {
         self.calls.spawn_rebalancer(tasks);
     }

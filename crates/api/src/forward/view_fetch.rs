@@ -22,7 +22,8 @@ use crate::wire::{
 };
 use crate::{MethodError, Read as _, ReadMeta};
 
-/// How long to suspend heartbeats after a server rejects one, as earlier herald releases do.
+/// How long to suspend heartbeats after a server has rejected one. Older herald versions do not
+/// support heartbeats.
 const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
 
 impl ViewSource for Forwarder {
@@ -44,7 +45,8 @@ impl ViewSource for Forwarder {
     }
 
     fn take_server_changed(&self) -> bool {
-        // Leave the flag for the views of the local datacenter to consume.
+        // Relayed calls share their server list with local calls. Leave the flag set, so that the
+        // views of the local datacenter see it.
         self.servers.path != ServerPath::Relayed && self.servers.rotation.take_first_changed()
     }
 
@@ -91,8 +93,7 @@ impl Forwarder {
                 Ok(empty_update(decode(&body)?)
                     .with_content(Some(ViewContent::Response(body.into()))))
             }
-            // The token or the prepared query was deleted, and the cached response must not outlive
-            // it.
+            // The token or the prepared query was deleted, so remove the cached response too.
             Err(error)
                 if options.is_watch
                     && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
@@ -143,9 +144,9 @@ impl Forwarder {
         Ok(update.with_content(node.map(ViewContent::Node)))
     }
 
-    /// Finds the owner of an address: the first node by name, or else a service with an instance at
-    /// that address. The servers filter, so that their whole catalog is not transferred. Never
-    /// blocks.
+    /// Finds the owner of an address: the first node, in name order, that has the address, or else
+    /// a service with an instance at that address. The request has a filter, so that the servers do
+    /// not send their whole catalog. It is never a blocking query.
     async fn fetch_address_owner(
         &self,
         ip: IpAddr,
@@ -174,6 +175,8 @@ impl Forwarder {
         Ok(update.with_content(owner.map(ViewContent::Owner)))
     }
 
+    /// Sends a read. Returns its rows as a partial catalog, and its metadata as an update without
+    /// content.
     async fn fetch_rows(
         &self,
         method: &str,
@@ -207,7 +210,8 @@ impl Forwarder {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
-        // Watches have their own permits, so that they cannot delay first lookups.
+        // Watches have their own stream permits, so that they cannot delay the initial fetch of a
+        // name.
         let (caller, wait) = if options.is_watch {
             (&self.servers.view_watches, options.wait)
         } else {

@@ -76,8 +76,8 @@ impl Read for ListNodes {
 
 /// Maps each service to its distinct tags. The order of the services rotates with each change.
 ///
-/// A filter applies to the rows of [`ServiceNodes`], and selects the services and tags of matching
-/// instances.
+/// A filter is evaluated against each instance, with the selectors of [`ServiceNodes`]. The result
+/// then contains only the services and tags of the matching instances.
 #[derive(Debug)]
 pub struct ListServices(Selection);
 
@@ -103,8 +103,8 @@ impl Read for ListServices {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        // Without a selection on instances, use the tags that the catalog already tracks per
-        // service.
+        // If the request does not filter instances, use the tags that the catalog already tracks
+        // for each service.
         let services: Vec<(_, Vec<_>)> = if self.0.depends_on_instances() {
             let services = self.0.matching_service_tags(state, datacenter).into_iter();
             services
@@ -184,7 +184,8 @@ impl Read for ServiceNodes {
             Some(_) => ServiceSelector::with_optional_name(request, RowKind::Catalog)?,
             None => ServiceSelector::new(request, RowKind::Catalog)?,
         };
-        // Mesh requests must match nothing, so they ignore the address too.
+        // herald has no service mesh, so a request for proxies or gateways must match nothing, even
+        // if it has an address.
         let address = address
             .filter(|_| !service.in_mesh)
             .map(|text| Address::from_text(text));

@@ -1,5 +1,5 @@
-//! `Internal.Failovers`: lists the services that fail over, and their target datacenters, for
-//! client agents.
+//! `Internal.Failovers`: tells client agents which services have a failover policy, and to which
+//! datacenters they fail over.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::methods::redact::can_read_service;
 use crate::wire::{DatacenterRequest, ServiceRequest, Text, record};
 use crate::{Api, HealthFilter, MethodError, TokenPermissions};
 
-/// Timeout for one datacenter, the same as in DNS.
+/// How long to wait for one datacenter. DNS failover uses the same timeout.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 record! {
@@ -24,7 +24,7 @@ record! {
     FailoverRecord<'a> {
         "Name" name: Text<'a>,
         "Datacenters" datacenters: Text<'a>,
-        // The first of them that has an eligible instance. Set only in the overview.
+        // The first of these datacenters with an eligible instance. Set only in the overview.
         "AnsweredBy" answered_by: String [later] => omit_zero,
     }
 }
@@ -61,8 +61,8 @@ impl Api {
                 for datacenter in datacenters.collect::<Vec<Datacenter>>() {
                     reads.push(self.probe_datacenter(caller, &name.name, datacenter));
                 }
-                // `join_all` preserves order, so this is the first in policy order, not the
-                // fastest.
+                // `join_all` preserves the order, so this is the first datacenter in the policy
+                // that has an instance, not the first to respond.
                 let first = join_all(reads).await.into_iter().flatten().next();
                 name.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
             });

@@ -16,9 +16,10 @@ use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, St
 #[derive(Debug)]
 pub struct ServiceNodes {
     service: ServiceSelector,
-    /// Whether the caller is a herald agent. If so, instances on unreachable nodes are returned
-    /// flagged as unreachable, and each instance with the time of its fault. Other callers get
-    /// those instances only if no other instance is passing.
+    /// Whether to return the instances on unreachable nodes, which herald agents request. If so,
+    /// those instances are flagged, and each unhealthy instance reports when its worst check
+    /// entered its status. Otherwise, instances on unreachable nodes are returned only if no other
+    /// instance is passing.
     marks_unreachable: bool,
 }
 
@@ -61,7 +62,8 @@ impl Read for ServiceNodes {
                 selection.matches_with_health(node, instance) && selection.matches_row(&row)
             })
         };
-        // Whether to hide depends on all matching instances, so iterate over them twice.
+        // Whether unreachable nodes are hidden depends on all matching instances, so this takes two
+        // passes over them.
         let hides_unreachable = !self.marks_unreachable && should_hide_unreachable(state, rows());
         let visible = rows().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
         let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
@@ -171,6 +173,7 @@ impl Read for ServiceChecks {
 /// Lists the checks with a given status, or all checks for `any`. An unknown status matches none.
 #[derive(Debug)]
 pub struct ChecksInState {
+    /// `Ok(None)` selects all checks, and an error selects none.
     status: Result<Option<Status>, StatusError>,
     selection: Selection,
 }
@@ -197,7 +200,7 @@ impl Read for ChecksInState {
     }
 
     fn estimated_rows(&self, _: &State) -> usize {
-        // An unknown status matches nothing; any other scans all checks.
+        // An unknown status matches nothing. A valid status requires a scan of all checks.
         if self.status.is_err() { 0 } else { usize::MAX }
     }
 

@@ -1,5 +1,5 @@
-//! The method table. Each group of methods has a module; `unsupported` answers for methods that
-//! herald does not implement.
+//! The table of RPC methods. Each group of methods, such as `Catalog.*`, has a module. The
+//! `unsupported` module returns the errors for methods that herald does not implement.
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
@@ -90,7 +90,8 @@ const METHODS: &[MethodEntry] = &[
     lookup::<status::Peers>(),
     lookup::<status::Voters>(),
     lookup::<status::Stats>(),
-    // These neither return nor change replicated state, and call the authorizer themselves.
+    // These two methods neither return nor change replicated state. They call the authorizer
+    // themselves.
     (HEARTBEAT, |service, call| {
         Box::pin(status::heartbeat(service, call))
     }),
@@ -99,7 +100,7 @@ const METHODS: &[MethodEntry] = &[
     }),
 ];
 
-/// Starts the background tasks of the method groups on the agent of `node`.
+/// Starts the background tasks for coordinates and sessions. `node` is this agent's node name.
 pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);

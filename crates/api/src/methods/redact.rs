@@ -1,5 +1,5 @@
-//! Redacts catalog rows by the caller's permissions, and translates their addresses for other
-//! datacenters.
+//! Removes from catalog rows what the caller may not read, and replaces their addresses with WAN
+//! addresses for callers in other datacenters.
 
 use herald_types::find_wan_address;
 
@@ -71,7 +71,7 @@ impl Row for CheckServiceNode<'_> {
     }
 }
 
-/// Services with their tags.
+/// The response of `Catalog.ListServices`: service names with their tags.
 impl Row for Map<'_, Vec<Text<'_>>> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         self.0

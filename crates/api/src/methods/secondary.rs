@@ -1,7 +1,8 @@
 //! Answers the replication calls of a Consul secondary datacenter. herald has nothing to replicate.
 //!
-//! After an error, the secondary's leader retries forever and logs each failure. An empty list
-//! stops that.
+//! If such a call fails, the secondary's leader retries it forever and logs each failure. Returning
+//! an empty list prevents that.
+//!
 //! Source: `tests/vectors/wan/secondary.json`.
 
 use herald_base::msgpack::Writer;
@@ -15,7 +16,8 @@ use crate::{MethodError, Resource};
 /// The write with which a secondary reports its mesh gateways. It names no datacenter.
 const APPLY: &str = "FederationState.Apply";
 
-/// The replication reads, each with the key of its list. Config entries use their own encoding.
+/// The replication reads, each with the response field that holds its list. Config entries have no
+/// such field, because they use their own encoding.
 const LISTS: [(&str, Option<&str>); 7] = [
     ("FederationState.List", Some("States")),
     ("ConfigEntry.ListAll", None),
@@ -53,7 +55,8 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
     )
 }
 
-/// Returns an empty list. A blocking query gets it when its wait times out.
+/// Returns an empty list under the response field `key`. A blocking query first waits for its
+/// timeout.
 async fn empty_list(
     service: &RpcService,
     context: &RequestContext,
@@ -64,7 +67,8 @@ async fn empty_list(
     let (_, meta) = service.api.server()?.blocking_query(context, &[]).await?;
     let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
     let Some(key) = key else {
-        // A single byte string: the number of entries, followed by the other fields.
+        // Consul encodes a list of config entries as a single byte string: the number of entries,
+        // followed by the query metadata.
         return Ok(encode(&[encode(&0_u64), encode(&meta)].concat().as_slice()));
     };
     let mut writer = Writer::old(&mut list);

@@ -1,4 +1,4 @@
-//! Validated requests shared by several reads: for one service and for one node.
+//! Validated requests that several reads share: a request for one service, and one for one node.
 
 use herald_store::State;
 use herald_store::catalog::{Instance, NodeEntry, WatchKey};
@@ -43,7 +43,7 @@ impl ServiceSelector {
             tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
             tag => std::slice::from_ref(tag),
         };
-        // As in Consul, tags count only if `TagFilter` is set.
+        // As in Consul, the tags are ignored unless `TagFilter` is set.
         let tags = tags
             .iter()
             .filter(|tag| request.tag_filter && !tag.is_empty());
@@ -57,6 +57,8 @@ impl ServiceSelector {
         })
     }
 
+    /// Returns the watch key that `to_key` builds from the service name. If no instance can match,
+    /// returns the key of the service list, because every read needs a scope for its index.
     pub(super) fn watch_key(&self, to_key: fn(ServiceName) -> WatchKey) -> WatchKey {
         self.name.clone().map_or(WatchKey::Services, to_key)
     }
@@ -89,7 +91,8 @@ pub(super) struct NodeSelector {
 impl NodeSelector {
     pub(super) fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
         let selection = Selection::new(&request.options, RowKind::Service)?;
-        // Only rejects an empty string; the value may be a node ID instead of a name.
+        // Call this only to reject an empty string. The value need not be a valid name, since it
+        // may be a node ID.
         node_name(request)?;
         Ok(Self {
             name_or_id: request.node.to_string(),
@@ -116,7 +119,7 @@ impl NodeSelector {
     }
 }
 
-/// Returns the node name that a request must carry, or `None` if it is not a valid name.
+/// Returns the request's node name, or `None` if it is not a valid name. Fails if it is empty.
 pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, MethodError> {
     if request.node.is_empty() {
         return Err(MethodError::invalid("Must provide node"));

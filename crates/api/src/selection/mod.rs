@@ -24,7 +24,8 @@ pub enum HealthFilter {
 }
 
 impl HealthFilter {
-    /// Converts a `HealthFilterType`. An unknown value selects all instances, like a missing one.
+    /// Converts the value of the `HealthFilterType` field of a request. An unknown value selects
+    /// all instances, as does an absent field.
     pub fn from_wire(number: i64) -> Self {
         [Self::NotCritical, Self::Passing]
             .into_iter()
@@ -90,8 +91,8 @@ impl Selection {
         }
     }
 
-    /// Estimates the work for a number of rows. With a regular expression, any result counts as
-    /// large.
+    /// Estimates the work of selecting from `rows` rows, in rows. Returns `usize::MAX` if the
+    /// filter has a regular expression, so that the response is treated as large.
     pub(crate) fn estimate_cost(&self, rows: usize) -> usize {
         let is_expensive = self.filter.as_ref().is_some_and(Filter::is_expensive);
         if is_expensive { usize::MAX } else { rows }
@@ -123,8 +124,8 @@ impl Selection {
         Box::new(rows.into_iter())
     }
 
-    /// Returns whether the result depends on node metadata. A filter does not count: reads whose
-    /// filters see node fields already wake for those nodes.
+    /// Returns whether the result depends on node metadata. The filter expression is not
+    /// considered: a read whose filter can refer to node fields already watches those nodes.
     pub(crate) fn depends_on_nodes(&self) -> bool {
         !self.node_meta.is_empty()
     }
@@ -196,8 +197,8 @@ impl Selection {
             .all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
-    /// Returns whether the instance has all required tags, ignoring case, and its node the required
-    /// metadata.
+    /// Returns whether the instance has all required tags, ignoring case, and its node has the
+    /// required metadata.
     pub(crate) fn matches_instance(&self, node: &Node, instance: &Instance) -> bool {
         self.matches_node(node) && self.tags.iter().all(|tag| instance.service.has_tag(tag))
     }
@@ -212,8 +213,8 @@ impl Selection {
     }
 }
 
-/// Returns whether instances on unreachable nodes should be dropped from `rows`, because another
-/// instance passes all checks.
+/// Returns whether instances on unreachable nodes should be dropped from `rows`. They are dropped
+/// only if some instance on a reachable node passes all its checks.
 pub(crate) fn should_hide_unreachable<'a>(
     state: &State,
     mut rows: impl Iterator<Item = (&'a NodeEntry, &'a Instance)>,

@@ -1,4 +1,5 @@
-//! The failover policies that DNS reads: from a server's state, or from a client agent's copy.
+//! The failover policies that DNS reads. A server reads them from its state; a client agent keeps a
+//! copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::{Api, MethodError, RemoteError};
 
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Delay if the servers have no such list, because they run Consul or an older herald.
+/// Delay before the next read if the servers cannot list the policies, for example because they run
+/// Consul or an older herald version.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The datacenters that each service fails over to. Reads take no lock, and clones share the data.
@@ -30,6 +32,7 @@ enum Origin {
     Servers(Arc<Replica>),
 }
 
+/// A client agent's copy of the policies.
 #[derive(Debug, Default)]
 struct Replica {
     by_name: ArcSwap<BTreeMap<String, Failover>>,
@@ -111,8 +114,8 @@ impl Replica {
         }
     }
 
-    /// Stores the list once it is newer than `index`, and returns its index. Returns `None` if the
-    /// list is unavailable.
+    /// Waits until the list of policies is newer than `index`, stores it and returns its index.
+    /// Returns `None` if the servers do not provide the list, or deny access to it.
     async fn read(&self, api: &Api, index: Index) -> Result<Option<Index>, MethodError> {
         let context = RequestContext {
             consistency: Consistency::Stale,

@@ -27,8 +27,8 @@ impl FetchLimiter {
         }
     }
 
-    /// Admits a fetch if there is capacity, and returns whether it did. Only a `is_first` fetch counts
-    /// against the rate.
+    /// Admits a fetch if the limits allow it, and returns whether it did. The rate limit applies
+    /// only if `is_first` is set, which means that the name is not cached yet.
     pub(super) fn try_acquire(&mut self, now: Instant, is_first: bool) -> bool {
         if self.in_flight >= self.max_in_flight {
             return false;

@@ -1,10 +1,11 @@
 //! Heartbeats: a cheap way to wait for a change of `consul`, the service that lists the servers,
 //! while confirming that a server has a leader.
 //!
-//! An agent with other views sends one every two seconds, because it must know their age. An idle
-//! agent leaves one pending for minutes and counts as up to date meanwhile: the server responds as
-//! soon as it loses its leader. If the server goes silent, gossip ends the wait, or else a ping
-//! does within 40 s.
+//! An agent that has other views sends a heartbeat every two seconds, because it must know how old
+//! those views may be. An agent without other views is idle: it leaves one heartbeat pending for
+//! minutes, and counts as up to date meanwhile, because the server responds as soon as it loses its
+//! leader. If the server becomes unresponsive, the wait ends when gossip reports the failure, or at
+//! the latest when a ping fails after 40 s.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,8 +21,8 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
     let mut has_leader = false;
     loop {
         if shared.source.take_server_changed() {
-            // Heartbeats no longer vouch for the previous server, so the blocking queries must move
-            // too.
+            // Heartbeats now go to another server and say nothing about the previous one, so move
+            // the blocking queries to the new server too.
             shared.wakeup.send_replace(());
         }
         // The long wait is safe only after a response has confirmed a leader.
@@ -34,7 +35,8 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
         } else {
             send(timing.heartbeat_interval).await
         };
-        // The caller's regular read then fetches the change or handles the failure.
+        // On a change or a failure, return. The caller's next full read fetches the change or
+        // handles the failure.
         let Some(update) = response.filter(|update| update.index == index) else {
             return;
         };

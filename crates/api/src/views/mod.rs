@@ -3,17 +3,19 @@
 //! from memory. `failovers` caches the list of services that fail over.
 //!
 //! This module owns the single `Writer` of that partial catalog. The first request for a name
-//! causes one stale read, shared by all callers. A name that exists becomes a view, which a
-//! blocking query updates (`watcher`) until it has been unused for ten minutes. A name that does
-//! not exist is remembered for one second (`negative_cache`). One task (`task`) makes all these
-//! decisions, and `catalog` merges the servers' updates into the catalog. The view of `consul`
-//! always exists: its `heartbeat` shows whether servers are reachable. A `?cached` read is also a
-//! view, stored in `responses`.
+//! causes one stale read, which all concurrent callers share. A name that exists becomes a view. A
+//! blocking query keeps the view up to date (`watcher`) until it has been unused for ten minutes. A
+//! name that does not exist is remembered for one second (`negative_cache`). One task (`task`)
+//! makes all these decisions, and `catalog` merges the servers' updates into the catalog.
+//!
+//! The view of the `consul` service always exists, and its `heartbeat` shows whether servers are
+//! reachable. The response to a `?cached` read is also a view, and is stored in `responses`.
 //!
 //! **Invariant**: a name that is not cached is reported missing only after a server has said so.
 //!
-//! **Invariant**: the number of views is bounded. At the limit, the least recently used views other
-//! than `consul` are evicted. A missing name never evicts a view, unless it is watched.
+//! **Invariant**: the number of views is bounded. At the limit, the least recently used views are
+//! evicted, except that of `consul`. A request for a name that does not exist never evicts a view,
+//! unless it is made through `Views::watch`.
 //!
 //! **Invariant**: while no server is reachable, no view expires for being unused.
 
@@ -64,7 +66,7 @@ pub enum ViewKey {
     /// A node.
     #[display("node {:?}", _0.as_str())]
     Node(NodeName),
-    /// The owner of an address.
+    /// The node or service that has an IP address, for reverse lookups.
     #[display("address {_0}")]
     Address(IpAddr),
     /// The response to an API read.
@@ -110,7 +112,7 @@ pub enum ViewError {
     Stopping,
 }
 
-/// Limits and timeouts of the views.
+/// The limits of the views that differ between the local datacenter and remote ones.
 #[derive(Clone, Debug, SmartDefault)]
 pub(super) struct Config {
     /// Maximum number of views.
@@ -162,8 +164,8 @@ pub(super) struct Config {
 }
 
 impl Config {
-    /// Returns the limits for a remote datacenter. Retries come sooner, because gossip does not
-    /// announce its failures or recovery.
+    /// Returns the limits for a remote datacenter. Failed reads are retried sooner, because gossip
+    /// does not notify the views when that datacenter fails or recovers.
     pub(super) fn remote() -> Self {
         let timing = shared::WatchTiming {
             max_heartbeat_backoff: Duration::from_secs(1),
@@ -179,7 +181,8 @@ impl Config {
     }
 }
 
-/// Receives the age of the state that a server responded from.
+/// Called for each response of a server, with the time since that server last heard from the
+/// leader.
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// The dependencies that the views start with.
@@ -233,8 +236,8 @@ impl Views {
         &self.absent
     }
 
-    /// Waits until it is known whether a name exists. If it does, it is in the local catalog on
-    /// return.
+    /// Waits until it is known whether a name exists. If the name exists, it is in the local
+    /// catalog when this returns.
     ///
     /// # Errors
     /// [`ViewError`].

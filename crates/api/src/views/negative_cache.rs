@@ -15,8 +15,7 @@ use super::ViewKey;
 pub struct AbsentNames(Arc<ArcSwap<imbl::HashSet<ViewKey>>>);
 
 impl AbsentNames {
-    /// Returns whether the name is known not to exist. This holds for as long as its view is up to
-    /// date.
+    /// Returns whether the name is known not to exist. The answer is as current as the name's view.
     pub fn contains(&self, key: &ViewKey) -> bool {
         self.0.load().contains(key)
     }
@@ -38,7 +37,8 @@ impl AbsentNames {
 pub(super) struct NegativeCache {
     /// The expiry of each entry.
     expiries: HashMap<ViewKey, Instant>,
-    /// The entries in expiry order. One whose time differs from that in the map is obsolete.
+    /// The entries in order of expiry. An entry whose time differs from the one in `expiries` is
+    /// obsolete.
     order: VecDeque<(Instant, ViewKey)>,
     max_entries: usize,
     ttl: Duration,

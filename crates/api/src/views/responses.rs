@@ -12,12 +12,13 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_types::Index;
 
-/// Maximum number of responses per datacenter: half of the blocking queries that its views may use.
+/// Maximum number of responses per datacenter. Each needs a blocking query, so this is half of the
+/// blocking queries that the datacenter's views may use.
 const MAX_RESPONSES: usize = 500;
 /// Maximum total size of the responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// A watched response counts as current if a server has responded within this time. A heartbeat
-/// takes two seconds.
+/// A watched response counts as current if a server has responded within this time. It is a little
+/// longer than the heartbeat interval of two seconds.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// A read as it is sent to the servers. Callers with different tokens never share a response.
@@ -49,13 +50,13 @@ pub(crate) struct ResponseCache(Arc<Mutex<Inner>>);
 #[derive(Debug, Default)]
 struct Inner {
     by_read: HashMap<Arc<CachedRead>, watch::Sender<CachedResponse>>,
-    /// When a server in contact with its leader last responded to anything.
+    /// The latest time at which any responding server had heard from the leader.
     contact_at: Option<Instant>,
 }
 
 impl ResponseCache {
-    /// Subscribes to the response to `read` and its later versions. Returns `None` if it has no
-    /// view.
+    /// Subscribes to the cached response of `read`, and to its later versions. Returns `None` if
+    /// the read has no view.
     pub(crate) fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<CachedResponse>> {
         self.lock().by_read.get(read).map(watch::Sender::subscribe)
     }

@@ -9,8 +9,9 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::{MethodError, ViewKey, ViewSource, ViewUpdate};
 
-/// Number of consecutive responses with an older index after which a view accepts one. A lagging
-/// server sends them occasionally; servers whose indexes were reset keep sending them.
+/// Number of consecutive regressions (responses whose index is older than the view's) after which a
+/// view accepts the older index. A lagging server causes an occasional regression; servers whose
+/// indexes were reset cause one with every response.
 pub(super) const MAX_REGRESSIONS: u8 = 3;
 /// Minimum interval between two reads of one view, which throttles names that change constantly.
 pub(crate) const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
@@ -91,6 +92,6 @@ pub(super) enum ReadReport {
         last_contact: Duration,
         update: Option<ViewUpdate>,
     },
-    /// A server responded, and had last heard from the leader this long ago.
+    /// A server has responded. Holds the time since that server last heard from the leader.
     Contact(Duration),
 }

@@ -14,7 +14,7 @@ use herald_types::{Consistency, Index, Node};
 use super::ViewKey;
 use crate::MethodError;
 
-/// Maximum time since a server's last contact with the leader for it to count as having one.
+/// A server that has not heard from the leader for longer than this counts as having no leader.
 pub(crate) const MAX_LAST_CONTACT: Duration = Duration::from_secs(5);
 
 /// The options of a view read.
@@ -22,7 +22,7 @@ pub(crate) const MAX_LAST_CONTACT: Duration = Duration::from_secs(5);
 pub(crate) struct ReadOptions {
     /// The required consistency.
     pub(crate) consistency: Consistency,
-    /// The read blocks until the index exceeds this one, unless it is zero.
+    /// The read blocks until the server's index exceeds this index. With zero, it does not block.
     pub(crate) index: Index,
     /// Maximum time to block.
     pub(crate) wait: Duration,
@@ -39,8 +39,8 @@ pub(crate) struct ViewUpdate {
     pub(crate) index: Index,
     /// How long ago the server had last heard from the leader.
     pub(crate) last_contact: Duration,
-    /// Whether the server knew a leader and had heard from it recently. If not, its data may be old
-    /// however often it repeats it.
+    /// Whether the server knew a leader and had heard from it recently. If not, the data may be
+    /// outdated, even if the server returns it repeatedly.
     pub(crate) has_leader: bool,
     /// The data, or `None` if the name does not exist.
     pub(crate) content: Option<ViewContent>,

@@ -31,8 +31,8 @@ use super::{
 
 /// Capacity of the queue of read reports.
 const MAX_QUEUED_REPORTS: usize = 64;
-/// At the limit, one in this many views is evicted in a batch, so that the oldest need not be
-/// searched for on every insert.
+/// When the view limit is reached, 1/64 of the views are evicted at once, so that the least
+/// recently used view need not be searched for on every insert.
 const EVICTION_DIVISOR: usize = 64;
 
 type Reply = oneshot::Sender<Result<Presence, ViewError>>;
@@ -61,8 +61,10 @@ pub(super) enum RequestKind {
 struct View {
     generation: u64,
     index: Index,
-    /// The result of the latest response. Only the view of `consul` exists before its first one.
+    /// The result of the latest response. It is `None` before the first response, which only the
+    /// view of `consul` has to wait for.
     presence: Option<Presence>,
+    /// Number of consecutive responses with an index older than `index`.
     regressions: u8,
     last_used: Instant,
     /// Stops the view's watcher when dropped.
@@ -72,8 +74,10 @@ struct View {
 /// The callers waiting for one fetch.
 #[derive(Debug, Default)]
 struct Waiters {
+    /// Callers that the fetch in flight will answer.
     current: Vec<Reply>,
-    /// Callers that arrived after the fetch started, and need a later one.
+    /// Callers that need a fresh result but arrived after the fetch had started. They wait for
+    /// another fetch.
     next: Vec<Reply>,
 }
 
@@ -94,7 +98,7 @@ pub(super) struct ViewTask {
     on_contact: ContactCallback,
     /// When a server last responded.
     last_response_at: Option<Instant>,
-    /// Whether that server had lost the leader.
+    /// Whether the server that responded last had lost contact with the leader.
     was_stale: bool,
     views: HashMap<ViewKey, View>,
     address_views: usize,
@@ -102,7 +106,8 @@ pub(super) struct ViewTask {
     /// Fetches in flight, by view key and by whether they must be fresh.
     fetches: HashMap<(ViewKey, bool), Waiters>,
     missing: NegativeCache,
-    /// Names that retain their view while they do not exist. Each has a view or a fetch in flight.
+    /// Names that retain their view even while they do not exist. Each has a view or a fetch in
+    /// flight.
     watched: HashSet<ViewKey>,
     absent: AbsentNames,
     responses: ResponseCache,
@@ -335,7 +340,7 @@ impl ViewTask {
         }
     }
 
-    /// Removes a view, unless it is that of `consul`. The next query fetches it again.
+    /// Removes a view, unless it is the view of `consul`. The next query fetches the name again.
     fn evict(&mut self, view_key: &ViewKey) {
         if !is_pinned(view_key)
             && let Err(error) = self.remove(view_key)
@@ -374,7 +379,7 @@ impl ViewTask {
             send_reply(reply, outcome.clone());
         }
         if !waiters.next.is_empty() {
-            // This reuses the slot that was just released, so it cannot fail.
+            // The limiter was released above, so acquiring it again cannot fail.
             self.limiter.try_acquire(clock::now(), false);
             self.start_fetch(key, waiters.next);
         }
@@ -386,7 +391,8 @@ impl ViewTask {
         self.responses.record_contact(last_contact);
         let is_stale = last_contact > MAX_LAST_CONTACT;
         if std::mem::replace(&mut self.was_stale, is_stale) && !is_stale {
-            // Blocking queries may still be waiting on the stale server.
+            // The servers have a leader again, but blocking queries may still be waiting on the
+            // server that had lost it. Make the watchers send them again.
             self.shared.wakeup.send_replace(());
         }
         (self.on_contact)(last_contact);
@@ -404,8 +410,8 @@ impl ViewTask {
             && let Some(presence) = view.presence
             && index < view.index
         {
-            // An older index usually comes from a lagging server. Accept it only when servers that
-            // have a leader keep reporting it.
+            // An older index usually comes from a lagging server. Accept it only if servers that
+            // have a leader report an older index several times in a row.
             if !(update.has_leader && view.regressions >= MAX_REGRESSIONS) {
                 // A server without a leader may repeat old data forever, so its responses do not
                 // count.
@@ -465,7 +471,7 @@ impl ViewTask {
         Ok(Presence::Present)
     }
 
-    /// Records that a name does not exist, or no longer does.
+    /// Records that a name does not exist, and removes its cached data.
     fn mark_missing(&mut self, view_key: &ViewKey, index: Index) -> Result<(), UpdateError> {
         let is_watched = self.watched.contains(view_key);
         match self.views.get_mut(view_key) {
@@ -483,7 +489,8 @@ impl ViewTask {
 
     /// Creates a view and spawns its watcher.
     fn start_view(&mut self, view_key: ViewKey, index: Index, presence: Option<Presence>) {
-        // A new generation lets late reports of an earlier view of this name be ignored.
+        // The generation identifies this view, so that late reports from an earlier view of the
+        // same name can be ignored.
         self.last_generation += 1;
         let stop = CancellationToken::new();
         let watcher = ViewWatcher {
@@ -558,7 +565,8 @@ impl ViewTask {
             .try_for_each(|view_key| self.remove(&view_key))
     }
 
-    /// Evicts the least recently used views, except `newest`, while they exceed the memory limit.
+    /// Evicts the least recently used views, except `newest`, until the views fit within their
+    /// memory limit.
     fn enforce_memory_limit(&mut self, newest: &ViewKey, now: Instant) -> Result<(), UpdateError> {
         // Cached responses have their own limits, so that they never evict a DNS name.
         let is_read = |key: &ViewKey| matches!(key, ViewKey::Read(_));
@@ -616,7 +624,7 @@ impl ViewTask {
         }
     }
 
-    /// Collects from the DNS slots which views have been used since the last call.
+    /// Updates `last_used` of the views that DNS has read since the last call.
     fn refresh_last_used(&mut self, now: Instant) {
         let dns = self.reader.dns();
         for (view_key, view) in &mut self.views {
@@ -630,7 +638,7 @@ impl ViewTask {
                     slot.is_some_and(|slot| slot.take_used())
                 }
                 ViewKey::Address(ip) => dns.take_owner_used(*ip),
-                // Every use arrives as a request, which updates the time.
+                // Every use of a cached response arrives as a request, which updates `last_used`.
                 ViewKey::Read(_) => false,
             };
             if used {

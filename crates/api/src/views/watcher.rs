@@ -46,7 +46,7 @@ pub(super) struct ViewWatcher {
     pub(super) index: Index,
     /// Number of consecutive responses with an older index.
     pub(super) regressions: u8,
-    /// Whether this is the heartbeat view, which shows whether servers are reachable.
+    /// Whether this is the view of `consul`, whose heartbeat shows whether servers are reachable.
     pub(super) is_heartbeat: bool,
 }
 
@@ -67,7 +67,8 @@ impl ViewWatcher {
         let mut failures = 0_u32;
         let is_polled = self.key.is_polled();
         loop {
-            // The initial fetch has just read it. After a failure, the backoff replaces this delay.
+            // Sleep before the first poll too, because the initial fetch has just read the view.
+            // After a failure, the backoff replaces this delay.
             if is_polled && failures == 0 {
                 tokio::time::sleep(jittered(self.shared.timing.poll_interval)).await;
             }
@@ -115,8 +116,8 @@ impl ViewWatcher {
         };
         let options = ReadOptions {
             consistency: Consistency::Stale,
-            // After a regression the server's indexes may have been reset, so do not wait for the
-            // old one.
+            // If the last response had an older index, the server's indexes may have been reset. Do
+            // not block then, because they may never reach this view's index.
             index: if self.regressions > 0 {
                 Index::ZERO
             } else {
@@ -147,8 +148,8 @@ impl ViewWatcher {
                 return Outcome::Failed;
             }
         };
-        // After a regression the view task may have accepted older data, so it must see this
-        // update.
+        // After a response with an older index, the view task may have accepted the older data. It
+        // must then see this update, even if the index seems unchanged.
         let has_changed = is_polled || update.index != self.index || self.regressions > 0;
         // This mirrors the rule in `ViewTask::apply_update`, so that both agree on the index.
         if update.index < self.index && !(update.has_leader && self.regressions >= MAX_REGRESSIONS)

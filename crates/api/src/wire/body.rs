@@ -1,5 +1,5 @@
-//! Parses JSON registrations into the records of the agent RPC, so that both are validated the same
-//! way.
+//! Parses JSON registrations into the records of the agent RPC, so that HTTP and RPC registrations
+//! are validated by the same code.
 
 use std::time::Duration;
 
@@ -173,8 +173,8 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
     }
 }
 
-/// Parses a service's `Port`. If it is unset, uses the default among the named `Ports`, or else the
-/// first.
+/// Parses a service's `Port`. If it is unset, uses the entry of `Ports` that is marked `Default`,
+/// or else the first entry.
 fn port(fields: &mut Fields<'_>) -> u16 {
     let port: u16 = fields.get("Port");
     let named: Vec<(bool, u16)> = fields.get_with("Ports", |ports| {
@@ -191,7 +191,8 @@ fn port(fields: &mut Fields<'_>) -> u16 {
     default.map_or(port, |(_, port)| *port)
 }
 
-/// Parses the index that a transaction compares. Must be called before [`IGNORED_FIELDS`] is skipped.
+/// Parses `ModifyIndex`, which a check-and-set in a transaction compares. Call this before skipping
+/// [`IGNORED_FIELDS`], which includes that field.
 fn modify_index(fields: &mut Fields<'_>) -> u64 {
     fields.get("ModifyIndex")
 }
@@ -329,7 +330,8 @@ mod tests {
         read.unwrap().0.validate().unwrap().1
     }
 
-    /// Otherwise its agent would re-register it at every full sync.
+    /// If a field changed on the way to the server, the agent would re-register the service at
+    /// every full sync.
     #[test]
     fn passthrough_fields_survive_forwarding() {
         let proxy = json!({"Config": {"a": 0}, "Upstreams": [], "Mode": "", "LocalServicePort": 1,

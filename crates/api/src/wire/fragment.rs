@@ -1,4 +1,5 @@
-//! Decodes the rows of a server's response into a catalog fragment, one at a time.
+//! Decodes the rows of a server's response, one at a time, into a `Fragment`: a partial copy of the
+//! catalog.
 
 use herald_base::msgpack::Reader;
 use herald_store::catalog::fragment::{CheckOwner, Fragment, RowIndexes};
@@ -109,6 +110,7 @@ fn read_node(reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), Dec
     Ok(())
 }
 
+/// Adds a node to `fragment` and returns its name, or `None` if the row is invalid and was skipped.
 fn put_node(row: Node<'_>, fragment: &mut Fragment) -> Result<Option<NodeName>, DecodeError> {
     let indexes = row_indexes(row.create_index, row.modify_index);
     // Skip an invalid row rather than fail, so that it cannot hide all the others.

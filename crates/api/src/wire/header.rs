@@ -49,8 +49,8 @@ impl<'a> Header<'a> {
         datacenter: &'a Datacenter,
         wait: Duration,
     ) -> Self {
-        // A server reads a zero wait as its default of several minutes, so send no index in that
-        // case.
+        // A server interprets a wait of zero as its default of several minutes. To avoid blocking
+        // in that case, send no index.
         let index = context.index.filter(|_| wait >= Duration::from_millis(1));
         Self {
             allow_stale: context.consistency == Consistency::Stale,

@@ -57,7 +57,7 @@ record! {
         "ServiceKind" kind: Text<'a>,
         "Source" source: super::QuerySource<'a>,
         "UseServiceKind" use_kind: bool,
-        // Selectors that only herald agents send. An empty list of names means all services.
+        // Only herald agents send these conditions. An empty list of names means all services.
         "HealthFilterType" health_filter: i64 [later],
         "NodeMetaFilters" node_meta: Option<Map<'a, Text<'a>>> [later],
         "ServiceNames" service_names: Vec<Text<'a>> [later],

@@ -1,8 +1,9 @@
 //! Rules for serializing record fields as JSON, and conversion of opaque values between msgpack and
 //! JSON.
 //!
-//! Clients distinguish `null`, `[]`, `{}` and a missing key. A rule returns the value to serialize,
-//! or `None` to omit the key.
+//! Clients distinguish `null`, `[]`, `{}` and a missing key. A rule is a function that `record!`
+//! applies to a field marked `=> rule`. It returns the value to serialize, or `None` to omit the
+//! key.
 #![expect(
     clippy::ref_option,
     clippy::unnecessary_wraps,

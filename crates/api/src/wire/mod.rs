@@ -5,8 +5,8 @@
 //! decodes as its type's zero value, and unknown keys are skipped. The methods validate what was
 //! decoded.
 //!
-//! `node` and `service` define the rows. A registration is parsed from JSON in `body`, checked in
-//! `validate`, and converted to catalog entries in `model`.
+//! The `node` and `service` modules define the rows. A registration is parsed from JSON in `body`,
+//! checked in `validate`, and converted to catalog entries in `model`.
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 

@@ -86,7 +86,8 @@ impl NodeService<'_> {
         // With `EnableTagOverride` the tags are always returned as a list, so there is no need to
         // record that they were empty rather than nil.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
-        // The model cannot distinguish empty from nil, but agents do; record which one was sent.
+        // The catalog cannot distinguish empty tags or metadata from nil, but agents do. So record
+        // in the passthrough fields if they were sent empty.
         let passthrough = ServicePassthrough {
             connect: self.connect,
             kind: self.kind,

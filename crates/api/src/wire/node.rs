@@ -156,7 +156,8 @@ impl<'a> HealthCheck<'a> {
     ) -> Self {
         let service_id = check.service_id.as_ref().map_or("", |id| id.as_str());
         let passthrough = CheckPassthrough::from_stored(check.passthrough.as_ref());
-        // The tags are the service's, and stay an empty list if they were sent as one.
+        // A check reports its service's tags. They stay an empty list, rather than nil, if the
+        // service was registered with an empty list.
         let tags = service.and_then(|service| {
             let sent_empty = || ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
             non_empty(tags_to_wire(&service.tags)).or_else(sent_empty)

@@ -14,7 +14,7 @@ use super::{
 
 record! {
     /// The passthrough fields of a service. Tags and metadata appear here only if an agent sent
-    /// them empty, because empty and nil are not equal.
+    /// them empty, because agents treat empty and nil as different values.
     ServicePassthrough<'a> {
         "Connect" connect: ServiceConnect<'a> [later],
         "Kind" kind: Text<'a> [later],

@@ -4,7 +4,7 @@ use herald_base::msgpack::{Reader, Writer};
 
 use super::value::{DecodeError, Encode, Fields};
 
-/// Defines a struct together with the wire names of its fields.
+/// Defines one or more structs together with the wire names of their fields.
 ///
 /// ```text
 /// record! {
@@ -19,7 +19,8 @@ use super::value::{DecodeError, Encode, Fields};
 ///
 /// - JSON keys are in declaration order; msgpack keys are sorted, as Go writes them.
 /// - `=> rule` names the function in [`super::json`] that serializes the field as JSON.
-/// - `[later]` marks a field that Consul 1.8 does not have; msgpack omits it when it is zero.
+/// - `[rpc_omit_zero]` omits the field from msgpack when it is zero. It marks the fields that
+///   Consul 1.8 does not have, and all passthrough fields.
 /// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON form.
 #[macro_export]
 macro_rules! record {

@@ -25,8 +25,8 @@ record! {
         "ServiceTags" service_tags: Option<Vec<Text<'a>>>,
         "Source" source: QuerySource<'a>,
         "TagFilter" tag_filter: bool,
-        // Set by herald agents, which want the instances on unreachable nodes that other callers do
-        // not get.
+        // Set by herald agents to also get the instances on unreachable nodes, which are usually
+        // hidden from other callers.
         "Doubted" include_unreachable: bool [later],
         "HealthFilterType" health_filter: i64 [later],
         flatten { options: QueryOptions<'a> }

@@ -140,9 +140,12 @@ record! {
 impl<'a> NodeService<'a> {
     /// Creates the row for a catalog instance.
     ///
-    /// Agents compare it with what they sent, so nil and empty matter. Empty tags and metadata are
-    /// nil unless the agent sent them empty, and empty tagged addresses are an empty map. With
-    /// `EnableTagOverride` agents copy the tags from this row, so those are never nil.
+    /// Agents compare this row with what they registered, so the difference between nil and empty
+    /// matters:
+    ///
+    /// - Empty tags and metadata are nil, unless the agent sent them empty.
+    /// - Empty tagged addresses are an empty map.
+    /// - With `EnableTagOverride`, the tags are never nil, because agents copy them from this row.
     pub fn new(instance: &'a Instance) -> Self {
         Self {
             create_index: instance.create_index.0,
@@ -287,7 +290,7 @@ record! {
 }
 
 record! {
-    /// A service of which only the name is returned.
+    /// A row that holds only a service's name.
     Named<'a> {
         "Name" name: Text<'a>,
     }

@@ -58,8 +58,8 @@ impl<E: Into<DecodeErrorKind>> From<E> for DecodeError {
 /// Checks the length of a list or map of `T` against the limits, and returns it.
 ///
 /// # Errors
-/// The length exceeds the entry limit, or the reader's remaining budget if it has one. The budget
-/// is then unchanged.
+/// The length exceeds the limit for one list of a request, or the remaining budget that all lists
+/// of a response share. The budget is unchanged after an error.
 pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, DecodeErrorKind> {
     match &mut reader.entry_budget {
         // Without a budget this is a request, in which each list is limited separately.
@@ -363,7 +363,8 @@ impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
             .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
         let mut pairs = pairs.collect::<Result<Vec<_>, DecodeError>>()?;
         if reader.entry_budget.is_some() {
-            // Go writes maps in random order, but equal responses must produce equal JSON.
+            // Only readers of responses have a budget. Go writes maps in random order, so sort the
+            // keys: equal responses must produce equal JSON.
             pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
         }
         Ok(Self(pairs))
@@ -386,8 +387,8 @@ impl<T: Encode> Encode for Map<'_, T> {
     }
 }
 
-/// An opaque struct that is passed through unchanged. It is dropped if all of its fields are zero,
-/// because agents send such structs too.
+/// An opaque struct that is passed through unchanged. If all of its fields are zero, it is treated
+/// as absent, because agents send unset structs in that form.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RawStruct<'a>(pub Raw<'a>);
 

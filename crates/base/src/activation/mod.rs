@@ -1,10 +1,11 @@
 //! Socket activation: sockets inherited at startup from a service manager such as systemd, through
 //! `LISTEN_FDS`, `LISTEN_PID` and `LISTEN_FDNAMES` of `sd_listen_fds(3)`.
 //!
-//! The manager keeps them open, so queries that arrive while no agent runs wait for the next one.
-//! The sockets come from a socket unit, or from the previous agent, which stored a copy of each in
-//! systemd (`notify`). A component looks here for an inherited socket before it binds, and stores
-//! here what it has bound.
+//! The manager keeps the sockets open, so queries that arrive while no agent is running wait for
+//! the next agent. The sockets come from a socket unit, or from the previous agent, which handed a
+//! copy of each to systemd's file descriptor store (`notify`). Before a component binds a socket,
+//! it looks here for an inherited one. After binding, it passes the new socket to
+//! `InheritedSockets::store`.
 
 pub mod notify;
 
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use listenfd::ListenFd;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Prefix of the name under which an agent stores its sockets.
+/// Prefix of the name under which an agent puts its sockets into systemd's file descriptor store.
 const STORE_NAME_PREFIX: &str = "herald-stored-";
 
 /// Inherited sockets that no listener has taken yet. Clones share them.
@@ -63,21 +64,22 @@ impl InheritedSockets {
         }
     }
 
-    /// Closes every socket that is not bound to one of these addresses. `workers` threads read each
-    /// UDP address.
+    /// Closes every socket that is not bound to one of these addresses. `workers` is the number of
+    /// threads that read each UDP address.
     pub fn retain_configured(
         &mut self,
         udp_addresses: &[SocketAddr],
         tcp_addresses: &[SocketAddr],
         workers: usize,
     ) {
-        // Stored sockets fit only the layout they were bound for, so their name encodes it. An
-        // ephemeral port differs at each start.
+        // Stored sockets can be reused only with the same addresses and number of workers, so their
+        // name includes a hash of that layout. Nothing is stored if a port is ephemeral, because it
+        // differs at each start.
         let layout =
             crc32c::crc32c(format!("{udp_addresses:?} {tcp_addresses:?} {workers}").as_bytes());
         let has_fixed_ports = tcp_addresses.iter().all(|address| address.port() != 0);
         self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout:08x}"));
-        // Release these first: systemd's copies would keep the ports bound.
+        // Release outdated sockets first: systemd's copies would keep their ports bound.
         self.release_outdated();
 
         self.lock().retain(|inherited| {
@@ -96,7 +98,7 @@ impl InheritedSockets {
         });
     }
 
-    /// Stores a copy of `socket` in systemd for the next agent.
+    /// Hands a copy of `socket` to systemd's file descriptor store, for the next agent.
     pub fn store(&self, socket: &impl AsFd) {
         if let Some(name) = &self.store_name {
             notify::store(name, socket.as_fd());

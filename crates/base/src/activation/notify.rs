@@ -12,7 +12,7 @@ use crate::log::warn_if_unsupported;
 /// Maximum wait for the manager to process earlier messages.
 const BARRIER_TIMEOUT_MS: u16 = 2_000;
 
-/// Reports that the sockets are open and the data directory is read.
+/// Reports that the agent is ready: its sockets are open and it has loaded its data directory.
 pub fn ready() {
     warn_if_unsupported("reporting readiness to systemd", notify(&[Ready]));
 }
@@ -31,7 +31,8 @@ pub(super) fn release(name: &str) {
     warn_if_unsupported("releasing sockets in systemd", released);
 }
 
-/// Waits until the manager has acted on all earlier messages: it then closes the pipe.
+/// Waits until the manager has processed all earlier messages, which it signals by closing the pipe
+/// that is sent here.
 fn barrier() -> io::Result<()> {
     let (reader, writer) = io::pipe()?;
     notify_with_fds(&[Custom("BARRIER=1")], &[writer.as_fd()])?;

@@ -16,7 +16,7 @@ pub struct ConnectionLimiter {
     counts: Mutex<ConnectionCounts>,
     max_total: usize,
     max_per_client: Arc<AtomicUsize>,
-    /// The limit for a loopback address, if that is higher.
+    /// The limit for a loopback address. It applies only if it is higher than `max_per_client`.
     max_per_loopback: AtomicUsize,
 }
 

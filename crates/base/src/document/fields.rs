@@ -24,13 +24,15 @@ const MAX_PROBLEMS: usize = 100;
 /// The kind of document, which determines what is accepted and how errors are worded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// A configuration file. A one-element list stands for its item, as HCL converters write it.
+    /// A configuration file. A list with one item is accepted in place of that item, because tools
+    /// that convert HCL to JSON write values that way.
     File,
     /// A request body in which unknown fields are rejected, as at `/v1/agent`.
     StrictBody,
     /// A request body whose unknown fields are skipped, as at `/v1/catalog`.
     LenientBody,
-    /// A line of the journal. Unknown fields are skipped, and maps are lists of pairs.
+    /// A line of the journal in which an agent persists its registrations. Unknown fields are
+    /// skipped, and maps are written as lists of pairs.
     Journal,
 }
 
@@ -40,8 +42,8 @@ pub trait FromField: Sized {
     fn from_field(field: &mut Field<'_>) -> Option<Self>;
 }
 
-/// Reads a document with `reader`. Also returns the path of a skipped unknown field, if any,
-/// followed by the closest known name if there is one.
+/// Reads a document with `reader`. Returns the value and, if an unknown field was skipped, a note
+/// with the field's path and the closest known name.
 ///
 /// # Errors
 /// One or more problems: sorted by line for a file, otherwise in the order found.
@@ -78,6 +80,7 @@ struct Report {
     /// Number of errors, including those beyond [`MAX_PROBLEMS`].
     count: Cell<usize>,
     problems: RefCell<Vec<Problem>>,
+    /// The note about a skipped unknown field, which `read` returns.
     skipped: Cell<Option<String>>,
 }
 
@@ -137,7 +140,8 @@ impl Field<'_> {
         result.map_or_else(|error| self.reject(error), Some)
     }
 
-    /// Rejects a value of the wrong type. Files and bodies word the expected type differently.
+    /// Rejects a value of the wrong type. `in_file` and `in_body` describe the expected type, in
+    /// the wording for a configuration file and for a request body.
     pub(super) fn reject_type<T>(&self, in_file: &str, in_body: &str) -> Option<T> {
         self.reject(match self.dialect() {
             Dialect::File => format!("expected {in_file}, found {}", self.describe()),
@@ -171,7 +175,7 @@ impl Field<'_> {
         Some(fields.filter_map(|mut item| reader(&mut item)).collect())
     }
 
-    /// Reads a list of objects. In a file, a single object may stand for the list.
+    /// Reads a list of objects. In a file, a single object is accepted in place of the list.
     pub fn one_or_many<T>(
         &mut self,
         mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
@@ -316,15 +320,16 @@ impl Fields<'_> {
 
     /// Takes a field out of the object.
     pub fn take(&mut self, name: &'static str) -> Option<Field<'_>> {
-        // Once all fields are taken, none can turn out to be misspelt.
+        // Names are collected to suggest corrections for unknown keys. That is unnecessary once no
+        // field is left.
         if self.dialect() != Dialect::Journal && !self.remaining.is_empty() {
             self.known.push(name);
         }
         self.remove(name)
     }
 
-    /// Takes a field without offering it as a spelling suggestion. In a body, the last duplicate
-    /// wins.
+    /// Like `Fields::take`, but `name` is never suggested as the correction of a misspelt key. If a
+    /// body has the key several times, the last value wins.
     pub fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
         #[cfg(any(test, feature = "test-support"))]
         super::shape::record_request(&self.remaining, name);
@@ -346,7 +351,8 @@ impl Fields<'_> {
             }
         }
         let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
-        // Errors quote a file's own spelling, but the canonical name for a body.
+        // Errors in a file quote the key as it is spelt there. Errors in a body use the canonical
+        // name.
         let segment = PathSegment::Key(if is_file { key.into() } else { name.into() });
         Some(report.field(&self.path, segment, node))
     }
@@ -358,7 +364,7 @@ impl Fields<'_> {
         }
     }
 
-    /// Accepts the key `other` as an alias for `name`.
+    /// Accepts the key `alias` in place of `name`.
     pub fn alias(&mut self, other: &'static str, name: &'static str) {
         #[cfg(any(test, feature = "test-support"))]
         super::shape::record_request(&self.remaining, other);
@@ -372,7 +378,8 @@ impl Fields<'_> {
             return self;
         }
         let (name, rest) = path.split_once('.').unwrap_or((path, ""));
-        // Keep a section open once taken: its unknown keys are known only after the last reader.
+        // Keep a section open once it is taken: which of its keys are unknown is clear only after
+        // the last reader has finished.
         let open = self.sections.iter().position(|(open, _)| *open == name);
         let index = open.unwrap_or(self.sections.len());
         if open.is_none() {

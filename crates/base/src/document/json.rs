@@ -21,7 +21,8 @@ pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
     parse(text, MAX_VALUES)
 }
 
-/// Parses the first value of `text`, without source locations. Fails beyond `max_values` values.
+/// Parses the first value of `text`, without source locations. Fails if it contains more than
+/// `max_values` values.
 ///
 /// # Errors
 /// The text does not start with valid JSON, or has more than `max_values` values.
@@ -62,7 +63,8 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
         .deserialize(&mut json)
         .and_then(|node| json.end().map(|()| node));
     node.map_err(|error| {
-        // A value that a line feed cuts off is reported at the start of the next line.
+        // If a line feed cuts off a value, `serde_json` reports column 0 of the next line. Report
+        // the value's own line instead.
         let line = error.line() - usize::from(error.column() == 0 && error.line() > 1);
         let text = error.to_string();
         // Drop serde_json's position suffix, since the location already has the line.
@@ -98,7 +100,7 @@ impl Parser {
     fn location(&self) -> SourceLocation {
         let location = |source| SourceLocation::new(source, Some(self.line.get()));
         let mut location = self.source.clone().map(location).unwrap_or_default();
-        // Bodies have no line numbers, so the value count records the document order.
+        // Several values can share a line, so the value count records their order in the document.
         location.update(|origin| origin.position = self.value_count.get());
         location
     }

@@ -30,12 +30,13 @@ use herald_types::duration;
 /// }
 /// ```
 ///
-/// A field without `=` starts at its type's default, and `=>` gives its [`Key`]. The struct
-/// implements `Default`, unless `fn new(…);` follows it: that declares a constructor whose
-/// arguments the defaults may use.
+/// `=` gives a field's default; without it, the type's default applies. `=>` gives the field's
+/// [`Key`]. The struct implements `Default`, unless `fn new(…);` follows it. That declares a
+/// constructor instead, whose arguments the defaults may use.
 ///
-/// A key's doc comment is its entry in the configuration reference. End it with `Default: ….` if
-/// the field's initial value is not what an operator would write.
+/// A key's doc comment is its entry in the configuration reference. The reference shows the field's
+/// initial value as the default. If that is not what an operator would write, end the comment with
+/// `Default: ….`.
 #[macro_export]
 macro_rules! keys {
     (
@@ -105,8 +106,8 @@ macro_rules! keys {
 }
 pub use keys as declare;
 
-/// Expands to its input with the feature `test-support`. A `cfg` inside `keys!` would test the
-/// features of the calling crate.
+/// Expands to its input if this crate has the feature `test-support`, and otherwise to nothing. A
+/// `cfg` inside `keys!` would test the features of the calling crate instead.
 #[cfg(any(test, feature = "test-support"))]
 #[doc(hidden)]
 #[macro_export]
@@ -153,14 +154,16 @@ pub struct Description {
     pub reloads: bool,
 }
 
-/// Applies the values that were read. It is deferred because defaults may depend on other keys.
+/// Applies the values that were read to a settings struct. This is a separate step because defaults
+/// may depend on other keys.
 pub type Setter<T> = Box<dyn FnOnce(&mut T)>;
 
 /// A configuration from which the components are taking their keys.
 pub struct Source<'a, 'r> {
     /// The fields that have not been taken yet.
     pub fields: &'a mut Fields<'r>,
-    /// Whether the WAN pool is being read, which selects the second name of a `lan|wan` pair.
+    /// Whether the settings of the WAN gossip pool are being read. If so, the second name of a
+    /// `lan|wan` pair applies.
     pub is_wan: bool,
     /// The names of all reloadable keys.
     pub reloadable: Vec<&'static str>,
@@ -179,7 +182,8 @@ impl Source<'_, '_> {
 type Reader<T> = Box<dyn FnOnce(&mut Source<'_, '_>) -> Setter<T>>;
 type Presenter<T> = Box<dyn FnOnce(&T, &mut Json)>;
 
-/// The declaration of a key. By default a change requires a restart, and the value is not shown.
+/// The declaration of a key. By default, a change requires a restart, and the value is not shown in
+/// `/v1/agent/self`.
 pub struct Key<T> {
     names: &'static str,
     reloads: bool,
@@ -187,7 +191,7 @@ pub struct Key<T> {
     pub reader: Reader<T>,
     /// Copies the reloadable parts of the second value into the first.
     pub reload: fn(&mut T, &T),
-    /// Adds the value to the configuration that is shown.
+    /// Adds the value to the configuration that `/v1/agent/self` shows.
     pub show: Presenter<T>,
     #[cfg(any(test, feature = "test-support"))]
     describe_nested: fn(&T) -> Vec<Description>,
@@ -322,7 +326,8 @@ pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> K
     })
 }
 
-/// Declares a per-client connection limit. As in Consul, 0 leaves only the overall limit `all`.
+/// Declares a per-client connection limit. As in Consul, 0 disables it, so that only the total
+/// limit `all` applies.
 pub fn connection_limit(name: &'static str, all: usize) -> Key<usize> {
     Key::new(name, move |source| {
         let count = source.take(name)?.integer(0..=1_000_000)?;
@@ -386,8 +391,8 @@ impl Fields<'_> {
 /// The error message for a key whose feature herald lacks.
 pub const UNSUPPORTED: &str = "is not supported yet";
 
-/// Values that request what herald does anyway: protocol versions, and the only partition and
-/// namespace.
+/// Keys with values that request what herald does anyway, such as its protocol versions and its
+/// only partition and namespace.
 const NO_OP_VALUES: [(&str, &str); 8] = [
     ("backend", "default"),
     ("namespace", "default"),
@@ -414,7 +419,7 @@ pub fn is_no_op(key: &str, value: &Value) -> bool {
             let is_no_op_entry = |entry: &Entry| is_no_op(&entry.key, &entry.node.value);
             entries.iter().any(disables_feature) || entries.iter().all(is_no_op_entry)
         }
-        // A port of 0 or -1 is off.
+        // A port of 0 or -1 disables the feature.
         Value::Number(number) => {
             number.as_i64().is_some_and(|number| number <= 0) || is_listed(&number.to_string())
         }

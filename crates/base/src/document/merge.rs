@@ -104,8 +104,8 @@ impl Node {
         }
     }
 
-    /// Moves `object.key` to its top-level alias `older`, so that the last file wins whichever
-    /// spelling it uses.
+    /// Moves the nested key `object.key` to the top level under the name `alias`, so that the last
+    /// file wins whichever spelling it uses.
     pub fn rename_to_alias(&mut self, object: &str, key: &str, older: &str) {
         let Value::Object(entries) = &mut self.value else {
             return;
@@ -152,6 +152,8 @@ impl Node {
         }
     }
 
+    /// Like `Node::merge`, but in place. `free_keys` says that this is an object with user-defined,
+    /// case-sensitive keys.
     fn merge_keyed(&mut self, later: Self, free_keys: bool) {
         match (&mut self.value, later.value) {
             (Value::Object(entries), Value::Object(others)) => {
@@ -160,7 +162,8 @@ impl Node {
                 }
             }
             (Value::List(items), Value::List(mut others)) => {
-                // The setting may expect a single value that this list wraps.
+                // If the setting expects a single value, this list only wraps that value. Mark it,
+                // so that it can override the earlier one when the setting is read.
                 if let [only] = &mut others[..] {
                     only.location.update(|origin| origin.was_singleton = true);
                 }

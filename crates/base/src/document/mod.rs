@@ -4,7 +4,8 @@
 //! - `fields` takes values out of a tree and records each error as a [`Problem`].
 //! - `values` reads the common types.
 //! - `keys` lets each component declare configuration keys on its own settings struct.
-//! - `shape` and `page` exist only in tests, where they help generate the reference documentation.
+//! - `shape` and `page` are compiled only for tests, where they help generate the reference
+//!   documentation.
 //!
 //! **Invariant**: [`read`] returns a value only if the document has no errors.
 

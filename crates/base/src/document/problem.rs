@@ -42,8 +42,8 @@ impl Problem {
         self
     }
 
-    /// Orders problems by line. Within a line, unknown and outer keys come first, since they may
-    /// explain the others.
+    /// Orders problems by line. Within a line, unknown keys and top-level keys come first, since
+    /// they may explain the other problems.
     pub(super) fn sort_key(&self) -> impl Ord + use<> {
         let is_known = matches!(self.kind, ProblemKind::Other(_));
         let position = self.location.0.as_ref().map(|origin| origin.position);
@@ -95,15 +95,17 @@ pub(super) fn join_path(outer: &str, inner: &str) -> String {
     [outer, if has_both { "." } else { "" }, inner].concat()
 }
 
-/// Returns the name with the smallest edit distance from `word`, if a typo is plausible: the
-/// distance is at most a third of the word's length, or 1. Ignores ASCII case.
+/// Returns the name with the smallest edit distance from `word`, ignoring ASCII case. Returns
+/// `None` if a typo is implausible, because the distance exceeds both 1 and a third of the word's
+/// length.
 pub fn closest_match<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
     let word = word.to_ascii_lowercase();
     let length = word.chars().count();
     let limit = (length / 3).max(1);
     names
         .iter()
-        // A request can hold a very long word, and the distance costs the product of both lengths.
+        // Compare the lengths first: a request can hold a very long word, and computing the
+        // distance takes time proportional to the product of both lengths.
         .filter(|name| name.chars().count().abs_diff(length) <= limit)
         .map(|name| {
             (

@@ -8,7 +8,8 @@ use serde_json::Number;
 /// Maximum nesting depth of lists and objects.
 pub const MAX_DEPTH: usize = 32;
 
-/// The source location of a value. The default is none, as for values of request bodies.
+/// The source location of a value. The default is an unknown location, which the values of request
+/// bodies have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceLocation(pub(crate) Option<Arc<Origin>>);
 
@@ -20,7 +21,8 @@ pub struct Origin {
     pub(crate) line: Option<usize>,
     /// Orders the values of a JSON file that share a line.
     pub(crate) position: usize,
-    /// Whether the value was a one-element list that merging appended to an earlier file's list.
+    /// Whether the value was the only item of a list that was appended to the list of an earlier
+    /// file during a merge.
     pub was_singleton: bool,
 }
 

@@ -18,7 +18,8 @@ use super::fields::{Dialect, Field, FromField};
 use super::problem::quote_truncated;
 use super::tree::Value;
 
-/// Maximum domain length in bytes. Leaves space for names below it (RFC 1035 §2.3.4).
+/// Maximum domain length in bytes. It leaves space for the labels that are prepended to the domain
+/// (RFC 1035 §2.3.4).
 const MAX_DOMAIN_BYTES: usize = 128;
 
 impl Field<'_> {
@@ -74,8 +75,8 @@ impl Field<'_> {
         }
     }
 
-    /// Returns the value. In a file, unwraps a one-element list; if several such lists were merged,
-    /// the last wins.
+    /// Returns the value as a scalar. In a file, a list with one item is unwrapped. If such lists
+    /// from several files were merged, the last item wins.
     fn scalar(&mut self) -> &mut Value {
         while self.dialect() == Dialect::File
             && let Value::List(items) = &mut self.node.value
@@ -145,7 +146,7 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
 /// # Errors
 /// The secret is not base64, or has fewer than 16 bytes.
 pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
-    /// Half the output of SHA-256.
+    /// Half the size of a SHA-256 digest.
     const MIN_SECRET_BYTES: usize = 16;
     let secret = data_encoding::BASE64.decode(text.as_bytes());
     let secret = secret.map_err(|_| "the secret is not base64")?;
@@ -208,7 +209,8 @@ from_field! {
         let pairs = field.map(String::from_field)?;
         field.ok_or_reject(Self::validated(pairs))
     },
-    // A bare address is rejected: it may be a typo that locks everyone else out.
+    // An address without a prefix length is rejected: it may be a typo that would lock out all
+    // other addresses.
     Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
         let network = text.parse().map(Self::truncated);
         network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))

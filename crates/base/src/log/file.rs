@@ -20,8 +20,9 @@ keys! {
     /// Log file location and rotation settings.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct FileConfig {
-        /// File to write the log to, in addition to standard output. The agent appends a timestamp
-        /// to the name. For a directory, the name is `herald.log`.
+        /// File to write the log to, in addition to standard output. The agent inserts a timestamp
+        /// before the file's extension. If the path is a directory, the file is named
+        /// `herald-<timestamp>.log`.
         path: PathBuf => key("log_file"),
         /// Size in bytes at which the log file is rotated; 0 means no limit. Default: `0`.
         max_bytes: Option<u64>
@@ -29,7 +30,8 @@ keys! {
         /// Age at which the log file is rotated.
         max_age: Duration = Duration::from_secs(24 * 3_600)
             => key_with("log_rotate_duration", |it| it.get().filter(|age| *age > Duration::ZERO)),
-        /// Number of rotated log files to retain: 0 retains all, -1 none. Default: `0`.
+        /// Number of rotated log files to retain. 0 retains all of them, and -1 retains none.
+        /// Default: `0`.
         max_rotated_files: Option<usize>
             => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
                 0 => None,

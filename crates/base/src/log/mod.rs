@@ -1,6 +1,7 @@
 //! Formats log events as lines, and writes them to files and listeners.
 //!
-//! The event source and the agent's own log output are set up by the agent.
+//! This module installs no `tracing` subscriber; the agent does that, and also writes to standard
+//! output.
 
 mod file;
 mod monitor;

@@ -1,8 +1,9 @@
 //! Streams the log to listeners, each with its own level and format.
 //!
 //! **Invariant**: logging never blocks on a listener. A slow listener loses lines and is notified
-//! of how many it lost. **Invariant**: without listeners, an event below the agent's own log level
-//! costs nothing extra.
+//! of how many it lost.
+//!
+//! **Invariant**: without listeners, an event below the agent's own log level costs nothing extra.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -52,7 +53,8 @@ struct Queue {
 #[derive(Debug, Default)]
 struct LineQueue {
     lines: String,
-    /// Number of lines dropped after `lines` because the queue was full.
+    /// Number of lines that were dropped because the queue was full. They would have followed
+    /// `lines`.
     dropped: u64,
     waker: Option<Waker>,
 }
@@ -260,7 +262,8 @@ mod tests {
         for _ in 0..5 {
             emit(&monitor, Level::INFO, &long);
         }
-        // Dropped although it would fit, to preserve the order.
+        // This line would fit, but is dropped too, so that it does not precede the notice of the
+        // gap.
         emit(&monitor, Level::INFO, "short");
         let lines = read(&mut slow).unwrap();
         assert!(lines.len() < MAX_QUEUED_BYTES + 200);

@@ -40,8 +40,8 @@ impl<const SECONDS: u64> OncePer<SECONDS> {
             }
             return due;
         }
-        // Sweep only when full. Live entries are never evicted, or a peer could bypass the limit by
-        // cycling through names.
+        // Remove expired entries only when the map is full. Other entries are never evicted, or a
+        // peer could bypass the limit by cycling through names.
         if self.last_logged.len() >= MAX_NAMES {
             self.last_logged
                 .retain(|_, logged_at| now.saturating_sub(*logged_at) < Self::INTERVAL);

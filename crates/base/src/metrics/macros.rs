@@ -60,7 +60,8 @@ impl<M, const N: usize> Labelled<M, N> {
         Self { names, family }
     }
 
-    /// Finds or creates the metric with these label values. The result holds the family's lock.
+    /// Finds or creates the metric with these label values. The returned guard holds the family's
+    /// lock.
     pub fn with(&self, values: [LabelStr; N]) -> impl Deref<Target = M> {
         let labels = std::array::from_fn(|index| (self.names[index], values[index]));
         self.family.get_or_create(&labels)

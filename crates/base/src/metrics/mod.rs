@@ -68,8 +68,9 @@ impl Metrics {
         }
     }
 
-    /// Registers `metric` under `name` and returns it. The prefix `herald_` and the suffix `_total`
-    /// are added here. A metric that the filter excludes still counts, but is not exported.
+    /// Registers `metric` under `name` and returns it. The prefix (`herald_` by default) is added
+    /// here, and so is the suffix `_total` of a counter. A metric that the filter excludes can
+    /// still be updated, but is not exported.
     pub fn register<M>(&self, name: &str, help: &str, metric: M) -> M
     where
         M: Metric + Clone,
@@ -79,8 +80,9 @@ impl Metrics {
         metric
     }
 
-    /// Returns the metric set of type `T`, calling `register` the first time. For components that
-    /// an agent has several of, whose metrics differ by a label.
+    /// Returns the metric set of type `T`, and calls `register` to create it the first time. Use
+    /// this if an agent has several instances of a component, which share their metrics and differ
+    /// by a label.
     ///
     /// # Panics
     /// Never: each set is stored under its own `TypeId`.
@@ -184,7 +186,8 @@ impl Metrics {
         text::parse(&self.to_openmetrics())
     }
 
-    /// Returns the name, type and help text of each metric, also of those that have no sample yet.
+    /// Returns the name, type and help text of each metric, including those that have no sample
+    /// yet.
     #[cfg(feature = "test-support")]
     pub fn descriptions(&self) -> Vec<(String, MetricType, String)> {
         self.shared.descriptions.lock().clone()

@@ -12,14 +12,15 @@ keys! {
     /// The metric name prefix and export filter.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Naming {
-        /// Prefix of herald's own metric names, joined with `_`.
+        /// Prefix of herald's own metric names. An underscore separates it from the rest of the
+        /// name.
         prefix: String = "herald".to_owned()
             => key_with("telemetry.metrics_prefix", |prefix| {
                 prefix.parse("a prefix as a string", Naming::validate_prefix)
             })
                 .shown("Telemetry.MetricsPrefix"),
-        /// Rules that export (`+prefix`) or hide (`-prefix`) metrics. The longest matching rule
-        /// wins; on a tie, the metric is hidden.
+        /// Rules that export (`+prefix`) or hide (`-prefix`) the metrics whose names start with
+        /// that prefix. The longest matching prefix wins; on a tie, the metric is hidden.
         rules: Vec<FilterRule>
             => key_with("telemetry.prefix_filter", |rules| {
                 rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
@@ -29,7 +30,8 @@ keys! {
     }
 }
 
-/// A filter rule that exports (`+name`) or hides (`-name`) metrics by prefix. Dots stand for `_`.
+/// A filter rule that exports (`+name`) or hides (`-name`) metrics by prefix. A dot in the rule
+/// matches `_` in a metric name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilterRule {
     allow: bool,

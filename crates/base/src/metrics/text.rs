@@ -61,8 +61,8 @@ pub(super) fn parse(text: &str) -> Vec<Family> {
     families
 }
 
-/// Converts to Prometheus text 0.0.4, in which a family is named like its samples and there are no
-/// info metrics or units.
+/// Converts to Prometheus text 0.0.4. In that format, a family's name includes the suffix of its
+/// samples (such as `_total`), and there are no info metrics or units.
 pub(super) fn to_prometheus(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut lines = text.lines().peekable();

@@ -34,10 +34,13 @@ pub enum ReadError {
     },
 }
 
-/// Reads a map, in any key order, into one new variable per row. Errors propagate with `?`.
+/// Reads a map whose keys may come in any order. Each `key => name = value` line of the macro
+/// declares a variable `name`, which is set to `value` when the key is found. Errors propagate with
+/// `?`.
 ///
-/// A missing key leaves the default. Unknown keys are skipped, for compatibility with later
-/// releases. With `..part` at the end, they are first offered to `part.read`.
+/// A missing key leaves the variable at its default. Unknown keys are skipped, for compatibility
+/// with later releases. If the last line is `..part`, unknown keys are first offered to
+/// `part.read`.
 #[macro_export]
 macro_rules! read_map {
     ($reader:ident {
@@ -59,8 +62,8 @@ pub use read_map;
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    /// How many more entries decoders may create from this input. With `None`, their own limits
-    /// apply.
+    /// How many more list and map entries may be decoded from this input. With `None`, each decoder
+    /// applies its own limit.
     pub entry_budget: Option<usize>,
 }
 
@@ -121,7 +124,8 @@ impl<'a> Reader<'a> {
         self.check_count(count, 1)
     }
 
-    /// Reads an array, each value with `read`. The declared length reserves no memory.
+    /// Reads an array, each value with `read`. No memory is reserved in advance for the declared
+    /// length.
     ///
     /// # Errors
     /// As [`Reader::array`], or the first error of `read`.
@@ -304,8 +308,8 @@ impl<'a> Reader<'a> {
             .fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
-    /// Rejects a count that the remaining input cannot hold, since each value takes at least one
-    /// byte.
+    /// Rejects a count of items that the remaining input cannot hold, given that each item takes at
+    /// least `bytes_each` bytes.
     fn check_count(&self, count: usize, bytes_each: usize) -> Result<usize, ReadError> {
         if count > self.rest.len() / bytes_each {
             return Err(ReadError::Truncated);

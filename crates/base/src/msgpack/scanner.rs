@@ -4,8 +4,8 @@ use super::reader::{MAX_DEPTH, ReadError, measure};
 
 /// Steps over values without decoding them, and resumes when more input arrives.
 ///
-/// Each call takes all input from the first value on, but examines no byte twice. The state is one
-/// counter per nesting level.
+/// Each call must be given all input from the first value on, but no byte is examined twice. The
+/// scanner's state is one counter per nesting level.
 #[derive(Clone, Debug)]
 pub struct Scanner {
     /// Offset of the end of the values scanned so far. May be beyond the input.
@@ -56,7 +56,7 @@ impl Scanner {
             }
             if inner > 0 {
                 self.pending.push(inner);
-                // The first counter is not a nesting level.
+                // The first counter is for the top-level values, and is not a nesting level.
                 if self.pending.len() > MAX_DEPTH + 1 {
                     return Err(ReadError::Depth);
                 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 /// How strings and binary data are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// One type for both. Used by gossip and the agent RPC.
+    /// The original format, with one type for both. Used by gossip and the agent RPC.
     Old,
     /// Separate string and binary types. Used in event payloads.
     New,
@@ -20,7 +20,7 @@ pub struct Writer<'b> {
 }
 
 impl<'b> Writer<'b> {
-    /// Creates a writer for the old dialect.
+    /// Creates a writer for the old dialect, which has one type for strings and binary data.
     pub fn old(out: &'b mut Vec<u8>) -> Self {
         Self {
             out,
@@ -28,7 +28,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Creates a writer for the new dialect.
+    /// Creates a writer for the new dialect, which has separate types for strings and binary data.
     pub fn new(out: &'b mut Vec<u8>) -> Self {
         Self {
             out,
@@ -181,7 +181,8 @@ impl<'b> Writer<'b> {
     }
 }
 
-/// Returns the count for a fix-size header, which has at most five bits for it.
+/// Returns the count as one byte, for a `fixmap`, `fixarray` or `fixstr` marker, which has at most
+/// five bits for it.
 fn low_byte(count: u16) -> u8 {
     count.to_be_bytes()[1]
 }

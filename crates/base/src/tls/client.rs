@@ -21,11 +21,11 @@ use super::trust::{Trust, system_roots};
 pub struct TlsSettings {
     /// PEM file of the CAs to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
-    /// Directory of CA files, all of which are read. Excludes `ca_file`.
+    /// Directory of CA files, all of which are read. Cannot be combined with `ca_file`.
     pub ca_path: Option<PathBuf>,
     /// PEM file of the certificate (and its chain) to present.
     pub client_cert: Option<PathBuf>,
-    /// PEM file of that certificate's key.
+    /// PEM file of the private key for `client_cert`.
     pub client_key: Option<PathBuf>,
     /// Server name to verify. Default: the host that is connected to.
     pub server_name: Option<String>,

@@ -14,7 +14,7 @@ pub enum CredentialsError {
     /// A file or directory cannot be read, or is not PEM.
     #[error("cannot read {kind} {}: {reason}", path.display())]
     File {
-        /// The expected content, as in `key`.
+        /// What the file should contain, for example `"key"`.
         kind: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -24,7 +24,7 @@ pub enum CredentialsError {
     /// The file or directory has none of the expected content.
     #[error("no {kind} in {}", path.display())]
     Empty {
-        /// The expected content, as in `key`.
+        /// What the file or directory should contain, for example `"certificate"`.
         kind: &'static str,
         /// The file or directory.
         path: PathBuf,

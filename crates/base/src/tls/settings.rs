@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use crate::document::keys::Key;
 use crate::document::{Fields, FromField, Node};
 
-/// The sections of `tls` that apply to the agent RPC. The first one wins.
+/// The sections of `tls` that apply to the agent RPC. If a key is in both sections, the first
+/// section wins.
 const SECTIONS: [&str; 2] = ["tls.internal_rpc", "tls.defaults"];
 
-/// Declares a key in both forms.
+/// Declares a key that is accepted both at the top level and in the sections of `tls`.
 pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) -> Key<T> {
     Key::new(name, move |source| {
         let top = source.fields.get(name);
@@ -28,6 +29,8 @@ pub(super) fn verify_incoming() -> Key<bool> {
     })
 }
 
+/// Returns the value of `name` in the sections of `tls`, or else `top`, its value at the top level.
+/// Records an error if the two differ.
 fn from_sections<T: FromField + PartialEq>(
     fields: &mut Fields<'_>,
     name: &'static str,

@@ -16,8 +16,8 @@ use super::error::TlsError;
 pub enum Trust {
     /// Certificates from these CAs that match the server name.
     Named(Arc<RootCertStore>),
-    /// Certificates from these CAs, with any name. A cluster's certificates often name none of its
-    /// addresses.
+    /// Certificates from these CAs, with any name. The certificates of a cluster often do not
+    /// include the addresses of its servers.
     AnyName(Arc<RootCertStore>),
     /// Any certificate: the connection is encrypted but not authenticated (`tls_skip_verify`).
     AnyCertificate,
@@ -73,8 +73,8 @@ pub fn system_roots() -> Result<RootCertStore, TlsError> {
     Ok(store)
 }
 
-/// Verifies signatures and, given `authorities`, the chain and its validity dates, but never the
-/// name.
+/// Verifies the handshake signatures. If `authorities` is set, also verifies the certificate chain
+/// and its validity dates. Never verifies the server name.
 #[derive(Debug)]
 struct AnyNameVerifier {
     authorities: Option<Arc<RootCertStore>>,

@@ -2,8 +2,8 @@
 //!
 //! Nonexistent names are never cached, so a flood of them cannot evict real ones.
 //!
-//! **Invariant**: the cache holds at most 65,536 slots. A slot whose view is gone is dropped when
-//! it is next looked up, or when its position is needed.
+//! **Invariant**: the cache holds at most 65,536 slots. The slot of a name that was removed from
+//! the catalog is dropped when the name is next looked up, or when a new entry needs its place.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Picks out the queries for the recursors, the answers that `aliases` completes, and the requests
-//! of secondary name servers.
+//! Decides which queries go to the recursors, which answers the alias resolver must complete, and
+//! which queries are requests of secondary name servers.
 
 use super::Exchange;
 use crate::answer::state::{PendingAlias, WorkerState};
@@ -7,11 +7,11 @@ use crate::config::settings::ZoneMatch;
 use crate::handler::Reply;
 use crate::wire::encode::{Rcode, rtype};
 
-/// RD, in the third byte of a message.
+/// The RD flag, in the third byte of a message.
 const RECURSION_DESIRED: u8 = 0x01;
-/// RA, in the fourth byte.
+/// The RA flag, in the fourth byte of a message.
 const RECURSION_AVAILABLE: u8 = 0x80;
-/// The RCODE, in the fourth byte.
+/// Mask of the RCODE, in the fourth byte of a message.
 const RCODE: u8 = 0x0f;
 
 /// Clears RA in the answer to a client that may not use the recursors.

@@ -68,9 +68,10 @@ pub struct Sources {
     pub settings: Arc<ArcSwap<Settings>>,
     /// How far the catalog may lag behind the leader.
     pub freshness: Arc<Freshness>,
-    /// Counts records omitted because they cannot be encoded (`dns_unencodable`).
+    /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,
-    /// Rate-limits log lines about partial answers. `None` if the answers are not for clients.
+    /// Rate-limits log lines about partial answers. With `None`, as for `explain`, nothing is
+    /// logged.
     pub partial_log: Option<Arc<PartialAnswerLog>>,
 }
 
@@ -105,7 +106,7 @@ impl Responder {
         }
     }
 
-    /// Returns the datacenter that answered the last query instead of this one.
+    /// Returns the datacenter that the last query failed over to, if any.
     pub(super) fn failed_over(&self) -> Option<&Datacenter> {
         self.state.query.failed_over.as_ref()
     }
@@ -162,8 +163,8 @@ impl Responder {
                 self.summary.stale = self.state.query.stale;
                 self.summary.partial = self.state.query.is_partial;
                 self.summary.failed_over = self.state.query.failed_over.is_some();
-                // With recursors configured, RA is set by default, which would mislead a client
-                // that may not use them.
+                // Answers have RA (recursion available) set whenever recursors are configured.
+                // Clear it for a client that may not use them.
                 if settings.has_recursors() && !exchange.may_recurse() {
                     dispatch::deny_recursion(buffer, reply);
                 }
@@ -255,7 +256,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// Returns `reply`, unless it was built while a name it depends on was missing from memory.
+    /// Returns `action`, unless the answer was built while a name that it depends on was missing
+    /// from memory. Such an answer is discarded: the query goes to the slow path or gets SERVFAIL.
     fn check_misses(&self, state: &mut WorkerState, buffer: &mut [u8], reply: Reply) -> Reply {
         let is_name_missing = matches!(state.query.miss, Some(LookupMiss::Name { .. }));
         // Answers given before the catalog is loaded do not depend on it.
@@ -283,7 +285,8 @@ impl Exchange<'_> {
         Reply::Send(message.finish(error_header(rcode), self.edns, &[]))
     }
 
-    /// Answers a catalog name from the right datacenter.
+    /// Answers a name in a catalog zone, from the datacenter that the name refers to or fails over
+    /// to.
     fn answer_catalog(
         &self,
         state: &mut WorkerState,
@@ -303,7 +306,8 @@ impl Exchange<'_> {
             (_, QueryName::PreparedQuery { .. }) => {
                 return self.answer_prepared(state, buffer, zone, query_name, None);
             }
-            // Only a name without a datacenter label may fail over; naming the local one pins it.
+            // Only a name without a datacenter label may fail over. A name with the label of the
+            // local datacenter is always answered locally.
             (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
             (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
@@ -316,7 +320,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// Answers from the catalog in `state`.
+    /// Answers from the catalog in `state`. Returns [`Action::FailOver`] only if
+    /// `state.query.when_empty` allows it.
     fn answer_local(
         &self,
         state: &mut WorkerState,
@@ -359,6 +364,8 @@ impl Exchange<'_> {
         self.finish(state, &mut self.message(buffer, zone), outcome, age)
     }
 
+    /// Writes the records for `query_name`. Returns `None`, having written nothing, if the slow
+    /// path or another datacenter must answer.
     fn answer_name(
         &self,
         state: &mut WorkerState,
@@ -453,7 +460,8 @@ impl Exchange<'_> {
         Message::new(buffer, self.settings, zone, end, max_bytes, self.edns)
     }
 
-    /// Writes the header and extended errors for `outcome`, and returns the finished reply.
+    /// Writes the header and the extended errors for `outcome`, and returns the action that sends
+    /// the answer. `age` is the time since the last contact with the leader.
     fn finish(
         &self,
         state: &mut WorkerState,

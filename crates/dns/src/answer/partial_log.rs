@@ -20,10 +20,11 @@ const TABLE_SIZE: usize = 1024;
 /// Number of table entries that a service can hash to.
 const WAYS: usize = 4;
 
-/// A worker checks whether a log line is due for one in this many partial answers.
+/// A worker checks whether a log line is due only once per this many partial answers.
 const CHECK_EVERY: u32 = 64;
 
-/// Number of initial partial answers for which a worker always checks.
+/// Number of partial answers after a worker starts for which it always checks whether a log line is
+/// due.
 const INITIAL_CHECKS: u32 = 1024;
 
 /// The services whose partial answers were logged in the last hour, shared by all workers of an
@@ -32,8 +33,8 @@ const INITIAL_CHECKS: u32 = 1024;
 pub struct PartialAnswerLog {
     #[default(clock::monotonic())]
     started: std::time::Instant,
-    /// Each entry packs half the hash of a service name with the time it was logged, in seconds
-    /// since `started`, counted from 1.
+    /// Each entry holds the upper 32 bits of a service name's hash, and in its lower 32 bits the
+    /// time when the service was logged. That time is in seconds since `started`, plus 1.
     #[default((0..TABLE_SIZE).map(|_| AtomicU64::new(0)).collect())]
     entries: Box<[AtomicU64]>,
 }
@@ -63,7 +64,7 @@ impl PartialAnswerLog {
                 return false;
             }
         }
-        // If another worker claims the entry first, this one does not log.
+        // If another worker claims the entry first, the current worker does not log.
         free.is_some_and(|(slot, stored)| {
             let claimed =
                 slot.compare_exchange(stored, entry, Ordering::Relaxed, Ordering::Relaxed);
@@ -72,11 +73,12 @@ impl PartialAnswerLog {
     }
 }
 
-/// Throttles a worker's checks of [`PartialAnswerLog`], each of which costs as much as a small answer.
+/// Limits how often a worker checks the [`PartialAnswerLog`], because a check takes as long as a
+/// small answer.
 #[derive(Debug)]
 pub(crate) struct LogThrottle {
     log: Option<Arc<PartialAnswerLog>>,
-    /// Grows by 1 with each partial answer. A check costs [`CHECK_EVERY`].
+    /// A token bucket. Each partial answer adds 1, and each check takes [`CHECK_EVERY`].
     credit: u32,
 }
 

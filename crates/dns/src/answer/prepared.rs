@@ -21,9 +21,9 @@ use crate::wire::name::{DottedName, Name};
 /// A question for a prepared query.
 pub(crate) struct PreparedQuestion<'a> {
     pub(crate) name: &'a Name,
-    /// Number of labels before the keyword.
+    /// Number of labels before the `query` label.
     pub(crate) labels: usize,
-    /// The address that `_ip` stands for.
+    /// The client's address, which replaces `_ip` in the query's `Near` field.
     pub(crate) client: IpAddr,
     pub(crate) results: &'a UpstreamResults,
 }
@@ -102,7 +102,8 @@ pub(crate) fn prepared_query_name(name: &Name, labels: usize) -> Option<String> 
     Some(rfc2782.map_or(joined, |(query, _)| query).to_owned())
 }
 
-/// Returns the TTL of a prepared query's records in seconds: its own, or else that of its service.
+/// Returns the TTL of a prepared query's records in seconds: the query's TTL if it has one, or else
+/// the TTL of its service.
 pub(crate) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
     match (selected.ttl, &selected.service) {
         (Some(ttl), _) => ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0),

@@ -8,7 +8,8 @@ use crate::wire::name::Name;
 /// The label that may follow a datacenter's name, as in Consul since 1.11.
 const DATACENTER_LABEL: &[u8] = b"dc";
 
-/// What a query name refers to. Label counts are from the start of the name.
+/// What a query name refers to. The keyword of a name is the label that gives its kind: `service`,
+/// `node`, `query` or `addr`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueryName {
     /// The zone itself.
@@ -65,8 +66,8 @@ pub(crate) enum DatacenterMatch {
 }
 
 impl QueryName {
-    /// Parses `name`, whose labels from `zone_label` on are a catalog zone. Also returns the
-    /// datacenter to look in.
+    /// Parses `name`, which ends in a catalog zone. `zone_start` is the index of the zone's first
+    /// label. Also returns the datacenter to look in.
     pub(crate) fn parse(
         name: &Name,
         zone_label: usize,
@@ -187,7 +188,7 @@ pub(crate) fn datacenter_label(name: &Name, zone_label: usize) -> &[u8] {
     }
 }
 
-/// Finds the last keyword before the zone.
+/// Finds the last keyword before the zone, and returns it with the index of its label.
 fn last_keyword(name: &Name, zone_label: usize) -> Option<(usize, Keyword)> {
     let mut labels = (0..zone_label).rev();
     labels.find_map(|label| Some((label, keyword(name.label(label))?)))
@@ -205,9 +206,9 @@ fn keyword(label: &[u8]) -> Option<Keyword> {
     }
 }
 
-/// Classifies a name without a keyword. Only the parents of other names exist. The rest must be
-/// NXDOMAIN: resolvers with a search list query `web.consul`, and musl ends its search at an empty
-/// NOERROR.
+/// Classifies a name without a keyword. Apart from `ns`, such a name exists only if it is the
+/// parent of other names. All others must get NXDOMAIN: resolvers with a search list query names
+/// like `web.consul`, and musl stops searching when it gets an empty NOERROR.
 fn without_keyword(
     name: &Name,
     zone_label: usize,

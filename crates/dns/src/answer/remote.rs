@@ -1,4 +1,5 @@
-//! Answers from a remote datacenter: its own names, and local names that fail over to it.
+//! Answers from a remote datacenter: names that carry its label, and local names that fail over to
+//! it.
 //!
 //! The code for local names does the work, using that datacenter's views and settings.
 
@@ -19,7 +20,7 @@ use crate::wire::edns::EdeCode;
 enum Attempt {
     /// The answer, or [`Reply::Slow`] if the slow path must continue.
     Reply(Reply),
-    /// The service has no eligible instance there.
+    /// The service has no eligible instance in that datacenter.
     Empty,
     /// The name is not in the views, and the datacenter does not respond.
     Unreachable,
@@ -47,8 +48,9 @@ impl Exchange<'_> {
         {
             RemoteLookup::Found(remote) => Some(remote),
             RemoteLookup::Unwatched => None,
-            // `web.consul` most likely comes from a search list. SERVFAIL would end the search and
-            // a timeout would delay it, so rely on the last known list while no server responds.
+            // A name like `web.consul` most likely comes from a resolver's search list. SERVFAIL
+            // would end the search, and a timeout would delay it. So while no server responds, rely
+            // on the last known list of datacenters.
             RemoteLookup::Unknown | RemoteLookup::NotListed
                 if query_name == QueryName::EmptyNonTerminal
                     && state.datacenters.listing_failed() =>
@@ -78,8 +80,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// Answers a name whose datacenter is not in the list. That is NXDOMAIN, once the list is known
-    /// to be current.
+    /// Answers a name whose datacenter is not in the list of known datacenters. The answer is
+    /// NXDOMAIN, but only once that list is known to be current.
     #[cold]
     fn answer_unknown_datacenter(
         &self,
@@ -143,8 +145,8 @@ impl Exchange<'_> {
         )
     }
 
-    /// Tries the failover datacenters in order. Stale views are used only
-    /// after all fresh ones.
+    /// Tries the failover datacenters in order. A first pass skips the datacenters whose views are
+    /// stale, and a second pass includes them.
     #[cold]
     pub(super) fn fail_over(
         &self,

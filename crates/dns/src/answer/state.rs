@@ -38,7 +38,9 @@ pub(crate) struct WorkerState {
     nodes: SlotCache<NodeView>,
     pub(crate) random: Random,
     pub(crate) scratch: Scratch,
+    /// Scratch space for the targets of SRV records.
     pub(crate) glue: Vec<Glue>,
+    /// Scratch space for joining labels with dots.
     pub(crate) dotted: DottedName,
     /// The name being followed in an alias chain.
     pub(crate) alias_name: Name,
@@ -49,7 +51,7 @@ pub(crate) struct WorkerState {
     resolved_names: Vec<(ViewKey, Presence)>,
     /// A copy of the query, in case it is needed after the answer has overwritten it.
     pub(crate) saved_query: Vec<u8>,
-    /// Names that are missing from a partial catalog because they do not exist.
+    /// The names that are known not to exist. Set only for the catalog of a remote datacenter.
     pub(crate) negative_cache: Option<AbsentNames>,
     /// Determines which names fail over.
     pub(crate) datacenters: Datacenters,
@@ -58,7 +60,7 @@ pub(crate) struct WorkerState {
 /// What a worker has found out about its current query. It is reset as a whole for each query.
 #[derive(Debug, Default)]
 pub(crate) struct QueryState {
-    /// The kind of target that the answer ends in, if the chain is unfinished.
+    /// Set if the answer ends in a CNAME whose target the worker could not resolve.
     pub(crate) pending_alias: Option<PendingAlias>,
     /// Why no instance of the queried service is eligible.
     pub(crate) exclusions: Exclusions,
@@ -66,14 +68,14 @@ pub(crate) struct QueryState {
     pub(crate) stale: bool,
     /// Whether the answer omits instances.
     pub(crate) is_partial: bool,
-    /// How many instances it contains, if that can be reported to the client.
+    /// How many instances a partial answer contains, if that can be reported to the client.
     pub(crate) coverage: Option<Coverage>,
     /// The first thing that must be fetched from the upstream.
     pub(crate) miss: Option<LookupMiss>,
     /// Whether a name that a server confirmed was evicted from memory during this query.
     pub(crate) lost_confirmed_name: bool,
     pub(crate) when_empty: WhenEmpty,
-    /// The datacenter that answered instead of this one.
+    /// The datacenter that the query failed over to, if any.
     pub(crate) failed_over: Option<Datacenter>,
 }
 
@@ -92,11 +94,12 @@ pub(crate) enum WhenEmpty {
     /// Send a negative answer.
     #[default]
     Deny,
-    /// Defer to other datacenters, if the service has a failover.
+    /// Fail over to other datacenters, if the service has a failover list.
     FailOver,
-    /// Defer to the next datacenter: this one is itself a failover target.
+    /// Leave the query to the next datacenter. Used while a failover datacenter is being tried.
     Defer,
-    /// The query was deferred, to these datacenters if the service has a failover.
+    /// The query was left to other datacenters. Holds the service's failover list if the previous
+    /// state was `FailOver`.
     Deferred(Option<Failover>),
 }
 
@@ -120,7 +123,7 @@ pub(crate) struct Context<'a> {
     /// Maximum number of answer records for a service: `udp_answer_limit` for a UDP client without
     /// EDNS.
     pub(crate) max_answers: usize,
-    /// Maximum number of instances to scan, which names with several tags require.
+    /// Maximum number of instances to scan. A name with several tags requires a scan.
     pub(crate) max_scan: usize,
 }
 
@@ -265,8 +268,9 @@ impl WorkerState {
         found.map(|(view, _)| view)
     }
 
-    /// Looks up the node named by the labels in `wire`. The error is `true` if the name is a suffix
-    /// of a node name.
+    /// Looks up the node named by the labels in `wire`. If there is no such node, returns the RCODE
+    /// of the negative answer: NOERROR if the name is a suffix of a node name (RFC 8020), or else
+    /// NXDOMAIN.
     pub(crate) fn node_by_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, bool> {
         let dns = self.catalog.dns();
         let folded = self.dotted.join(wire).ok_or(false)?;
@@ -358,8 +362,8 @@ impl WorkerState {
     /// Resets the per-query state. `known` holds the upstream results for the new query.
     pub(crate) fn start_query(&mut self, query: &[u8], known: Option<&UpstreamResults>) {
         self.query = QueryState::default();
-        // Only a partial catalog can miss after the answer has overwritten the query, so servers
-        // skip the copy.
+        // With a partial catalog, a miss may be detected after the answer has overwritten the
+        // query, so the query is saved. Servers have the complete catalog and skip the copy.
         if self.catalog_mode != CatalogMode::Complete {
             self.catalog_mode = CatalogMode::Partial;
             self.saved_query.clear();

@@ -13,11 +13,11 @@ pub(crate) struct ServiceTtls {
 /// An entry of `dns_config.service_ttl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TtlEntry<'a> {
-    /// In lower case, without the star.
+    /// The service name or prefix in lower case, without the trailing `*`.
     pub(crate) key: &'a [u8],
-    /// Whether it ends in a star.
+    /// Whether the configured key ends in `*`.
     pub(crate) is_prefix: bool,
-    /// In seconds.
+    /// The TTL in seconds.
     pub(crate) ttl: u32,
 }
 

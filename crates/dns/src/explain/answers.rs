@@ -58,15 +58,16 @@ const CLIENTS: [ClientProfile; 3] = [
     },
 ];
 
-/// Queries as each kind of client. Also returns the datacenter that answered instead of this one,
-/// if any.
+/// Sends the question as each kind of client, and returns the responses. Also returns the
+/// datacenter that the query failed over to, if any.
 pub(super) async fn query_all(
     sources: &Sources,
     slow_sources: &SlowPathSources,
     question: &Question,
 ) -> (Vec<Vec<u8>>, Option<Datacenter>) {
     let mut responder = Responder::new(sources.clone());
-    // Alias targets use other responders, so that this one reports on the queried name itself.
+    // Alias targets are resolved by separate responders, so that the state of `responder` still
+    // describes the queried name afterwards.
     let sources = sources.clone();
     let targets = HandlerPool::new(Arc::new(move || Responder::new(sources.clone())));
     let mut replies = Vec::with_capacity(CLIENTS.len());
@@ -149,8 +150,8 @@ fn encode_query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     query
 }
 
-/// Summarizes the replies. `possible` is the number of records in an answer without limits, if
-/// known. Otherwise the TCP answer stands in for it.
+/// Summarizes the replies. `possible` is the number of records that an answer without limits would
+/// have. If that is unknown, the record count of the largest reply is used.
 pub(super) fn describe(
     replies: &[Vec<u8>],
     settings: &Settings,

@@ -31,7 +31,7 @@ pub(super) struct ServiceQuestion<'a> {
     pub(super) type_name: String,
 }
 
-/// Returns the number of records in an answer that no limit cuts.
+/// Returns the number of records that the answer would have if no limit applied.
 pub(super) fn record_count(instances: &Instances) -> usize {
     if instances.aliases {
         instances.included.min(1)
@@ -118,6 +118,8 @@ impl Candidate<'_> {
         parts.join(", ")
     }
 
+    /// Builds the report. `result` describes the instance's record, or the reason why it is
+    /// excluded.
     fn report(self, result: Result<String, String>) -> InstanceReport {
         let service = &self.instance.service;
         let address = if service.address.is_none() {
@@ -149,11 +151,11 @@ impl Candidate<'_> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 enum Record {
     Address(IpAddr),
-    /// In lower case.
+    /// A CNAME to this host name, in lower case.
     #[display("CNAME {_0}")]
     Alias(String),
-    /// Of two instances with the same target and port, either may be selected, whatever their
-    /// weights.
+    /// An SRV record. The weight is not part of its identity: of two instances with the same target
+    /// and port, either may be selected.
     #[display("{target} port {port}")]
     Service {
         /// In lower case.

@@ -5,9 +5,9 @@
 //! catalog's state and views why each instance is included or excluded. This is not on the hot
 //! path: it allocates, and scans all instances of a service.
 //!
-//! **Invariant**: no decision is reimplemented here if the answering code exposes it. A
-//! catalog change during an explanation shows up as an inconsistency between its parts, never as a
-//! failure.
+//! **Invariant**: wherever the answering code exposes a decision, this module calls it and does not
+//! reimplement it. If the catalog changes during an explanation, the parts of the explanation may
+//! disagree, but it does not fail.
 
 mod answers;
 mod instances;

@@ -38,11 +38,11 @@ pub(super) struct Rule {
 /// The service that a name refers to or would refer to.
 #[derive(Debug)]
 pub(super) struct NamedService {
-    /// The name as registered, if the service is registered.
+    /// The name as registered.
     pub(super) name: String,
     /// The tags that an instance must all have, in lower case.
     pub(super) tags: Vec<String>,
-    /// The keyword was omitted, so only SRV records exist.
+    /// Whether the name has no `service` label, so that only SRV records exist.
     pub(super) implied: bool,
 }
 

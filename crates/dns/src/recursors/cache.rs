@@ -20,7 +20,8 @@ use crate::wire::response::{has_type, shuffle_addresses};
 /// Maximum size of a cached response.
 const MAX_RESPONSE_BYTES: usize = 1_232;
 
-/// A bounded cache that evicts the least recently used half of its entries.
+/// A bounded cache with two generations. When the young generation is full, the old one is evicted
+/// and the young one takes its place.
 pub(super) struct Cache {
     /// Maximum number of entries per generation.
     generation_entries: usize,

@@ -56,7 +56,7 @@ impl Request {
         })
     }
 
-    /// Creates a request that uses nothing newer than RFC 1035.
+    /// Creates a request without EDNS and without DNSSEC flags, as in RFC 1035.
     pub(super) fn plain(question: Query) -> Self {
         Self {
             question,
@@ -97,7 +97,8 @@ impl Request {
     }
 }
 
-/// Queries `server` and returns its response, whatever the RCODE. `transport` is the client's.
+/// Queries `server` and returns its response, whatever the RCODE. `transport` is the transport on
+/// which the client's query arrived.
 ///
 /// # Errors
 /// `TimedOut` after `limit`, `InvalidData` for an unusable response, or the socket's error.
@@ -153,7 +154,8 @@ impl Exchange {
         if self.transport == Transport::Udp {
             return udp.await;
         }
-        // Consul uses the client's transport, so a recursor may be reachable only over TCP.
+        // Consul forwards TCP queries over TCP, so existing setups may have TCP-only recursors. Try
+        // UDP first, then TCP.
         match timeout(self.interval, &mut udp).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),

@@ -53,8 +53,8 @@ impl Recursors {
         }
     }
 
-    /// Answers `query` from the cache or a recursor. Returns NOERROR or NXDOMAIN, or SERVFAIL if no
-    /// recursor gives either.
+    /// Answers `query` from the cache or a recursor. The response is NOERROR or NXDOMAIN if a
+    /// recursor returned one of those, and SERVFAIL otherwise.
     pub(super) async fn resolve(
         &self,
         query: &Message,
@@ -70,7 +70,8 @@ impl Recursors {
 
     fn resolver(&self, options: &RecursorOptions) -> Arc<Resolver> {
         let mut current = self.current();
-        // Cached answers and health belong to the old recursors, so changed options start afresh.
+        // The cached answers and the health state belong to the old recursors, so a change of the
+        // options replaces the whole resolver.
         current.take_if(|resolver| resolver.options != *options);
         let new = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
         Arc::clone(current.get_or_insert_with(new))

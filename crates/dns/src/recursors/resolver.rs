@@ -1,8 +1,9 @@
 //! Tries the recursors in order, sharing one lookup among concurrent clients with the same
 //! question.
 //!
-//! Recursors are not interchangeable: the first may know internal names that a public fallback
-//! denies. So only an unresponsive one is moved back, and answers from a fallback get short TTLs.
+//! Recursors are not interchangeable: the first may know internal names for which a public fallback
+//! answers NXDOMAIN. So a recursor is moved to the end of the order only while it is unresponsive,
+//! and answers from any recursor but the first get short TTLs.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -72,8 +73,8 @@ impl Resolver {
         }
     }
 
-    /// Returns NOERROR or NXDOMAIN, or SERVFAIL if no recursor gives one or `in_flight` has no
-    /// permit left.
+    /// Answers `request` from the cache or a recursor. The response is SERVFAIL if no recursor
+    /// returns NOERROR or NXDOMAIN, or if `in_flight` has no permit left.
     pub(super) async fn resolve(
         self: &Arc<Self>,
         request: Request,
@@ -100,8 +101,9 @@ impl Resolver {
         found
     }
 
-    /// Joins the lookup of `request`, or starts one. A new lookup takes the permit and runs to
-    /// completion even if the client gives up, so that a retry finds the answer in the cache.
+    /// Joins the lookup of `request` that is in flight and hands `permit` back, or starts a new
+    /// lookup. A new lookup takes the permit and runs to completion even if the client gives up, so
+    /// that a retry finds the answer in the cache.
     fn join(
         self: &Arc<Self>,
         request: Request,
@@ -119,8 +121,8 @@ impl Resolver {
         let resolver = Arc::clone(self);
         self.tasks.spawn(async move {
             let found = resolver.query_in_order(&request, transport).await;
-            // The result is already cached if it can be, so a client that misses this lookup finds
-            // it there.
+            // A cacheable result is already in the cache, so a client that arrives too late to join
+            // this lookup finds it there.
             resolver.lookups().remove(&request);
             // All clients may have given up, so a failed send is not an error.
             drop((sender.send(found), permit));
@@ -190,7 +192,8 @@ impl Resolver {
             for record in records {
                 record.ttl = record.ttl.min(limit);
                 if is_negative && let RData::SOA(soa) = &record.data {
-                    // RFC 2308 §5.
+                    // The TTL of a negative answer is also limited by the SOA's minimum field
+                    // (RFC 2308 §5).
                     record.ttl = record.ttl.min(soa.minimum);
                 }
             }

@@ -1,8 +1,8 @@
 //! One recursor and its health.
 //!
-//! A missing response may be the fault of the queried name's own servers. So probes start as soon
-//! as a response is overdue, and the recursor counts as unresponsive only if they get no response
-//! either.
+//! If a response is missing, the fault may lie with the authoritative servers of the queried name
+//! and not with the recursor. So the recursor is probed as soon as a response is overdue, and
+//! counts as unresponsive only if the probes get no response either.
 //!
 //! **Invariant**: an unresponsive recursor is probed until it responds, whether or not clients send
 //! queries.
@@ -138,8 +138,8 @@ impl Server {
 
 /// Probes `server` until it has responded after `since`, or until a reload has replaced it.
 async fn probe(server: Weak<Server>, since: Instant, question: Query) {
-    // Most recursors have the root servers cached. One that has lost its uplink may respond only
-    // for internal names, so also send a client's question.
+    // Ask for the root name servers, which most recursors have cached. A recursor that has lost its
+    // uplink may respond only for internal names, so also send a client's question.
     let requests = [Query::query(Name::root(), RecordType::NS), question].map(Request::plain);
     while let Some(server) = server.upgrade() {
         let next = clock::now() + PROBE_INTERVAL;

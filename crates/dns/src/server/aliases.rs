@@ -29,8 +29,8 @@ use crate::upstream::{Upstream, UpstreamResults};
 use crate::wire::edns::EdeCode;
 use crate::wire::response::{self, alias_target, has_type};
 
-/// Timeout for a whole chain. It outlasts one dead recursor, and is below the 5 s after which stub
-/// resolvers give up.
+/// Timeout for a whole chain. It is long enough to wait out one dead recursor, and shorter than the
+/// 5 s after which stub resolvers give up.
 const CHAIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum wait for this datacenter's servers, per name.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(900);
@@ -65,9 +65,9 @@ struct Chain {
 }
 
 impl AliasResolver<'_> {
-    /// Performs the remaining `step`. `message` is the query for [`Reply::Forward`], and the
-    /// partial answer for [`Reply::Alias`]. Returns `None` if a message cannot be decoded or
-    /// encoded.
+    /// Performs `action` and returns the complete answer. `message` is the query for
+    /// [`Action::Forward`], and the answer so far for [`Action::Alias`]. Returns `None` if a
+    /// message cannot be decoded or encoded.
     pub(crate) async fn complete(&self, step: Reply, message: &[u8]) -> Option<Vec<u8>> {
         let (settings, client) = (self.settings, self.received.source.ip());
         let message = Message::from_vec(message).ok()?;
@@ -254,7 +254,7 @@ impl Chain {
             last = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
             answer.metadata.authoritative = false;
         }
-        // RFC 6604: AA is about the first name, the RCODE about the last.
+        // RFC 6604: the AA flag refers to the first name of the chain, and the RCODE to the last.
         answer.metadata.response_code = last.response_code;
         answer.metadata.truncation = last.truncation;
         (answer.answers, answer.authorities) = (last.answers, last.authorities);
@@ -278,7 +278,8 @@ fn next_query(answer: &Message, question: Query, max_bytes: u16) -> Message {
     query
 }
 
-/// Adds the extended errors of one step to `answer`, and narrows its subnet scope to that step's.
+/// Adds the extended errors of `step`, the response for one name of the chain, to `answer`. If
+/// `step` is scoped to the client's subnet, `answer` gets that scope too.
 fn merge_options(answer: &mut Message, step: &Message) {
     let Some(options) = answer.edns.as_mut().map(Edns::options_mut) else {
         return;

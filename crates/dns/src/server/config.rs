@@ -19,9 +19,9 @@ keys! {
         /// core that the process may use.
         workers: Option<NonZeroUsize>
             => key_with("dns_config.workers", |it| it.integer(0..=1_024).map(NonZeroUsize::new)),
-        /// How many `nice` levels the UDP threads run above the rest of the agent, so that floods
-        /// on other ports do not delay answers. Requires Linux, and root or `LimitNICE`; otherwise
-        /// it has no effect.
+        /// Raises the priority of the UDP threads by this many `nice` levels, relative to the rest
+        /// of the agent, so that floods on other ports do not delay answers. Requires Linux, and
+        /// root or `LimitNICE`; otherwise it has no effect.
         worker_priority: u8 = 10 => integer("dns_config.worker_priority", 0..=20),
         /// Whether to send and receive datagrams in batches, where the system supports it.
         batching: bool = true,
@@ -78,8 +78,8 @@ pub struct SlowPathConfig {
     /// unless their answer is cached. Each holds up to three sockets. Default: 256.
     #[default(256)]
     pub max_forwarded: usize,
-    /// A query gets its answer or SERVFAIL within this time, or 0.9 s later if it may need another
-    /// datacenter. Default: 1 s.
+    /// A query gets its answer or SERVFAIL within this time. A query that may need another
+    /// datacenter is allowed 0.9 s more. Default: 1 s.
     #[default(Duration::from_secs(1))]
     pub deadline: Duration,
 }

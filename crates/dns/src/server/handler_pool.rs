@@ -59,8 +59,8 @@ impl<H: Handler> HandlerPool<H> {
 
 /// Answers queries from this agent's memory.
 pub trait InMemoryResolver: Send + Sync {
-    /// Returns what to do next with the query, the DNS message that action needs, and a query
-    /// summary; or `None` if the query gets no response.
+    /// Returns the next action, the DNS message that the action applies to, and a summary for the
+    /// metrics. Returns `None` if the query gets no response.
     ///
     /// # Errors
     /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.

@@ -1,7 +1,8 @@
 //! DNS metrics, laid out so that no two workers write to the same cache line.
 //!
-//! Each worker is the only writer of its own row. TCP and the slow path each have one shared row.
-//! The rows are summed when the metrics are read.
+//! The counters are grouped into rows ([`MetricsRow`]). Each worker is the only writer of its own
+//! row. TCP and the slow path each have one shared row. The rows are summed when the metrics are
+//! read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::socket::{self, DnsSocket};
 use crate::handler::{QuerySummary, Transport};
 use crate::wire::encode::rtype;
 
-/// Number of latency buckets. Bucket `n` counts up to 2^n µs, and the last one 1 s and more.
+/// Number of latency buckets. Bucket `n` counts latencies of up to 2^n µs, and the last bucket
+/// counts all longer ones.
 const BUCKETS: usize = 21;
 
 /// Query types that are counted separately (RFC 1035 §3.2.2, RFC 3596 §2.1, RFC 2782). All others
@@ -66,13 +68,13 @@ pub(crate) struct MetricsRow {
     nanoseconds: RowCounter,
 }
 
-/// All rows of one engine.
+/// All metrics of one engine.
 #[derive(Debug)]
 pub(crate) struct DnsMetrics {
     workers: Vec<MetricsRow>,
     /// Datagrams answered by the slow path.
     pub(crate) slow: MetricsRow,
-    /// TCP, both paths.
+    /// Queries over TCP, including those that the slow path answers.
     pub(crate) tcp: MetricsRow,
     /// Currently open connections.
     pub(crate) connections: Gauge<i64, AtomicI64>,
@@ -88,8 +90,8 @@ pub(crate) struct DnsMetrics {
 }
 
 /// Totals of all datagrams so far, by outcome. `received` is the sum of `answered`, `shed`,
-/// `dropped`, `refused` and the queries still in the slow path. The sockets were sent `received` +
-/// `kernel_dropped` datagrams.
+/// `dropped`, `refused` and the queries still in the slow path. The number of datagrams that
+/// reached the sockets is `received` + `kernel_dropped`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatagramTotals {
     /// Datagrams read.

@@ -1,4 +1,5 @@
-//! Starts the DNS engine: the sockets, the UDP workers, the TCP servers and the slow path.
+//! Starts the DNS engine, which consists of the sockets, the UDP workers, the TCP server and the
+//! slow path.
 
 pub(crate) mod aliases;
 pub(crate) mod config;
@@ -147,8 +148,8 @@ pub fn start<H: Handler>(
     })
 }
 
-/// Waits for the initial state, for at most [`INITIAL_STATE_TIMEOUT`]. Meanwhile queries queue in the kernel,
-/// which can hold more of them than the slow path.
+/// Waits for the initial state, for at most [`INITIAL_STATE_TIMEOUT`] or until the agent stops.
+/// Meanwhile queries queue in the kernel, which can hold more of them than the slow path.
 fn wait_for_initial_state(
     freshness: Arc<Freshness>,
     tasks: &Tasks,

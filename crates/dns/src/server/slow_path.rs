@@ -1,14 +1,14 @@
 //! The slow path: answers the queries that memory cannot, outside the worker threads.
 //!
-//! A worker passes on the query's bytes and where to send the answer. A bounded pool of tasks tries
-//! the static zones first, and then this agent's memory, once the `upstream` has supplied what was
-//! missing. This module enforces the limits and the deadline. Queries for the `recursors` and
-//! unfinished `aliases` have their own capacity and deadlines, so that a dead recursor does not
-//! delay other names.
+//! A worker passes on the query's bytes and where to send the answer. A bounded pool of tasks first
+//! tries the static zones. It then tries this agent's memory again, after the `upstream` module has
+//! fetched what was missing. This module enforces the limits and the deadline. Queries for the
+//! recursors and unfinished alias chains have their own capacity and deadlines, so that a dead
+//! recursor does not delay other names.
 //!
-//! Until the initial state is loaded, queries for names wait here. Resolvers cache a SERVFAIL for 5
-//! to 60 s, and stub resolvers that get one may not try their next server, whereas a second of
-//! silence does no harm.
+//! Until the initial state is loaded, queries that need the catalog wait here. A delay of a second
+//! does less harm than SERVFAIL: resolvers cache a SERVFAIL for 5 to 60 s, and a stub resolver that
+//! gets one may not try its next server.
 //!
 //! **Invariant**: an accepted query gets a reply within its deadline, even if only SERVFAIL. A
 //! rejected query gets SERVFAIL immediately, or no reply if the initial state is not loaded yet.
@@ -109,7 +109,7 @@ pub struct SlowPathSources {
 }
 
 impl SlowPathSources {
-    /// Performs a [`Reply::Forward`] or [`Reply::Alias`] step, and returns the complete answer.
+    /// Performs an [`Action::Forward`] or [`Action::Alias`], and returns the complete answer.
     pub async fn complete(
         &self,
         memory: &dyn InMemoryResolver,
@@ -213,9 +213,11 @@ impl SlowPath {
         }
     }
 
-    /// Queues the message in `buffer` for its next `step` and returns 0. If the slow path is full,
-    /// writes SERVFAIL to `buffer` and returns its length. Before the initial state is loaded it
-    /// stays silent instead, so that the client retries.
+    /// Queues the message in `buffer` for `action`. Returns the number of bytes of `buffer` that
+    /// the caller must send now, which is 0 if the message was queued.
+    ///
+    /// If the slow path is full, writes SERVFAIL to `buffer` and returns its length. Before the
+    /// initial state is loaded it returns 0 instead, so that the client gets no reply and retries.
     pub(crate) fn submit(
         &self,
         step: Reply,
@@ -312,7 +314,8 @@ impl Pool {
         }
     }
 
-    /// Answers from the static zones or from memory, and returns the next step with its message.
+    /// Answers from the static zones or from memory. Returns the next action with its message, or
+    /// the extended error for a SERVFAIL.
     async fn answer(&self, job: &Job) -> Result<(Reply, Vec<u8>), EdeCode> {
         let from_zones = async {
             let (_active, settings) = (
@@ -388,7 +391,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) 
     let [_, _, flags, rcode, counts @ ..] = buffer else {
         return 0;
     };
-    // The opcode and RD are echoed; QR is set (RFC 1035 §4.1.1). CD is echoed, RCODE is 2.
+    // Echo the opcode and RD, and set QR (RFC 1035 §4.1.1).
     *flags = (*flags & 0x79) | 0x80;
     // A forwarded query implies that the client may recurse; an unfinished answer already has the
     // right RA bit.
@@ -397,6 +400,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) 
         Reply::Alias { .. } => *rcode & 0x80,
         _ => 0,
     };
+    // Echo CD, and set the RCODE to 2 (SERVFAIL).
     *rcode = recursion_available | (*rcode & 0x10) | 2;
     let opt: [u8; 17] = {
         let [high, low] = (code as u16).to_be_bytes();

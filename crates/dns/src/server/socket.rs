@@ -3,8 +3,9 @@
 //! This module only sets sockets up. `udp` reads the datagrams, and `tcp` serves the connections.
 //!
 //! **Invariant**: an address's TCP listener is bound before its UDP sockets, and without
-//! `SO_REUSEPORT`. Workers share the UDP port, so two agents could share it unnoticed; the listener
-//! makes the second one fail.
+//! `SO_REUSEPORT`. The UDP sockets use that option so that the workers can share the port, which
+//! would also let a second agent share it unnoticed. Binding the TCP listener first makes the
+//! second agent fail.
 //!
 //! An inherited UDP socket is read by all workers. Queries still queued in it when the agent stops
 //! are not lost, because the next agent inherits them.
@@ -77,8 +78,8 @@ pub(crate) struct BoundSockets {
 
 /// Binds every address of `config`, with a UDP socket for each of `workers` workers.
 pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
-    // A port that the system picks is free only for TCP on the first address, so a conflict is
-    // retried with another.
+    // A port that the system picks is only known to be free for TCP on the first address. If it is
+    // in use for UDP or on another address, let the system pick again.
     let mut attempts = if config.port == 0 {
         MAX_PORT_ATTEMPTS
     } else {
@@ -280,7 +281,8 @@ pub(crate) fn kernel_drops(sockets: &[Arc<DnsSocket>]) -> u64 {
         .sum()
 }
 
-/// Sums the last column of the lines whose tenth column is one of `inodes` (proc(5)).
+/// Sums the `drops` column of a `/proc/net/udp` table over the sockets in `inodes` (proc(5)). The
+/// inode is the tenth column, and `drops` the last. The procfs crate does not expose `drops`.
 fn sum_drops(table: &str, inodes: &[u64]) -> u64 {
     let mut sum = 0;
     for line in table.lines().skip(1) {
@@ -378,7 +380,8 @@ pub(crate) mod system {
         Ok(())
     }
 
-    /// Only a privileged process may exceed the system's limit, so fall back to the capped option.
+    /// Sets the size of the receive buffer. Only a privileged process may exceed the system's
+    /// limit; otherwise the kernel caps the size.
     pub(super) fn set_receive_buffer(socket: &UdpSocket, bytes: usize) -> io::Result<()> {
         if setsockopt(socket, sockopt::RcvBufForce, &bytes).is_err() {
             setsockopt(socket, sockopt::RcvBuf, &bytes)?;

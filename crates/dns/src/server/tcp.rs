@@ -4,8 +4,9 @@
 //! [`Handler`] as for UDP. Later answers may overtake one that is waiting for a recursor
 //! (§6.2.1.1).
 //!
-//! **Invariants**: a connection buffers at most one incomplete query, and [`FLUSH_BYTES`] plus one
-//! answer. A peer that stalls in either direction is disconnected within the limits of `Config`.
+//! **Invariants**: a connection buffers at most one incomplete query as input, and at most
+//! [`FLUSH_BYTES`] plus one answer as output. A peer that stalls in either direction is
+//! disconnected after the timeouts in [`TcpLimits`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,10 +43,11 @@ const FLUSH_BYTES: usize = 16 * 1024;
 /// Bytes to read at a time, enough for many typical queries.
 const READ_BYTES: usize = 2 * 1024;
 
-/// Maximum time for which a query delays the ones after it. A static alias may wait for a recursor.
+/// Maximum time for which a query on the slow path holds up the later queries of its connection. It
+/// can take longer, for example if a CNAME in a static zone leads to a recursor.
 const IN_ORDER_WAIT: Duration = Duration::from_millis(250);
 
-/// Delay after a failed accept, which gives others time to free file descriptors.
+/// Delay after a failed accept, which gives the rest of the process time to free file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The state shared by all connections.
@@ -177,7 +179,7 @@ impl<H: Handler> Connection<H> {
 
     async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let limits = self.server.limits.clone();
-        // When the connection counts as idle for too long.
+        // The time at which the connection is closed if it stays idle.
         let mut deadline = clock::now() + limits.first_byte_timeout;
         loop {
             self.read(deadline).await?;

@@ -110,7 +110,7 @@ impl StaticZones {
         &self.origins
     }
 
-    /// Answers `query`, and returns the next step with its message. Returns `None` if the name is
+    /// Answers `query`, and returns the next action with its message. Returns `None` if the name is
     /// not in a static zone, or the query is malformed.
     pub fn answer(
         &self,

@@ -122,7 +122,8 @@ impl ZoneBuilder<'_> {
                 _ => {}
             }
         }
-        // The only remaining reason for hickory to reject a record is RFC 1034 §3.6.2.
+        // The only remaining reason for hickory to reject a record is that a name with a CNAME may
+        // have no other records (RFC 1034 §3.6.2).
         if !self.zone.upsert_mut(record, 0) {
             return Err(format!("{name} has a CNAME beside other data"));
         }
@@ -207,7 +208,8 @@ fn has_names(record_type: RecordType) -> bool {
     matches!(record_type, CNAME | MX | NS | PTR | SOA | SRV)
 }
 
-/// Returns the number of fields of the types for which hickory ignores extra ones.
+/// Returns the number of data fields of a record type, if hickory would silently ignore extra
+/// fields for that type.
 fn max_fields(record_type: RecordType) -> Option<usize> {
     use RecordType as Type;
     match record_type {

@@ -23,7 +23,7 @@ pub(super) struct Zone {
 enum Match<'a> {
     /// The records of the name, or of the wildcard that matches it.
     Node(&'a [Record]),
-    /// The records at the zone cut at or above it.
+    /// The records at the zone cut that is at or above the name.
     Delegation(&'a [Record]),
     Missing,
 }

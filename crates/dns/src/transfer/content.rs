@@ -1,7 +1,8 @@
 //! Lists the records of a transfer: the whole zone, or its difference from an earlier serial.
 //!
-//! Records are built from the state on demand. Only a [`Summary`] is retained, because services
-//! share `addr` names: such a name leaves the zone with the last SRV record that targets it.
+//! Records are built from the state on demand. Only a [`Summary`] is retained between transfers. It
+//! is needed because services share `addr` names: such a name is removed from the zone together
+//! with the last SRV record that targets it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::once;

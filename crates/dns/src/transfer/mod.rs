@@ -41,7 +41,7 @@ use crate::config::settings::Settings;
 
 /// Maximum number of concurrent transfers. Each has its own thread.
 const MAX_CONCURRENT_TRANSFERS: usize = 8;
-/// Maximum time that a further transfer waits for a permit.
+/// Maximum time that a transfer waits for one of the running transfers to finish.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two log lines about rejected requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -204,7 +204,8 @@ impl Primary {
         response: Response,
         sender: &mpsc::Sender<Vec<u8>>,
     ) {
-        // The state is loaded under the lock, so that the summary only moves forward.
+        // The state is loaded while the lock is held, so that the summary never moves back to an
+        // older serial.
         let mut summary = self.0.summary.lock();
         let state = self.0.reader.state();
         let Some((serial, origin)) = origin(&state, settings) else {

@@ -1,7 +1,7 @@
 //! Notifies each secondary of each new serial (NOTIFY, RFC 1996).
 //!
-//! Every server sends a NOTIFY once it has applied the change. Knot, NSD and PowerDNS transfer from
-//! the sender, so a dead server causes no delay.
+//! Every server sends a NOTIFY once it has applied the change. Knot, NSD and PowerDNS transfer the
+//! zone from the server that sent the NOTIFY, so a dead server causes no delay.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,7 +26,8 @@ use crate::config::settings::Settings;
 
 /// Timeout for the response to a NOTIFY, and the initial retry delay.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time between NOTIFY messages. After failures, Knot and NSD back off until one arrives.
+/// Maximum time between NOTIFY messages, even if the zone has not changed. After failed transfers,
+/// Knot and NSD back off until a NOTIFY arrives.
 const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Primary {

@@ -76,8 +76,8 @@ impl Origin {
         at_apex((rtype::SOA, rdata.into()), self.settings.negative_ttl)
     }
 
-    /// Builds the single NS record. It names the SOA's primary, so that no secondary notifies
-    /// herald.
+    /// Builds the zone's only NS record. It names the same host as the SOA record's primary name
+    /// server (MNAME), which secondaries do not notify, so no secondary sends a NOTIFY to herald.
     pub(super) fn name_server(&self) -> Record {
         let rdata = [b"\x02ns", &*self.zone].concat();
         at_apex((rtype::NS, rdata.into()), self.settings.node_ttl)
@@ -144,7 +144,8 @@ impl Origin {
         built
     }
 
-    /// Lists the names of a service or of one of its tags: those with addresses, and those of RFC 2782.
+    /// Lists the names of a service or of one of its tags. Returns the names that have address and
+    /// SRV records, and the RFC 2782 names, which have only SRV records.
     fn names(&self, service: &str, tag: Option<&str>) -> ([String; 2], Vec<String>) {
         let mut srv_only = Vec::new();
         let plain = match tag {
@@ -240,8 +241,10 @@ impl Origin {
         chosen.concat()
     }
 
-    /// Retains the first `max_records` items, ordered by a hash of their RDATA. That spreads the
-    /// selection across networks, and adding or removing one instance replaces at most one record.
+    /// Applies the record limit, and returns the remaining items and the number omitted.
+    ///
+    /// Items are chosen by a hash of their RDATA. That spreads the selection across networks, and
+    /// adding or removing one instance replaces at most one record.
     fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
         let omitted = all.len().saturating_sub(self.settings.max_records.into());
         if omitted > 0 {

@@ -9,8 +9,8 @@ use super::tsig::Signer;
 use crate::config::settings::Settings;
 use crate::wire::question::{CLASS_IN, HEADER_BYTES};
 
-/// Size at which a message takes no further record. Any name that starts below it is within reach
-/// of a pointer.
+/// Once a message has reached this size, no further record is added. The size is small enough that
+/// a compression pointer can refer to any owner name in the message.
 const MESSAGE_BYTES: usize = 16_000;
 /// The two high bits that make an offset a pointer (RFC 1035 §4.1.4).
 const POINTER: u16 = 0xc000;

@@ -43,7 +43,8 @@ impl Signer {
         // RFC 8945 §5.2 gives the order: key, MAC, time.
         let (key, error) = match key {
             None => (None, Some(TsigError::BadKey)),
-            // No real clock is this early, and hickory subtracts the fudge from the time.
+            // hickory subtracts the fudge from the time, which would underflow here. No real clock
+            // is this early.
             Some(_) if tsig.time < tsig.fudge.into() => (None, Some(TsigError::BadSig)),
             Some(key) if key.verify_message_byte(bytes, None, true).is_err() => {
                 (None, Some(TsigError::BadSig))

@@ -1,8 +1,9 @@
 //! The upstream that the slow path queries when this agent's memory is not enough, and its results.
 //!
-//! A server checks with the leader whether its memory is up to date. A client agent also fetches
-//! names: its memory holds only those that clients have queried, and the servers supply the rest.
-//! Both use the upstream to execute prepared queries and to look up names in other datacenters.
+//! A server asks the leader whether its own memory is up to date. A client agent also fetches names
+//! from the servers, because its memory holds only the names that have been queried before. Both
+//! kinds of agent use the upstream to execute prepared queries and to look up names in other
+//! datacenters.
 //!
 //! **Invariant**: an answer is built from memory and these results, once every miss has been
 //! resolved.
@@ -30,8 +31,8 @@ use self::remote_dc::{Datacenters, LIST_TTL};
 use crate::config::settings::Settings;
 use crate::wire::edns::EdeCode;
 
-/// Maximum number of upstream lookups per query, covering the possible readings of a name and the
-/// names in an alias chain.
+/// Maximum number of upstream lookups per query. One query may need several, because a name can be
+/// interpreted in more than one way, and an alias chain leads to further names.
 const MAX_LOOKUPS: usize = 16;
 /// Maximum number of instances taken from a prepared query. No message can hold more records.
 const MAX_INSTANCES: i64 = 4_096;
@@ -138,13 +139,13 @@ pub struct UpstreamResults {
     pub(super) no_upstream: bool,
     /// Whether the prepared query that the name refers to has been executed.
     pub(super) has_run_query: bool,
-    /// Its result; `None` if there is no such query.
+    /// The result of that prepared query, or `None` if there is no such query.
     pub(super) query: Option<QueryInstances>,
     /// Whether the servers have just listed the datacenters.
     pub(super) has_datacenters: bool,
     /// The results from remote datacenters.
     remote: Vec<(Datacenter, Self)>,
-    /// Whether this datacenter failed to respond.
+    /// Whether the remote datacenter that these results belong to failed to respond.
     is_unreachable: bool,
 }
 
@@ -253,16 +254,17 @@ impl Upstream {
                 Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TTL, deadline).await => {
                     results.has_datacenters = true;
                 }
-                // The list is unavailable, but a name from a search list can still be answered from
-                // the last known one.
+                // The list of datacenters is unavailable. A name that comes from a resolver's
+                // search list can still be answered, using the last known list of datacenters.
                 Err(LookupMiss::Datacenters) => {
                     return attempt(&results).ok().flatten().ok_or(EdeCode::NotReady);
                 }
                 Err(LookupMiss::Remote(name)) => {
                     results.fetch_remote(datacenters, name, wan_deadline).await;
                 }
-                // Reserve half the time for a stale result, if that is allowed. Otherwise use all
-                // of it: a failover spends a second on each unresponsive datacenter.
+                // If a stale result is allowed, reserve half the time for fetching one. Otherwise
+                // give the fresh read all the time, because a prepared query that fails over spends
+                // a second on each unresponsive datacenter.
                 Err(LookupMiss::PreparedQuery(call)) if call.fresh => {
                     let now = clock::now();
                     let attempts = if call.allow_stale { 2 } else { 1 };
@@ -279,8 +281,8 @@ impl Upstream {
                         (true, self.execute_prepared(&call, wan_deadline).await?);
                 }
                 Err(LookupMiss::Name { key, fresh }) => {
-                    // Later queries for the name skip the slow path, so its failover must be loaded
-                    // too.
+                    // Later queries for the name skip the slow path, so the table of failover lists
+                    // must be loaded now too.
                     let fetch = self.fetch_name(datacenters, key.clone(), fresh, deadline);
                     match datacenters.with_failovers(fetch, deadline).await {
                         Ok(presence) => results.names.push((key, presence)),
@@ -289,8 +291,8 @@ impl Upstream {
                             results.leader = LeaderSync::Unreachable;
                             results.names.clear();
                         }
-                        // The spelling with `_` for `-` may be in memory, in which case no server
-                        // is needed.
+                        // The spelling with `_` in place of `-` may be in memory, in which case no
+                        // server is needed.
                         Err(code) if with_underscores(&key).is_some() => {
                             results.names.push((key, Presence::Missing));
                             return attempt(&results).ok().flatten().ok_or(code);

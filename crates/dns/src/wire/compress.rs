@@ -79,9 +79,10 @@ pub(crate) enum UncompressedName<'a> {
 }
 
 impl Message<'_> {
-    /// Lets generated names point to suffixes of the query name `name`: its zone, which starts at
-    /// `zone_label`, and the datacenter before that. The letter case must match, so that the
-    /// client's 0x20 case randomization does not leak out of the question.
+    /// Registers two suffixes of the query name `name` as targets for compression pointers: the
+    /// zone, which starts at the label `zone_start`, and the datacenter label before it. A suffix
+    /// is used only if its letter case matches, so that a client's random capitalization (DNS 0x20)
+    /// does not spread to generated names.
     pub(crate) fn reuse_question(&mut self, name: &Name, zone_label: usize) {
         let at = |label: usize| HEADER_BYTES + name.start(label);
         let zone_at = at(zone_label);

@@ -75,8 +75,9 @@ impl Edns {
     }
 }
 
-/// The client subnet option as it is echoed. The scope is 0, because only prepared queries depend
-/// on the client's location (RFC 7871 §7.2.1).
+/// The client subnet option as it is echoed in the answer. Its scope is 0, which means that the
+/// answer is valid for all clients (RFC 7871 §7.2.1). Only prepared queries depend on the client's
+/// location; they use [`Edns::scoped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
     data: [u8; MAX_SUBNET_BYTES],
@@ -132,13 +133,13 @@ impl Subnet {
 /// INFO-CODE of an extended error (RFC 8914 §4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EdeCode {
-    /// See the text.
+    /// An error without a code of its own. The accompanying text describes it.
     Other = 0,
-    /// The answer may be older than the leader's.
+    /// The answer may be older than the leader's state.
     StaleAnswer = 3,
     /// No state is loaded yet.
     NotReady = 14,
-    /// As `StaleAnswer`, on NXDOMAIN.
+    /// Like `StaleAnswer`, but for an NXDOMAIN answer.
     StaleNxdomain = 19,
     /// Neither the leader nor a server with the data can be reached.
     NoReachableAuthority = 22,

@@ -71,9 +71,9 @@ pub(crate) enum Rcode {
 pub(crate) struct ResponseHeader {
     /// Response code.
     pub(crate) rcode: Rcode,
-    /// AA.
+    /// The AA flag.
     pub(crate) authoritative: bool,
-    /// TC.
+    /// The TC flag.
     pub(crate) truncated: bool,
 }
 

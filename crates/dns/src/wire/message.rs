@@ -53,6 +53,7 @@ pub(crate) struct Message<'b> {
     /// Records must end by this offset, so that the OPT record always fits.
     pub(crate) end: usize,
     pub(crate) suffixes: SuffixTable,
+    /// Number of records in the answer, authority and additional sections.
     pub(crate) counts: [u16; 3],
     pub(crate) question_count: u16,
 }

@@ -100,8 +100,8 @@ pub(crate) struct Name {
 
 impl Name {
     /// Copies and lowercases the name at the start of `wire`, and returns its length. Returns
-    /// `None`, leaving the root, unless there is a complete, uncompressed name of at most 255
-    /// bytes.
+    /// `None` if `wire` does not start with a complete, uncompressed name of at most 255 bytes;
+    /// `self` then has no labels.
     pub(crate) fn parse(&mut self, wire: &[u8]) -> Option<usize> {
         self.length = 1;
         self.labels = 0;
@@ -231,7 +231,8 @@ impl DottedName {
         }
         self.length = 0;
         for label in labels(wire) {
-            // Search label by label: the length byte of a 46-byte label is a dot too.
+            // Check each label separately, because the length byte of a 46-byte label has the same
+            // value as a dot.
             if label.contains(&b'.') {
                 return None;
             }

@@ -84,8 +84,8 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
     }
     match read_question(buffer, length, name) {
         None => Packet::Malformed,
-        // The question was completed over bytes that were never received, so no record can follow
-        // it.
+        // The packet ended within the question, which `read_question` completed, so it cannot
+        // contain the records that its header announces.
         Some(Query { end, .. }) if end > length && header.has_records() => Packet::Malformed,
         Some(question) => {
             let mut records = RecordReader::new(buffer, length, question.end, edns);

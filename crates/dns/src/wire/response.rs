@@ -72,7 +72,7 @@ pub(crate) fn is_dnssec_ok(message: &Message) -> bool {
     message.edns.as_ref().is_some_and(|it| it.flags().dnssec_ok)
 }
 
-/// Returns whether the RCODE is a statement about the name: NOERROR or NXDOMAIN.
+/// Returns whether the RCODE is a definite answer about the name: NOERROR or NXDOMAIN.
 pub(crate) fn is_conclusive(message: &Message) -> bool {
     let code = message.response_code;
     matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
@@ -124,7 +124,8 @@ pub(crate) fn shuffle_addresses(records: &mut [Record]) {
 
 /// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record.
 ///
-/// Without `may_truncate`, TC stays clear as long as some of the requested records remain.
+/// If records are omitted and `may_truncate` is false, TC is set only if none of the requested
+/// records remain.
 pub(crate) fn encode(
     mut message: Message,
     max_bytes: u16,

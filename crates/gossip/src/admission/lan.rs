@@ -20,8 +20,8 @@ const IDS_UNIQUE_SINCE: Build = Build {
 /// distinct node IDs. If this agent is a server, servers of another implementation are rejected.
 /// Plain serf agents are admitted.
 ///
-/// Dead and left members are exempt from the ID and implementation checks: this agent may be
-/// replacing them, or they may have been stopped to let it join.
+/// Members that are dead or have left are exempt from the ID and implementation checks. This agent
+/// may be replacing them, or they may have been stopped so that this agent can join.
 #[derive(Clone, Debug)]
 pub struct LanAdmission {
     name: String,
@@ -55,8 +55,8 @@ impl LanAdmission {
         reject(candidate.name, &reason)
     }
 
-    /// Whether a live node with another name has this agent's ID. It may be this agent under a
-    /// former name.
+    /// Whether the candidate is live and has this agent's ID under a different name. Such a
+    /// candidate may be this agent under a former name.
     fn has_own_id(&self, candidate: &Candidate<'_>) -> bool {
         let id = tag_value(candidate.tags, "id");
         candidate.is_present() && candidate.name != self.name && id.eq_ignore_ascii_case(&self.id)
@@ -66,8 +66,9 @@ impl LanAdmission {
         self.is_server && tags::is_non_herald_server(candidate.tags) && candidate.is_present()
     }
 
-    /// Whether the candidate is this agent or its predecessor, since only one of them can own the
-    /// address. A predecessor's state must neither keep this agent out nor go unrefuted.
+    /// Whether the candidate has this agent's name and IP address, and so is this agent or an
+    /// earlier run of it. Such a candidate is always admitted: the state of an earlier run must not
+    /// block the join, and this agent must see that state to refute it.
     fn is_self(&self, candidate: &Candidate<'_>) -> bool {
         candidate.name == self.name && candidate.address.ip().to_canonical() == self.ip
     }
@@ -140,7 +141,8 @@ impl Admission for LanAdmission {
                 holders.entry(id).or_default().push(index);
             }
         }
-        // Either holder of a shared ID may be the stopped one, so all of them are pinged.
+        // Any of the members that share an ID may be the one that has stopped, so all of them are
+        // pinged.
         let duplicated = holders.into_values().filter(|indexes| indexes.len() > 1);
         blockers.extend(duplicated.flatten());
         blockers.into_iter().collect()

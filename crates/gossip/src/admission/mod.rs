@@ -1,8 +1,8 @@
 //! Admission rules for a pool, checked before a join, on a merge, and for each individual node.
 //!
-//! [`LanAdmission`] and [`WanAdmission`] apply the same checks as Consul, with the same messages, plus one more:
-//! herald and Consul servers never share a LAN pool, because a leader assumes that it can replicate
-//! to every server there.
+//! [`LanAdmission`] and [`WanAdmission`] apply the same checks as Consul, with the same messages.
+//! There is one additional rule: herald and Consul servers never share a LAN pool, because a leader
+//! assumes that it can replicate to every server in its pool.
 
 mod lan;
 mod wan;
@@ -22,14 +22,14 @@ pub struct Candidate<'a> {
     pub name: &'a str,
     /// Gossip address.
     pub address: SocketAddr,
-    /// Its tags.
+    /// The node's tags.
     pub tags: &'a BTreeMap<String, String>,
-    /// Its state, as the reporting node sees it.
+    /// The node's state, according to the peer that reported the node.
     pub state: SwimState,
 }
 
 impl Candidate<'_> {
-    /// Whether it is reported as alive or suspect.
+    /// Whether the node is reported as alive or suspect.
     fn is_present(&self) -> bool {
         matches!(self.state, SwimState::Alive | SwimState::Suspect)
     }
@@ -46,7 +46,7 @@ pub trait Admission: Send + Sync + 'static {
     /// agent reveals anything about itself to them.
     ///
     /// # Errors
-    /// The reason why it may not.
+    /// The reason why this agent may not join.
     fn check_join(&self, present: &[Candidate<'_>]) -> Result<(), AdmissionError> {
         self.check_merge(present)
     }
@@ -68,14 +68,15 @@ pub trait Admission: Send + Sync + 'static {
     /// The reason why the node is not admitted.
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError>;
 
-    /// Returns the indexes of the `candidates` that would prevent a merge. Stopped members are
-    /// listed as alive for a while, so these are pinged before a merge is rejected because of them.
+    /// Returns the indexes of the `candidates` that would prevent a merge. A member that has
+    /// stopped is still listed as alive for a while, so the caller pings these candidates before it
+    /// rejects the merge.
     fn merge_blockers(&self, _candidates: &[Candidate<'_>]) -> Vec<usize> {
         Vec::new()
     }
 }
 
-/// Admits every node: a pool of plain serf agents.
+/// Admits every node, for a pool of plain serf agents.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmitAll;
 

@@ -9,8 +9,8 @@ use herald_types::{Datacenter, MemberStatus};
 use super::{Admission, AdmissionError, Candidate};
 use crate::tags::Server;
 
-/// Reports whether the server with this node name is outside the local cluster. A new server cannot
-/// know that yet.
+/// Returns whether the server with the given node name is known to be outside the local cluster. A
+/// new server cannot know that yet.
 type IsOutside = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The rules of a WAN pool: every live member must be a server, and a join must not bring in a
@@ -41,12 +41,12 @@ impl WanAdmission {
         self.is_outside.get_or_init(|| Box::new(is_outside));
     }
 
-    /// Whether the candidate is a server of another cluster with this datacenter's name. An
-    /// incoming herald server may be new to this cluster, so herald servers count only if this
-    /// server is the one that `joins`.
+    /// Whether the candidate is a server of another cluster that also uses this datacenter's name.
+    /// `is_joining` is true if this server initiates the join. Otherwise herald servers are exempt,
+    /// because a herald server that contacts this one may be a new server of this cluster.
     fn is_from_duplicate_datacenter(&self, candidate: &Candidate<'_>, joins: bool) -> bool {
         let server = parse_server(candidate).filter(|it| it.datacenter == self.datacenter);
-        // Until the filter is installed, no server counts as belonging to another cluster.
+        // Until the predicate is installed, no server counts as belonging to another cluster.
         let is_outside = self.is_outside.get();
         server.zip(is_outside).is_some_and(|(server, is_outside)| {
             candidate.is_present() && (joins || !server.is_herald()) && is_outside(server.node())

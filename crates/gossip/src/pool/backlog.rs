@@ -1,7 +1,8 @@
 //! Buffers gossip messages while the socket is drained, so that acks never wait behind them.
 //!
-//! There are two stacks, as peers expect. Alive messages go first, and newer messages go before
-//! older ones, which they often supersede. A full stack drops new messages.
+//! There are two stacks: one for alive messages, which are handled first, and one for all others.
+//! Newer messages are handled before older ones, which they often supersede. A full stack drops new
+//! messages.
 
 use std::net::SocketAddr;
 

@@ -33,7 +33,8 @@ pub struct GossipPoolConfig {
     pub scope: Scope,
     /// The UDP and TCP address to listen on. Port 0 picks a free port.
     pub bind: SocketAddr,
-    /// This node's name, advertised address and tags. Port 0 stands for the bound port.
+    /// This node's name, advertised address and tags. If the advertised port is 0, the bound port
+    /// is used.
     pub own: LocalNode,
     /// SWIM timing and limits. The pool subtracts the codec's overhead from the maximum packet
     /// size.
@@ -52,13 +53,15 @@ pub struct GossipPoolConfig {
     pub rejoin_after_leave: bool,
     /// The networks that members may be in; empty allows all (`serf_lan_allowed_cidrs`).
     pub allowed_networks: Vec<Network>,
-    /// Maximum concurrent inbound streams, normally 128. One address may use 8.
+    /// Maximum number of concurrent inbound streams, normally 128. Each remote address may have at
+    /// most 8.
     pub max_streams: usize,
 }
 
 impl GossipPoolConfig {
-    /// Returns Consul's LAN timing for a member without tags, encryption or files. `address` is both
-    /// bound and advertised, so it must be one that the other members can reach.
+    /// Returns the configuration of a LAN member with Consul's timing and without tags, encryption
+    /// or files. `address` is both bound and advertised, so the other members must be able to reach
+    /// it.
     pub fn lan(name: &str, address: SocketAddr) -> Self {
         Self {
             scope: Scope::Lan,

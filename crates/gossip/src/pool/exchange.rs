@@ -1,6 +1,7 @@
-//! Outbound streams: pre-join inspections, push/pulls, and streams requested by the protocol.
+//! Outbound TCP streams: inspections, push/pulls, and the streams that the protocol requests.
 //!
-//! An inspection is a push/pull before a join that reveals nothing about this node.
+//! A push/pull is an exchange of the full member state with one peer. An inspection is a push/pull
+//! before a join in which this node sends no state, so that the peer learns nothing about it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), 
         .map_err(|error| JoinFailure::Join(error.0))
 }
 
-/// Exchanges state with `to` and merges what it sends.
+/// Exchanges state with the peer at `to` and merges the peer's state.
 ///
 /// # Errors
 /// The peer is unreachable, or its state is rejected.
@@ -49,7 +50,8 @@ pub(super) async fn push_pull(
     let content = local_state(shared, join, true).await?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
-    // Admission checks the pool as a whole only on a join, so a periodic push/pull needs no pings.
+    // The admission rules check the remote pool as a whole only on a join. A periodic push/pull
+    // therefore need not ping the members that would block a merge.
     let unresponsive = if join {
         unresponsive_blockers(shared, &remote.nodes).await
     } else {
@@ -105,6 +107,8 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
     });
 }
 
+/// Gets this node's encoded side of a push/pull from the driver. If `offer` is false, it contains
+/// no state.
 async fn local_state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, JoinFailure> {
     let command = |reply| Command::LocalState { join, offer, reply };
     shared.call(command).await.ok_or_else(stopped)

@@ -37,7 +37,8 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
                 continue;
             }
         };
-        // Check the network first, so that outsiders cannot use up the stream permits.
+        // Check the allowed networks first, so that peers outside them cannot use up the stream
+        // permits.
         if !is_allowed(&shared.allowed_networks, from.ip()) {
             shared.metrics.record_stream(StreamOutcome::Network);
             continue;

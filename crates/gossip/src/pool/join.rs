@@ -17,7 +17,7 @@ use crate::serf::SavedState;
 use crate::swim::Name;
 use crate::transport::resolve;
 
-/// Minimum delay before retrying a busy agent.
+/// Minimum delay before retrying an agent that closed the stream because it was busy.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(750);
 
 /// An agent to join: a host name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
@@ -91,8 +91,9 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
     push_pull(shared, to, true, ignore_old).await
 }
 
-/// Tries the members known before the restart until one responds. The WAN pool then continues with
-/// all that are still failed, because the first may know only its own datacenter.
+/// Tries to join the members known before the restart. The LAN pool stops at the first success. The
+/// WAN pool tries every member that is still failed, because a member that responds may know only
+/// its own datacenter.
 pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     let saved = saved_state.members.into_iter();
     let failed = saved.filter(|(name, _)| !saved_state.alive.contains_key(name.as_str()));
@@ -127,7 +128,8 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     }
 }
 
-/// Retries joining `targets` until at least one is reached, and returns how many were.
+/// Retries joining `targets` until at least one is reached, and returns the number of agents
+/// joined.
 ///
 /// `interval` is the delay between attempts. It is capped at about a second if a target was too
 /// busy to respond, as when many agents start together. A `max_attempts` of 0 retries forever. Each

@@ -26,7 +26,7 @@ pub(super) const MAX_QUEUED_OPERATIONS: usize = 16;
 /// The responses of all members to a keyring query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyReport {
-    /// Number of members queried: all that are alive.
+    /// Number of members that were queried, which is the number of alive members.
     pub members: usize,
     /// The responses, sorted by member name.
     pub responses: Vec<(String, KeyResponse)>,
@@ -123,6 +123,8 @@ async fn perform(
     }
 }
 
+/// Parses `bytes` as a key and applies `change` to it. Either failure becomes the message of the
+/// response.
 fn with_key(
     bytes: &[u8],
     change: impl FnOnce(Key) -> Result<Keyring, KeyringError>,

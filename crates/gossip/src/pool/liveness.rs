@@ -63,7 +63,7 @@ pub(super) async fn unresponsive_blockers(
     unresponsive
 }
 
-/// Returns `name` if no node of that name answers at `address`.
+/// Returns `name` if no node of that name responds to a ping at `address`.
 async fn name_if_unresponsive(
     shared: &Shared,
     name: String,
@@ -73,7 +73,7 @@ async fn name_if_unresponsive(
     if !is_allowed(&shared.allowed_networks, address.ip()) {
         return None;
     }
-    // Without a free permit there is no ping, and the node counts as alive.
+    // If too many streams are open, skip the ping and assume that the node is alive.
     let _permit = shared.outbound_permits.try_acquire().ok()?;
     (!responds_to_ping(shared, &name, address).await).then_some(name)
 }

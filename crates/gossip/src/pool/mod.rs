@@ -2,8 +2,9 @@
 //! use.
 //!
 //! [`Pool`] is the handle. It sends commands to the bounded queue of the `driver` task and reads
-//! what that task publishes. Streams run in their own tasks (`inbound` for inbound, `exchange` for
-//! outbound), which get the local state from the driver and pass it the remote state.
+//! what that task publishes. Each TCP stream runs in its own task, which gets the local state from
+//! the driver and passes the peer's state back. The module `inbound` serves the streams that peers
+//! open, and `exchange` opens streams to peers.
 //!
 //! **Invariant**: only the driver changes the protocol state. Other tasks read it briefly
 //! (coordinates, statistics) under a lock that no task holds while waiting.
@@ -146,14 +147,15 @@ impl Pool {
         self.shared.changed.subscribe()
     }
 
-    /// Subscribes to user events. A slow receiver loses the oldest.
+    /// Subscribes to user events. A receiver that falls behind loses the oldest events.
     pub fn subscribe_events(&self) -> broadcast::Receiver<UserEvent> {
         self.shared.events.subscribe()
     }
 
     /// Joins the agents at `targets`, resolving names and trying every address. Each join first
-    /// inspects the remote pool and proceeds only if admission allows it. Each of the two steps
-    /// takes at most the stream timeout.
+    /// inspects the remote pool and proceeds only if the admission rules allow it. The inspection
+    /// and the join each take at most the stream timeout. With `ignore_old`, user events from
+    /// before the join are not delivered.
     pub async fn join(&self, targets: &[JoinTarget], ignore_old: bool) -> JoinOutcome {
         join::join(&self.shared, targets, ignore_old).await
     }
@@ -215,7 +217,7 @@ impl Pool {
     /// Replaces this node's tags.
     ///
     /// # Errors
-    /// They are too long.
+    /// The encoded tags are too long.
     pub async fn set_tags(&self, tags: Tags) -> Result<(), PoolError> {
         self.apply(Input::SetTags(tags)).await.map(drop)
     }
@@ -252,7 +254,8 @@ impl Pool {
         liveness::responds_to_ping(&self.shared, &member.name, address).await
     }
 
-    /// Subscribes to this server's fast probe results. A slow receiver loses the oldest.
+    /// Subscribes to this server's fast probe results. A receiver that falls behind loses the
+    /// oldest results.
     pub fn subscribe_reachability(&self) -> broadcast::Receiver<Reachability> {
         self.shared.reachability.subscribe()
     }
@@ -273,7 +276,7 @@ impl Pool {
         self.shared.keyring.load().is_some()
     }
 
-    /// Returns the named statistics that `info` shows.
+    /// Returns the names and values of the statistics that `herald info` shows.
     pub fn stats(&self) -> Vec<(String, String)> {
         let stats = self.shared.protocol().stats();
         let stats = stats.into_iter();

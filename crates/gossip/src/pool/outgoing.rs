@@ -43,8 +43,8 @@ pub(super) async fn ping(
     });
     let pinged = timeout(limit, async {
         let stream = match dial(to, limit).await {
-            // A refusal shows that the host is up but the agent is gone, which the fast prober acts
-            // on.
+            // A refused connection shows that the host is up but the agent is gone. The fast prober
+            // uses that to reach its result early.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 return Some(Input::StreamRefused { sequence });
             }
@@ -87,8 +87,8 @@ async fn send_and_receive(
     let to_failure = |error: StreamError| {
         let reason = format!("stream with {to}: {error}");
         match error {
-            // An agent at its stream limit just closes the connection. `retry_join` retries that
-            // sooner.
+            // An agent at its stream limit just closes the connection. `retry_join` uses a shorter
+            // delay after this kind of failure.
             StreamError::Io(_) => JoinFailure::Closed(reason),
             _ => JoinFailure::Join(reason),
         }

@@ -34,7 +34,7 @@ pub(super) enum Command {
     Apply(Input<'static>, Sender<Result<Outcome, SerfError>>),
     /// Encode this node's side of a push/pull.
     LocalState {
-        /// Whether it is for a join.
+        /// Whether the push/pull is part of a join.
         join: bool,
         /// Whether to include this node's state. False for a pre-join inspection.
         offer: bool,
@@ -46,9 +46,9 @@ pub(super) enum Command {
     Merge(RemoteState, Sender<Result<(), String>>),
     /// Reply with the response to a peer's push/pull, then merge the peer's state.
     Respond(RemoteState, Sender<Vec<u8>>),
-    /// Handle a serf message that arrived over a stream from this address.
+    /// Handle a serf message that arrived over a stream from the given address.
     User(SocketAddr, StreamContent),
-    /// As [`super::Pool::leave`].
+    /// Leave the pool, and reply once the leave has propagated.
     Leave(Sender<()>),
     /// Query all members, and reply once no more responses can arrive.
     Query(Query, Sender<Result<QueryResponses, SerfError>>),
@@ -58,7 +58,7 @@ pub(super) enum Command {
 pub(super) struct RemoteState {
     pub(super) from: SocketAddr,
     pub(super) content: StreamContent,
-    /// Nodes that the peer lists as alive but that do not respond.
+    /// Names of the nodes that the peer lists as alive but that did not respond to a ping.
     pub(super) unresponsive: Vec<String>,
     /// Whether to skip user events from before the join.
     pub(super) ignore_old: bool,
@@ -133,7 +133,7 @@ impl Shared {
         clock::now().saturating_duration_since(self.started)
     }
 
-    /// Locks the protocol state, ignoring poisoning. Hold the guard only briefly.
+    /// Locks the protocol state. Hold the guard only briefly.
     pub(super) fn protocol(&self) -> MutexGuard<'_, Serf> {
         self.serf.lock()
     }

@@ -2,12 +2,13 @@
 
 use super::LamportTime;
 
-/// Maximum amount by which a received time may be ahead. No node misses that many messages, and
-/// accepting a larger jump would only exhaust the clock.
+/// Maximum amount by which a received time may be ahead of the local clock. No node misses that
+/// many messages, and accepting a larger jump would only bring the clock closer to overflow.
 const MAX_AHEAD: u64 = 1 << 32;
 
-/// Maximum time that a joining node adopts from the pool. The members already have that time,
-/// however it arose, and a node left behind could neither hear them nor be heard.
+/// Maximum time that a joining node adopts from the pool. This is far above `MAX_AHEAD`, because
+/// the members already use that time, however it arose. A node whose clock stayed behind would
+/// reject their messages, and they would ignore its messages as too old.
 const MAX_JOIN_TIME: u64 = 1 << 62;
 
 /// A Lamport clock. Starts at 1.

@@ -22,7 +22,8 @@ keys! {
         broadcast_timeout: Duration = Duration::from_secs(5),
         /// Delay after a leave has been broadcast. Plain serf waits 1 s.
         leave_propagate_delay: Duration = Duration::from_secs(3),
-        /// Minimum capacity of each broadcast queue. It grows to twice the number of members.
+        /// Minimum capacity of each broadcast queue. The capacity is twice the number of members if
+        /// that is larger.
         min_queue_depth: usize = 4_096,
         /// Maximum size in bytes of the name and payload of an event sent by this node.
         max_event_bytes: usize = 512,
@@ -31,5 +32,6 @@ keys! {
     }
 }
 
-/// As in Consul. A shorter timeout would remove members during an overnight partition.
+/// The minimum is the same as in Consul. A shorter timeout would remove members during a network
+/// partition that lasts overnight.
 const MIN_RECONNECT_TIMEOUT: Duration = Duration::from_secs(8 * 3_600);

@@ -7,7 +7,8 @@ use super::clock::LamportClock;
 /// compared with all others of its time.
 const MAX_EVENTS_PER_SLOT: usize = 1_024;
 
-/// Number of Lamport times retained. Older events are dropped undelivered.
+/// Number of most recent Lamport times whose events are retained, in one slot each. Older events
+/// are dropped without being delivered.
 const SLOTS: u64 = 512;
 /// Maximum total size of the retained events.
 const MAX_BYTES: usize = 4 << 20;

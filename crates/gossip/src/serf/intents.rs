@@ -30,6 +30,7 @@ pub(super) fn capacity(members: usize) -> usize {
 
 #[derive(Debug, Default)]
 pub(super) struct IntentBuffer {
+    /// The newest intent of each node, with its Lamport time and the time at which it was received.
     newest: BTreeMap<Name, (LamportTime, Intent, Time)>,
     /// The names in `newest`, ordered by age.
     by_age: BTreeSet<(Time, Name)>,
@@ -53,7 +54,7 @@ impl IntentBuffer {
             return false;
         }
         self.remove(node);
-        // The capacity shrinks with the pool, so more than one entry may have to go.
+        // The capacity shrinks with the pool, so more than one entry may have to be evicted.
         while self.newest.len() >= capacity(members) {
             self.drop_oldest();
         }

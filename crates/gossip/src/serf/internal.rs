@@ -56,10 +56,11 @@ impl Query {
     }
 }
 
-/// Decodes the operation of a key query; `None` for another query.
+/// Decodes the operation of a keyring query. Returns `None` if `name` is not that of a keyring
+/// query.
 ///
 /// # Errors
-/// It is a keyring query, but the payload is not a key request.
+/// The query is a keyring query, but its payload is not a key request.
 pub(super) fn key_operation(
     name: &str,
     payload: &[u8],

@@ -58,7 +58,8 @@ pub(super) struct SerfLayer {
     pub(super) recent_queries: RecentQueries,
     pub(super) inbound_queries: InboundQueries,
     pub(super) outbound_queries: OutboundQueries,
-    /// The local intent is keyed by this node's name, so that a newer one replaces it.
+    /// Join and leave intents to broadcast. This node's own intent is keyed by its name, so that a
+    /// newer intent replaces an older one.
     pub(super) intent_queue: BroadcastQueue,
     pub(super) event_queue: BroadcastQueue,
     pub(super) query_queue: BroadcastQueue,
@@ -70,16 +71,18 @@ pub(super) struct SerfLayer {
     pub(super) leave: LeaveState,
     /// Whether this node has broadcast a join intent since it started.
     pub(super) join_announced: bool,
-    /// Members removed here that SWIM still has to forget.
+    /// Members that serf has removed, and that must still be removed from SWIM's node table.
     pub(super) to_forget: Vec<Name>,
-    /// Members whose node ID another member now has. SWIM still has to challenge them.
+    /// Members whose node ID another member now uses. SWIM must still ping them to check whether
+    /// they are alive.
     pub(super) to_challenge: Vec<Name>,
-    /// The Lamport time of the newest event seen, and below of the newest query.
+    /// The Lamport time of the newest event seen.
     pub(super) newest_event: LamportTime,
+    /// The Lamport time of the newest query seen.
     pub(super) newest_query: LamportTime,
     /// The times of the three clocks last sent to the snapshot.
     persisted_clocks: [LamportTime; 3],
-    /// Suppresses log lines about peers' claims regarding this node until this time.
+    /// Until this time, refuting a leave intent about this node is not logged.
     pub(super) quiet_until: Time,
     pub(super) reap_due: Time,
     pub(super) reconnect_due: Time,
@@ -260,8 +263,8 @@ impl SerfLayer {
         Ok(())
     }
 
-    /// Leaves without a broadcast. Another node holds this name, and peers would think that it was
-    /// the one leaving.
+    /// Leaves without a broadcast. This is for when another node holds this node's name, because
+    /// peers would conclude that the other node is leaving.
     pub(super) fn leave_silently(&mut self, actions: &mut Actions) -> Result<(), SerfError> {
         self.ensure_not_leaving()?;
         self.persist(SnapshotRecord::Leave, actions);
@@ -270,7 +273,8 @@ impl SerfLayer {
         Ok(())
     }
 
-    /// Whether the departure can start: the intent has used up its retransmits, or has timed out.
+    /// Whether the leave intent has reached its retransmit limit or timed out, so that the SWIM
+    /// departure can be broadcast next.
     pub(super) fn is_intent_broadcast_done(&self, now: Time) -> bool {
         match self.leave {
             LeaveState::BroadcastingIntent(until) => {

@@ -26,8 +26,8 @@ pub(super) struct MemberRecord {
     pub(super) status_time: LamportTime,
     /// When the member failed or left.
     pub(super) gone_at: Time,
-    /// How long the member had already been failed at `gone_at`, which cannot predate this agent's
-    /// start.
+    /// For a member restored from the snapshot, how long it had already been failed when this agent
+    /// started. `gone_at` cannot express that, because protocol time begins at the start.
     pub(super) failed_before: Duration,
 }
 
@@ -74,9 +74,10 @@ impl MemberRecord {
         self.merge_leave(time, now)
     }
 
-    /// Applies a leave reported by a push/pull. It carries the time of the status, not of the
-    /// intent, so an equal time counts. Peers that add one for this reason push each other's times
-    /// up forever. Using the time unchanged makes the result independent of order.
+    /// Applies a leave reported by a push/pull. A push/pull carries the time of the member's status
+    /// rather than that of an intent, so a time equal to the known one is accepted too. Some peers
+    /// add one to the time instead, and so keep raising each other's times. Using the time
+    /// unchanged makes the result independent of the order of arrival.
     pub(super) fn merge_leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
         if time < self.status_time {
             return LeaveEffect::Stale;
@@ -146,8 +147,8 @@ pub(super) struct Members {
     addresses: HashMap<SocketAddr, u32>,
     /// The member that most recently joined with each node ID.
     ids: HashMap<String, Name>,
-    /// Leaving members to remove, with their due times. All wait equally long, so the queue is
-    /// sorted.
+    /// Leaving members that are scheduled for removal, with their due times. The delay is the same
+    /// for all, so the queue is sorted by time.
     prunes: VecDeque<(Time, Name)>,
     /// Maximum number of members, including failed and left ones.
     limit: usize,
@@ -254,7 +255,8 @@ impl Members {
         }
     }
 
-    /// Records the node id of a member that has joined. Returns another live member with that id.
+    /// Records the node ID of a member that has joined. Returns another alive member that has the
+    /// same ID, if there is one.
     pub(super) fn register_id(&mut self, name: &Name) -> Option<Name> {
         let id = self.get(name)?.id()?.to_owned();
         let previous = self.ids.insert(id, name.clone())?;
@@ -319,7 +321,7 @@ impl Members {
     }
 
     /// Pops the next member whose removal is due. A member that has rejoined is skipped even if it
-    /// has failed since, because the forced leave applied to its earlier session.
+    /// has failed since, because the forced leave was issued before it rejoined.
     pub(super) fn pop_due_prune(&mut self, now: Time) -> Option<Name> {
         while self.next_prune().is_some_and(|due| due <= now) {
             let (_, name) = self.prunes.pop_front()?;

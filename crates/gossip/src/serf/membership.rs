@@ -44,8 +44,8 @@ impl SerfLayer {
                 None => {}
             }
         }
-        // A live member with the same ID may be this node under its former name, so SWIM checks on
-        // it.
+        // A live member with the same ID may be the joined node under its former name, so have SWIM
+        // check whether that member still responds.
         self.to_challenge
             .extend(self.members.register_id(&node.name));
         self.notify(MemberChange::Joined, &node.name, actions);
@@ -201,7 +201,8 @@ impl SerfLayer {
             return;
         };
         if record.name == self.name {
-            // Add one, because peers that learn of a leave by push/pull do so too.
+            // Compare with `time + 1`, because peers that learn of a leave by push/pull add one to
+            // its time.
             if time.saturating_add(1) >= record.status_time && self.leave == LeaveState::NotLeaving
             {
                 self.witness_own_leave(time);
@@ -213,13 +214,15 @@ impl SerfLayer {
         self.notify_if_left(name, effect, actions);
     }
 
-    /// Announces this node's join again if a peer may hold a later leave for its name. `clock` is
-    /// the peer's clock, and `listed` is the status time that the peer has for this node.
+    /// Broadcasts a new join intent if a peer may know of a leave of this node that is later than
+    /// this node's last join intent. `clock` is the peer's clock, and `listed` is the status time
+    /// that the peer has for this node.
     ///
-    /// The first join may have been with another new node, or with this node itself, so it may
-    /// predate a leave that the rest of the pool remembers.
+    /// This node may first have joined another new node, or itself. Its first join intent can then
+    /// be older than a leave that the rest of the pool remembers.
     fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
-        // A peer does not list a member that it holds as leaving, so only its clock bounds that leave.
+        // A peer does not list a member that it considers to be leaving. The peer's clock is then
+        // the only upper bound on the time of that leave.
         let latest = listed.unwrap_or(clock.saturating_sub(1));
         let own = self.members.get(&self.name);
         let outdated = own.is_some_and(|own| own.status_time < latest);
@@ -230,8 +233,8 @@ impl SerfLayer {
     }
 
     /// Advances the clock past a leave of this node that peers know about. A peer that learned of
-    /// it by push/pull adds one to its time. A join at that time would lose, and this node would
-    /// stay `leaving` there forever.
+    /// the leave by push/pull records it at `time + 1`. A join intent with that same time would be
+    /// ignored, and the peer would list this node as `leaving` forever.
     fn witness_own_leave(&mut self, time: LamportTime) {
         self.clock.witness(time.saturating_add(1));
     }
@@ -312,8 +315,9 @@ impl SerfLayer {
         }
     }
 
-    /// Tries to reconnect to a random failed member, with a probability of failed over alive
-    /// members. The pool's total rate of attempts thus does not grow with its size.
+    /// Tries to reconnect to a random failed member. The probability of an attempt is the number of
+    /// failed members divided by the number of alive ones, so that the pool's total rate of
+    /// attempts does not grow with its size.
     pub(super) fn reconnect(&mut self, actions: &mut Actions) {
         use rand::RngExt;
 
@@ -345,13 +349,15 @@ impl SerfLayer {
         let name = &record.name;
         self.former.insert(name, MAX_FORMER_MEMBERS);
         self.vivaldi.forget(name);
-        // SWIM must forget it too, or a return would not be reported as a join.
+        // SWIM must forget the member too, or it would not report a join if the member returned.
         self.to_forget.push(name.clone());
         self.persist(SnapshotRecord::NotAlive(name.clone()), actions);
         let notice = Notice::Member(MemberChange::Reaped, record.to_member());
         actions.notices.push(notice);
     }
 
+    /// Removes a member after a forced leave with `prune`, immediately or once it has had time to
+    /// leave.
     fn prune(&mut self, now: Time, name: &str, actions: &mut Actions) {
         let Some(record) = self.members.get(name) else {
             return;

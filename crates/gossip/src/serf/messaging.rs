@@ -53,7 +53,7 @@ impl SerfLayer {
             Message::Response(response) => return self.on_response(now, &response, actions),
             Message::Relay(relay) => return self.relay(&relay, actions),
         };
-        // Rebroadcast only what fits in a packet together with its type byte.
+        // Rebroadcast a message only if it fits in a packet together with memberlist's type byte.
         if is_new && bytes.len() < self.max_broadcast_bytes {
             queue.push(None, [&[USER], bytes].concat().into());
         }
@@ -209,7 +209,8 @@ impl SerfLayer {
             // The acknowledgement above is the whole response.
             PING => {}
             CONFLICT => {
-                // Do not respond about this node's own name: both claimants would name themselves.
+                // Do not respond about this node's own name: each of the two conflicting nodes
+                // would report itself as the holder.
                 let name = String::from_utf8_lossy(query.payload);
                 if name != self.name.as_ref() {
                     let payload = internal::conflict_response(self.members.get(&name));
@@ -244,7 +245,8 @@ impl SerfLayer {
         let Some(origin) = self.inbound_queries.take(query, now) else {
             return;
         };
-        // A payload's header takes up to two bytes more than the nil of an empty one.
+        // The header of a non-empty payload takes up to two bytes more than the nil that encodes an
+        // empty payload.
         let overhead = self.encode_response(query, false, &[]).len() + 2;
         let max_bytes = self.config.max_query_bytes.saturating_sub(overhead);
         let payload = response.encode_within(max_bytes);

@@ -1,4 +1,5 @@
-//! The encoding of tags in a node's meta: the byte `ff`, then a map of strings.
+//! The encoding of tags in memberlist's opaque node metadata (`meta`): the byte `0xff`, then a
+//! msgpack map of strings.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use herald_base::msgpack::{ReadError, Reader, Writer};
 use super::Tags;
 use crate::wire::MAX_META_BYTES;
 
-/// The byte before the map. Any other meta is the single `role` tag of very old peers.
+/// The byte before the map. Very old peers omit it and send only the value of the `role` tag.
 const MAGIC_BYTE: u8 = 0xff;
 
 /// Decodes a node's tags. Empty meta means no tags.

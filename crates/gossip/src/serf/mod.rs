@@ -1,10 +1,10 @@
 //! The serf layer on top of failure detection: tags, join and leave intents ordered by Lamport
 //! time, user events, queries and coordinates.
 //!
-//! This layer is pure, like [`super::swim`], which it owns and acts as the delegate of. [`Serf`]
-//! takes inputs and forwards the SWIM ones to `swim`, whose events go to the `SerfLayer`. The modules
-//! `message`, `state`, `meta` and `internal` are codecs. `members`, `intents`, `event` and `query`
-//! hold state. `membership` and `messaging` contain the logic.
+//! Like [`super::swim`], this layer performs no I/O. [`Serf`] owns a `Swim` and forwards the SWIM
+//! inputs to it. `Swim` reports its events to its delegate, the `SerfLayer`. The modules `message`,
+//! `state`, `meta` and `internal` are codecs. `members`, `intents`, `event` and `query` hold state.
+//! `membership` and `messaging` contain the logic.
 //!
 //! **Invariant**: all state is bounded, whatever other members send.
 
@@ -83,8 +83,9 @@ impl Serf {
         Ok(Self { swim, layer })
     }
 
-    /// Adds a member from before a restart as having been failed for `failed_for`. Like any failed
-    /// member, it is retried until `reconnect_timeout` and can be forced to leave.
+    /// Adds a member from before a restart, as a failed member whose failure was `failed_for` ago.
+    /// As with any failed member, this node tries to reconnect to it until `reconnect_timeout`, and
+    /// it can be forced to leave.
     pub fn restore(&mut self, now: Time, name: &str, saved: &SavedMember, failed_for: Duration) {
         let Ok(meta) = encode_tags(&saved.tags) else {
             return;
@@ -195,8 +196,8 @@ impl Serf {
         let merged = self.handle_swim(now, swim::Input::PushPull { from, remote }, actions);
         self.layer.ignore_old = false;
         merged?;
-        // Peers may remember that a node with this name left. Every push/pull carries the join, so
-        // a new intent is needed only if a peer may know of a later leave.
+        // Peers may remember that a node with this name left, so the first join broadcasts a join
+        // intent. Later joins need none, because every push/pull carries the time of that intent.
         if join && self.layer.needs_join_intent() {
             self.layer.broadcast_join();
         }

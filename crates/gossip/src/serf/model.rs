@@ -15,9 +15,10 @@ pub struct KeyResponse {
     pub success: bool,
     /// An error or informational message.
     pub message: String,
-    /// Installed keys in base64, in the order of the keyring; only for a list.
+    /// The installed keys in base64, in the order of the keyring. Set only in response to a list
+    /// query.
     pub keys: Vec<String>,
-    /// The primary key in base64; only for a list.
+    /// The primary key in base64. Set only in response to a list query.
     pub primary: String,
 }
 
@@ -77,7 +78,7 @@ pub enum Input<'a> {
     },
     /// Leave the pool gracefully. Completes with [`Notice::LeftPool`](super::Notice::LeftPool).
     Leave,
-    /// Mark another, failed node as left.
+    /// Mark a failed member as left.
     ForceLeave {
         /// The node's name.
         node: String,
@@ -109,7 +110,8 @@ pub enum SerfError {
         /// Their encoded size in bytes.
         bytes: usize,
     },
-    /// An event is too large.
+    /// An event is too large. The field is `before` or `after`, depending on whether the size was
+    /// measured before or after encoding.
     #[error("user event exceeds configured limit of 512 bytes {0} encoding")]
     EventTooLarge(&'static str),
     /// A query is too large.
@@ -158,7 +160,7 @@ pub struct SavedMember {
 pub struct SavedState {
     /// Members that were alive, with their addresses.
     pub alive: BTreeMap<Name, SocketAddr>,
-    /// Members that were alive or failed, in a pool that persists both.
+    /// The full state of the members that were alive or failed. Only the WAN pool persists this.
     pub members: BTreeMap<String, SavedMember>,
     /// The member clock.
     pub clock: LamportTime,

@@ -21,10 +21,12 @@ const MAX_QUERIES_PER_SLOT: usize = 1_024;
 /// The type bytes of filters.
 const FILTER_NODES: u8 = 0;
 const FILTER_TAG: u8 = 1;
-/// Limits on the number of filters per query, and below on an expression's length and compiled
-/// size. A query that exceeds them matches no node, so that one packet cannot keep the pool busy.
+/// Maximum number of filters per query. A query that exceeds this or one of the next two limits
+/// matches no node, so that one packet cannot keep the whole pool busy.
 const MAX_FILTERS: usize = 16;
+/// Maximum length of a filter's regular expression.
 const MAX_EXPRESSION_BYTES: usize = 1_024;
+/// Maximum size of a filter's compiled regular expression.
 const MAX_COMPILED_BYTES: usize = 1 << 16;
 /// Maximum number of inbound queries awaiting this node's response.
 const MAX_INBOUND_QUERIES: usize = 64;
@@ -176,8 +178,8 @@ impl OutboundQueries {
         self.0.insert(query, pending);
     }
 
-    /// Records a response or acknowledgement. Returns whether it is the first from `from`, on time,
-    /// and within the limit of `max_names` senders.
+    /// Records a response or acknowledgement. Returns `true` if it is the first of its kind from
+    /// `from`, arrived before the deadline, and fewer than `max_names` nodes had sent one.
     pub(super) fn record_response(
         &mut self,
         query: QueryId,

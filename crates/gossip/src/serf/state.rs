@@ -55,7 +55,8 @@ fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTim
 fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
     let mut events = Vec::new();
     for _ in 0..reader.array()? {
-        // Peers send all 512 slots. Most are nil, which decodes as an empty map.
+        // Peers send all 512 slots of their event buffer. Most are nil, which decodes as an empty
+        // map.
         let first = events.len();
         let mut time = 0;
         for _ in 0..reader.map()? {
@@ -81,8 +82,10 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
     Ok(events)
 }
 
-/// Appends this node's state. Leaving members are omitted: their status time is that of the leave,
-/// and a peer that took it for a join time would ignore the leave intent when it arrives.
+/// Appends this node's state. `times` are those of the member, event and query clocks.
+///
+/// Leaving members are omitted. Their status time is the time of the leave, and a peer would record
+/// it as a join time and then ignore the leave intent when it arrives.
 pub(super) fn write(
     times: [LamportTime; 3],
     members: &Members,

@@ -1,5 +1,6 @@
-//! The queue of broadcasts waiting to be piggybacked on packets. The least-sent go first, then the
-//! longest, then the newest. Each is sent a bounded number of times.
+//! The queue of broadcasts waiting to be piggybacked on packets. The broadcast that has been sent
+//! the fewest times goes first. Ties go to the longest, then to the newest. Each broadcast is sent
+//! a bounded number of times.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -22,6 +23,7 @@ struct Broadcast {
 pub struct BroadcastQueue {
     by_priority: BTreeMap<Priority, Broadcast>,
     by_key: HashMap<Name, Priority>,
+    /// Number of broadcasts queued so far, which orders them by age.
     pushed: u64,
 }
 

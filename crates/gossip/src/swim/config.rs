@@ -13,13 +13,14 @@ keys! {
         stream_timeout: Duration = Duration::from_secs(10),
         /// Number of nodes asked to send an indirect ping.
         indirect_checks: usize = 3,
-        /// How many times the agent sends each broadcast, per decimal digit of the number of
-        /// members.
+        /// Scales how many times the agent sends each broadcast. This value is multiplied by the
+        /// number of decimal digits in the number of members.
         retransmit_multiplier: u32 = 4
             => integer("gossip_lan.retransmit_mult|gossip_wan.retransmit_mult", 1..=100)
                 .shown("Gossip*RetransmitMult"),
-        /// How many probe intervals pass before a suspect member is declared dead, per decimal
-        /// digit of the number of members.
+        /// Scales how many probe intervals pass before a suspect member is declared dead. In a pool
+        /// of more than ten members, this value is multiplied by the base-10 logarithm of the
+        /// number of members.
         suspicion_multiplier: u32 = 4
             => integer("gossip_lan.suspicion_mult|gossip_wan.suspicion_mult", 1..=100)
                 .shown("Gossip*SuspicionMult"),
@@ -31,7 +32,8 @@ keys! {
         probe_interval: Duration = Duration::from_secs(1)
             => duration_within("gossip_lan.probe_interval|gossip_wan.probe_interval", INTERVAL_RANGE)
                 .shown_as("Gossip*ProbeInterval", as_go_duration),
-        /// How long the agent waits for a probe's ack before it asks other members to try.
+        /// How long the agent waits for the ack of a probe before it asks other members to ping the
+        /// target.
         probe_timeout: Duration = Duration::from_millis(500)
             => duration_within("gossip_lan.probe_timeout|gossip_wan.probe_timeout", INTERVAL_RANGE)
                 .shown_as("Gossip*ProbeTimeout", as_go_duration),

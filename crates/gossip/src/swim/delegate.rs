@@ -60,13 +60,13 @@ pub trait Delegate {
     /// Checks whether a node may be in the pool.
     ///
     /// # Errors
-    /// The reason why not. The message about the node is ignored.
+    /// The reason why the node is not admitted. SWIM then ignores the message about the node.
     fn check_node(&mut self, node: &Node, state: SwimState) -> Result<(), AdmissionError>;
 
     /// Checks whether the nodes on the other side of a join may share a pool with the local ones.
     ///
     /// # Errors
-    /// The reason why not. The whole push/pull is ignored.
+    /// The reason why the pools may not merge. SWIM then ignores the whole push/pull.
     fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError>;
 
     /// Handles an event.
@@ -82,7 +82,7 @@ pub trait Delegate {
     /// Appends the state of the layer above for a push/pull.
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>);
 
-    /// Merges the state of the peer's upper layer, which is never empty.
+    /// Merges the state of the peer's upper layer. `bytes` is never empty.
     fn merge_state(&mut self, now: Time, join: bool, bytes: &[u8], actions: &mut Actions);
 }
 

@@ -3,17 +3,18 @@
 //!
 //! The servers of the pool act as *probers*. A node whose direct ping times out also requests an
 //! indirect ping from a prober. That request, a suspicion or a closed connection starts a *probe
-//! round*: the prober pings the node every 50 ms (a *beat*), both directly and through the other
-//! probers, and twice over TCP. The first ack ends the round. The node is unreachable if no ack
-//! arrives and a majority of the probers has failed to reach it.
+//! round*. The prober then pings the target every 50 ms (one *beat*), both directly and through the
+//! other probers (its *helpers*), and twice per round over TCP. The first ack ends the round. The
+//! target is unreachable if no ack arrives and a majority of the probers has failed to reach it.
 //!
 //! A prober also pings *watched* nodes, which were unreachable before, and reports their first ack.
 //!
 //! **Invariant**: only standard memberlist messages are sent, and no result changes a node's SWIM
 //! state.
 //!
-//! **Invariant**: silence counts only together with a nack, which shows that the prober is not
-//! partitioned. In a pool of two it never counts.
+//! **Invariant**: missing acks make a node unreachable only if a helper has sent a nack, which
+//! shows that the prober itself is not partitioned. A pool of two has no helper, so missing acks
+//! are never enough there.
 //!
 //! **Invariant**: a prober that was stalled for several beats restarts its probe rounds.
 
@@ -42,13 +43,14 @@ const HELPER_BEATS: RangeInclusive<u32> = 1..=6;
 /// is over.
 const STREAM_BEATS: [u32; 2] = [1, 6];
 /// The first beat that can report a node unreachable. With 20 % packet loss and three probers, all
-/// earlier pings miss a live node about once in ten million rounds.
+/// pings before this beat are lost in about one of ten million rounds.
 const DECISION_BEAT: u32 = BEATS_PER_TIMEOUT + 2;
 /// The beat at which a round with too few nacks ends without a result.
 const LAST_BEAT: u32 = 2 * BEATS_PER_TIMEOUT;
 /// A beat that is this many intervals late shows that this node was starved of CPU.
 const STARVED_BEATS: u32 = 4;
-/// Maximum number of concurrent rounds. Each holds two streams, and regular probes need some too.
+/// Maximum number of concurrent rounds. Each round opens two TCP streams, and the pool's stream
+/// limit must leave some for regular probes.
 const MAX_RUNNING_ROUNDS: usize = 32;
 /// Maximum number of queued rounds. Regular gossip detects any further dead nodes.
 const MAX_QUEUED_ROUNDS: usize = 1_024;
@@ -148,7 +150,8 @@ impl FastProber {
         }
     }
 
-    /// Returns how many nacks form a majority of the probers together with this one; at least one.
+    /// Returns how many helpers must nack so that they and this prober are a majority of the
+    /// probers. The result is at least one.
     fn nacks_needed(&self) -> usize {
         (self.probers.len() / 2).max(1)
     }
@@ -170,7 +173,8 @@ impl Swim {
 
     /// Starts a probe round for a node that has missed a ping, if this node is a prober.
     pub(super) fn request_probe_round(&mut self, now: Time, name: &str) {
-        // Every suspect has had a round already. Repeats must not delay the rounds for other nodes.
+        // A suspect node has already had a round. Repeat it only if that delays no round for
+        // another node.
         let is_suspect = matches!(self.find(name), Some((_, SwimState::Suspect, _)));
         if !is_suspect || self.fast_prober.queued.is_empty() {
             self.queue_round(now, name, false);
@@ -261,8 +265,8 @@ impl Swim {
         }
         self.ping_directly(step, &round.target, address);
         if beat == 0 && round.disconnected {
-            // A refusal is immediate. A dying process may still accept this stream and refuse the
-            // next.
+            // Try TCP right away, because a refused connection gives an immediate result. A dying
+            // process may still accept this connection, in which case the next beat's is refused.
             self.ping_by_stream(step, &round.target, 1);
         }
         if STREAM_BEATS.contains(&beat) {
@@ -334,13 +338,16 @@ impl Swim {
                 self.send_bare(step, helper, &request);
             }
         }
-        // Open at most one stream per beat, for nodes that UDP does not reach.
+        // Also ping at most one random watched node per beat over TCP, in case UDP does not reach
+        // it.
         let draw_range = batch.len().max(WATCHED_STREAM_BEATS);
         if let Some(target) = batch.get(self.random.random_range(0..draw_range)) {
             self.ping_by_stream(step, target, BEATS_PER_TIMEOUT);
         }
     }
 
+    /// Sends a UDP ping. Like all fast probes it carries no broadcasts, which would waste their
+    /// retransmits on a node that is probably dead.
     fn ping_directly(&mut self, step: &mut StepContext<'_>, target: &Target, address: SocketAddr) {
         let ping = Ping {
             sequence: target.sequence,
@@ -350,6 +357,7 @@ impl Swim {
         self.send_bare(step, address, &Message::Ping(ping));
     }
 
+    /// Requests a TCP ping that times out after `beats` beats, if the target supports TCP pings.
     fn ping_by_stream(&self, step: &mut StepContext<'_>, target: &Target, beats: u32) {
         if let Some((_, record)) = self.members.by_name(&target.name)
             && max_protocol_version(record) >= STREAM_PING_SINCE

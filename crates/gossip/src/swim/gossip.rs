@@ -13,8 +13,9 @@ use crate::wire::{Message, Versions};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Recipient {
     pub(super) address: SocketAddr,
-    /// Whether the destination is a member. Other addresses may be forged, so they get only the
-    /// bare message and this node cannot amplify a flood.
+    /// Whether the packet may carry broadcasts, which only members receive. Any other address may
+    /// be forged, so it gets only the message itself. An attacker thus cannot use this node to
+    /// amplify a flood.
     pub(super) is_member: bool,
 }
 
@@ -61,11 +62,13 @@ impl Swim {
 
     /// Runs a gossip round: sends the pending broadcasts to a few randomly selected nodes.
     pub(super) fn gossip(&mut self, step: &mut StepContext<'_>) {
-        // The last peer is gone, so the departure might never use up its retransmits.
+        // If the last peer is gone, this node's leave broadcast might never reach its retransmit
+        // limit, so finish the leave now.
         if self.leaving == LeavePhase::Broadcasting && !self.members.has_live_peers() {
             self.finish_leave_if(step, true);
         }
-        // Recently dead nodes are included, so that they hear of it and can refute.
+        // Recently dead nodes are included, so that they learn that they were declared dead and can
+        // refute it.
         self.choose(step.now, self.config.gossip_nodes, |_, _| true);
         for index in 0..self.buffers.chosen.len() {
             // Each packet counts as a transmit, so the broadcasts are selected again for every

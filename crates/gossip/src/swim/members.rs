@@ -33,8 +33,9 @@ pub(super) struct NodeRecord {
     /// When `state` last changed.
     changed_at: Time,
     suspicion: Option<Box<Suspicion>>,
-    /// The node's index in `NodeTable::targets`, and below its index in `NodeTable::ring`.
+    /// The node's index in `NodeTable::targets`.
     target_index: Option<usize>,
+    /// The node's index in `NodeTable::ring`.
     ring_index: Option<usize>,
 }
 
@@ -72,8 +73,8 @@ impl NodeRecord {
 /// All known nodes, with the local node first.
 ///
 /// **Invariant**: `gone` holds exactly the dead and left nodes other than the local one, and
-/// `suspicions` exactly the suspects. `targets` holds every live peer, plus dead ones until a
-/// selection finds them expired.
+/// `suspicions` holds exactly the suspects. `targets` holds every live peer. It also holds dead
+/// peers, until `choose` finds that they have been dead for too long.
 #[derive(Debug, Default)]
 pub(super) struct NodeTable {
     records: Vec<Option<NodeRecord>>,
@@ -219,7 +220,8 @@ impl NodeTable {
         if matches!(state, SwimState::Dead | SwimState::Left) {
             self.gone.insert(after);
         }
-        // A dead node stays a gossip target, so that it can refute. A node that left will not.
+        // A dead node stays a gossip target, so that it can refute its death. A node that has left
+        // has nothing to refute.
         match state {
             SwimState::Left => self.remove_from_targets(slot),
             _ => self.add_to_targets(slot),

@@ -1,5 +1,5 @@
-//! Push/pull: two nodes exchange their full state over a stream. It runs on a join, and
-//! periodically to repair what lost packets missed.
+//! Push/pull: two nodes exchange their full state over a stream. This happens on a join, and
+//! periodically to recover updates that were lost with UDP packets.
 
 use std::net::SocketAddr;
 
@@ -12,15 +12,17 @@ use crate::wire::{Accusation, Alive, PushPull, PushPullNode, StreamMessage, Vers
 
 /// Minimum number of new nodes between two push/pulls that counts as fast growth.
 const MIN_FAST_GROWTH: usize = 16;
-/// In a large pool, growth is fast if one in this many nodes is new.
+/// In a large pool, growth counts as fast if the new nodes are at least the pool size divided by
+/// this number.
 const FAST_GROWTH_DIVISOR: usize = 8;
 /// Number of early push/pulls after fast growth.
 const EARLY_PUSH_PULLS: u32 = 3;
-/// Divides the interval for early push/pulls, giving about 3 s in a LAN pool of 300.
+/// The interval between early push/pulls is the normal interval divided by this number. That gives
+/// about 3 s in a LAN pool of 300 nodes.
 const EARLY_INTERVAL_DIVISOR: u32 = 50;
 
 impl Swim {
-    /// Appends the local side of a push/pull to `out`. If `nodes` is false, it contains no nodes
+    /// Appends the local side of a push/pull to `out`. If `offer` is false, it contains no nodes
     /// and no state, so that a peer can be inspected without revealing this node.
     pub fn write_push_pull(
         &mut self,
@@ -82,7 +84,8 @@ impl Swim {
         self.validate_push_pull(remote, step.delegate)?;
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
         let own = self.own().name.clone();
-        // If the peer lists this name as live at another address, that node holds the name.
+        // If the peer lists this node's name as live at another address, another node holds the
+        // name.
         if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
             let is_live = matches!(
                 SwimState::from_repr(node.state),
@@ -116,8 +119,8 @@ impl Swim {
         Ok(())
     }
 
-    /// Brings the next push/pull forward while the pool grows quickly. A packet carries five new
-    /// nodes, so gossip alone takes a minute when hundreds start together.
+    /// Brings the next push/pull forward while the pool grows quickly. A packet can announce only
+    /// about five new nodes, so gossip alone takes a minute when hundreds start together.
     pub(super) fn hasten_push_pull(&mut self, now: Time) {
         let (nodes, schedule) = (self.len(), &mut self.schedule);
         if nodes.saturating_sub(schedule.nodes) >= MIN_FAST_GROWTH.max(nodes / FAST_GROWTH_DIVISOR)
@@ -161,7 +164,7 @@ impl Swim {
 
     /// Checks that every node on both sides speaks a version that all alive nodes support.
     fn validate_versions(&self, remote: &[PushPullNode<'_>]) -> Result<(), SwimError> {
-        // A node without versions is not accepted later anyway.
+        // Skip nodes that report no versions. Their alive messages are rejected later anyway.
         let theirs = remote
             .iter()
             .filter(|node| node.versions.0 != [0; 6])

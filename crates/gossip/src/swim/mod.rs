@@ -4,10 +4,10 @@
 //! The protocol is pure: time arrives with each input, randomness derives from a seed, and side
 //! effects are returned in [`Actions`]. The layer above hooks in through [`Delegate`].
 //!
-//! `state_updates` handles alive, suspect and dead messages, and `merge` handles push/pulls. `probe`
-//! detects failures, `name_conflicts` resolves name conflicts, `fast_probe` reports unreachable nodes early,
-//! and `gossip` fills packets. They share the node table in `members` and the retransmit queue in
-//! `broadcast`.
+//! `state_updates` handles alive, suspect and dead messages, and `merge` handles push/pulls.
+//! `probe` detects failures, `name_conflicts` resolves name conflicts, `fast_probe` reports
+//! unreachable nodes early, and `gossip` fills packets. They share the node table in `members` and
+//! the retransmit queue in `broadcast`.
 //!
 //! **Invariant**: the same seed and inputs produce the same actions. Nothing depends on hash table
 //! order or on any other clock or random source.
@@ -94,8 +94,8 @@ impl Node {
     }
 }
 
-/// Number of probe intervals within which some live peer must be heard, since peers both ack and
-/// send probes.
+/// Number of probe intervals without a message from any peer after which this node counts as
+/// isolated. Live peers both ack and send probes, so some message arrives within that time.
 const ISOLATION_PROBES: u32 = 3;
 
 /// An input to the SWIM protocol.
@@ -170,7 +170,8 @@ enum LeavePhase {
     Done,
 }
 
-/// The next due times of periodic work; `None` means never.
+/// When the next gossip round and push/pull are due. `push_pull` is `None` if push/pulls are
+/// disabled.
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
     gossip: Time,
@@ -233,7 +234,7 @@ pub struct Swim {
     failures: FailureCounts,
     /// Suppresses warnings about unusual input until this time.
     quiet_until: Time,
-    /// When another node was last heard.
+    /// When a packet or TCP ack last arrived from another node.
     last_heard: Time,
     buffers: Buffers,
 }
@@ -270,8 +271,8 @@ impl Swim {
             buffers: Buffers::default(),
             config,
         };
-        // The joined peer gossips this node too, but only a few times, and dead nodes may get
-        // those.
+        // Announce this node. The peer that it joins gossips about it too, but only a few times,
+        // and those packets may go to dead nodes.
         swim.broadcast_alive(0);
         swim
     }
@@ -380,8 +381,8 @@ impl Swim {
         }
     }
 
-    /// Whether no peer has been heard for several probe intervals. Any live, reachable peer would
-    /// have been heard by then, and none would have been declared failed yet.
+    /// Whether no peer has been heard for several probe intervals. That is long enough to hear from
+    /// any reachable peer, and too short for a peer to have been declared failed.
     pub fn is_isolated(&self, now: Time) -> bool {
         now.saturating_sub(self.last_heard) > self.config.probe_interval * ISOLATION_PROBES
     }
@@ -425,8 +426,8 @@ impl Swim {
             Message::IndirectPing(request) => self.on_indirect_ping(step, from, request),
             Message::Ack(ack) => self.on_ack(step, ack),
             Message::Nack { sequence } => {
-                // Both draw their sequence numbers from one counter, so at most one of them
-                // matches.
+                // Regular and fast probes draw their sequence numbers from one counter, so at most
+                // one of them matches.
                 self.probes.on_nack(*sequence);
                 self.fast_prober.on_nack(*sequence);
             }

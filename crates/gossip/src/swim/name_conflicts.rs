@@ -339,7 +339,8 @@ impl Swim {
         }
     }
 
-    /// Transfers a name to its claimant.
+    /// Transfers a name to its claimant, unless the holder acked earlier and has not been declared
+    /// dead yet.
     fn grant_claim(&mut self, step: &mut StepContext<'_>, key: &(Name, SocketAddr)) {
         let holder_is_live =
             (self.members.by_name(&key.0)).is_some_and(|(_, record)| record.is_live());

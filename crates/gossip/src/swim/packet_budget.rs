@@ -1,4 +1,4 @@
-//! Tracks the space left in a packet, and encodes compound packets.
+//! Tracks the space left in a packet, and encodes compound packets, which carry several messages.
 
 use crate::wire::{COMPOUND, MAX_PARTS};
 
@@ -92,6 +92,8 @@ pub(super) fn write_payload(out: &mut Vec<u8>, first: &[u8], bytes: &[u8], lengt
 mod tests {
     use super::*;
 
+    /// Fills a packet that starts with `first` with copies of `message`. Returns the number of
+    /// copies and the payload.
     fn filled(max_bytes: usize, first: &[u8], message: &[u8]) -> (usize, Vec<u8>) {
         let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
         let mut budget = PacketBudget::new(max_bytes, first.len(), &mut bytes, &mut lengths);

@@ -19,8 +19,9 @@ const MAX_RELAYED_PINGS: usize = 1_024;
 /// lost, or delayed by a busy machine.
 const TCP_ONLY_WARN_THRESHOLD: u8 = 3;
 
-/// The first protocol version that supports TCP pings, and below the first that supports nacks.
+/// The first protocol version that supports TCP pings.
 pub(super) const STREAM_PING_SINCE: u8 = 3;
+/// The first protocol version that supports nacks.
 const NACK_SINCE: u8 = 4;
 
 /// The probe in flight.
@@ -31,7 +32,8 @@ struct Probe {
     sent_at: Time,
     /// When to send the indirect pings; `None` once they have been sent.
     indirect_at: Option<Time>,
-    /// Number of nacks that the helpers should send. `nacks` counts those received.
+    /// Number of nacks expected from the helpers, the nodes that were asked for an indirect ping.
+    /// `nacks` counts those received.
     nacks_expected: u32,
     nacks: u32,
 }
@@ -58,7 +60,8 @@ pub(super) struct Probes {
     last_tcp_ack: Option<(Name, u32)>,
     /// When the current probe ends and the next one starts.
     pub(super) next: Time,
-    /// Oldest first. All have the same timeout, and their sequence numbers increase.
+    /// The pings relayed for other nodes, oldest first. All have the same timeout, and their
+    /// sequence numbers increase.
     relayed: VecDeque<RelayedPing>,
     pub(super) sequence: u32,
 }
@@ -181,7 +184,8 @@ impl Swim {
 
     /// Pings the next node in the probe order.
     fn start_probe(&mut self, step: &mut StepContext<'_>) {
-        // Lifeguard: an unhealthy node gives its peers more time and itself less work.
+        // Lifeguard: a node with a worse health score probes less often, which gives its peers more
+        // time to ack.
         let interval = self.config.probe_interval * (self.health_score + 1);
         self.probes.next = step.now + interval;
         let dead_for = self.config.gossip_to_the_dead;
@@ -207,7 +211,7 @@ impl Swim {
         if state == SwimState::Alive {
             return self.send(step, Recipient::member(node.address), &ping);
         }
-        // Send a suspect the suspicion with the ping, so that it can refute immediately.
+        // Include the suspicion in the ping of a suspect node, so that it can refute immediately.
         let suspect = Message::Suspect(Accusation {
             incarnation,
             node: &node.name,
@@ -290,7 +294,7 @@ impl Swim {
     /// Handles an ack for the current probe, a relayed ping, a name claim or the fast prober.
     pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, ack: &Ack<'_>) {
         let running = self.probes.finish(ack.sequence);
-        // A UDP ack that lost the race against the TCP ack still shows that UDP works.
+        // A UDP ack that arrives after the TCP ack still shows that UDP works.
         let after_tcp =
             (self.probes.last_tcp_ack).take_if(|(_, sequence)| *sequence == ack.sequence);
         let name = running.as_ref().map(|probe| &probe.name);
@@ -327,7 +331,8 @@ impl Swim {
         if let Some(probe) = self.probes.finish(sequence) {
             self.health_score = self.health_score.saturating_sub(1);
             let count = self.update_tcp_only_acks(&probe.name, |count| count.saturating_add(1));
-            // Test for equality, so that the warning is logged once per streak.
+            // Test for equality, so that the warning is logged only once until a UDP ack resets the
+            // count.
             if count == TCP_ONLY_WARN_THRESHOLD {
                 tracing::warn!(
                     node = %probe.name,
@@ -371,7 +376,8 @@ impl Swim {
         from: SocketAddr,
         ping: &Ping<'_>,
     ) {
-        // The ping is for an earlier node at this address. An ack would keep that node alive.
+        // A ping for another name is meant for a node that used to have this address. An ack would
+        // make that node appear alive.
         if !ping.node.is_empty() && *ping.node != *self.own().name {
             return;
         }
@@ -414,8 +420,9 @@ impl Swim {
         });
         let own = self.own().clone();
         let ping = own.ping(request.node, sequence);
-        // Only a regular probe names its source. A fast prober's frequent requests get no
-        // broadcasts and start no probe round, or the probers would trigger each other forever.
+        // Only a regular probe names its source, so `reply_to.is_member` is false for a fast
+        // prober's requests. Those get no broadcasts and start no probe round, or the probers would
+        // trigger each other forever.
         let is_member = reply_to.is_member && self.is_member_at(request.node, address);
         self.send(step, Recipient { address, is_member }, &ping);
         if is_member {

@@ -10,16 +10,17 @@ use super::{Event, LeavePhase, MAX_META_BYTES, Node, SuspicionBounds, Swim, Swim
 use crate::actions::Time;
 use crate::wire::{Accusation, Alive, Message, Versions, is_valid_name};
 
-/// The range of incarnations reserved above anything a peer may claim freely, so that a node can
-/// refute even the highest claim.
+/// Number of incarnations reserved above `MAX_CLAIMED_INCARNATION`, so that a node can refute even
+/// the highest claim.
 const INCARNATION_HEADROOM: u32 = 1 << 20;
 
-/// The highest incarnation that a peer may claim for a node. Lower claims are refuted however far
-/// ahead they are, because others may believe them and would consider the node dead.
+/// The highest incarnation that is accepted in a message about any node. A node refutes every claim
+/// up to this value, however far ahead it is, because other nodes may believe the claim and
+/// consider the node dead.
 const MAX_CLAIMED_INCARNATION: u32 = u32::MAX - INCARNATION_HEADROOM;
 
-/// How far a claim within the reserved range may exceed the known incarnation. Only an attack leads
-/// there, and the node itself advances in steps of one.
+/// How far a claim above `MAX_CLAIMED_INCARNATION` may exceed the known incarnation. Only an attack
+/// pushes an incarnation that high, and the node itself advances in steps of one.
 const MAX_INCARNATION_STEP: u32 = 1_024;
 
 /// The worst Lifeguard local health score.
@@ -100,8 +101,9 @@ impl Swim {
         valid.then_some(address)
     }
 
-    /// Handles an alive message about this node. Unless it is an echo, it comes from an earlier run
-    /// or from another node and must be contested.
+    /// Handles an alive message about this node. Unless it repeats this node's own announcement, it
+    /// comes from an earlier run or from another node with the same name, and is refuted or
+    /// reported as a conflict.
     fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>, moved: bool) {
         let own = self.members.own();
         if moved {
@@ -181,7 +183,8 @@ impl Swim {
             None => {}
         }
         self.failures.suspicions += 1;
-        // Request the round before the state changes, because requests for suspects may be dropped.
+        // Request a fast probe round before the node becomes suspect, because requests for suspect
+        // nodes may be dropped.
         self.request_probe_round(step.now, accusation.node);
         self.broadcast(slot, &Message::Suspect(*accusation));
         if let Some(record) = self.members.get_mut(slot) {
@@ -205,7 +208,8 @@ impl Swim {
         }
         let is_leave = accusation.from == accusation.node;
         if is_leave && slot != LOCAL_SLOT && self.is_disputed(accusation.node) {
-            // This may come from the rejected claimant. Probes will soon detect a real leave.
+            // The leave may come from another node that was denied this name. If the holder of the
+            // name has really left, probes will soon detect that.
             return self.withdraw_claims(accusation.node);
         }
         if slot == LOCAL_SLOT && self.leaving == LeavePhase::NotLeaving {
@@ -322,7 +326,7 @@ impl Swim {
         self.finish_leave_if(step, !self.members.has_live_peers());
     }
 
-    /// Completes the departure if its broadcast has finished.
+    /// Completes this node's departure if it is being broadcast and `done` is true.
     pub(super) fn finish_leave_if(&mut self, step: &mut StepContext<'_>, done: bool) {
         if done && self.leaving == LeavePhase::Broadcasting {
             self.leaving = LeavePhase::Done;

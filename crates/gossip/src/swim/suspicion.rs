@@ -1,7 +1,7 @@
 //! The suspicion timeout, which shrinks as more nodes independently confirm the suspicion.
 //!
-//! If no other node confirms a suspicion, the accuser itself is probably at fault, so it waits six
-//! times as long (Lifeguard).
+//! If no other node confirms a suspicion, the accuser itself is probably at fault, so the timeout
+//! is six times as long as with all confirmations (Lifeguard).
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ pub struct SuspicionBounds {
 impl SuspicionBounds {
     /// Computes the bounds for a pool of `nodes`, including known dead ones.
     pub fn new(config: &SwimConfig, nodes: usize) -> Self {
-        // As in memberlist. Neither this node nor the suspect can confirm, hence two fewer nodes.
+        // As in memberlist. Neither this node nor the suspect can confirm, so two nodes are
+        // subtracted.
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
@@ -76,8 +77,8 @@ impl Suspicion {
         }
     }
 
-    /// Records a confirmation and returns whether it counts: `from` must be a new accuser, and more
-    /// must be needed.
+    /// Records a confirmation and returns whether it counts. It counts if `from` is a new accuser
+    /// and the suspicion does not have all its confirmations yet.
     pub(super) fn confirm(&mut self, from: &str) -> bool {
         let is_counted = self.confirmed() < self.bounds.confirmations
             && self.accusers.iter().all(|known| **known != *from);

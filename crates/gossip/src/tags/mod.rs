@@ -1,9 +1,9 @@
-//! Builds this agent's tags, and recognises servers by theirs.
+//! Builds this agent's gossip tags, and parses the tags of other members to recognise servers.
 //!
-//! Consul agents read these tags too, so their names and formats follow Consul. Three are specific
-//! to herald: `impl` (`herald/VERSION`) identifies herald agents, `cmd` is the newest command kind
-//! that a server can apply, and [`RAFT_STOPPED`] marks a server that no longer applies commands.
-//! Other agents ignore unknown tags.
+//! Consul agents read these tags too, so their names and formats follow Consul. Three tags are
+//! specific to herald. `impl` (`herald/VERSION`) identifies herald agents. `cmd` is the newest kind
+//! of Raft operation that a server can apply. [`RAFT_STOPPED`] marks a server that no longer
+//! applies the Raft log. Other agents ignore unknown tags.
 //!
 //! **Invariant**: peers' tags are untrusted strings until parsed here. A member whose tags do not
 //! parse as a server's is not a server.
@@ -140,8 +140,8 @@ impl AgentTags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
-    /// The member claims to be a server, of any implementation. [`Server::from_member`] checks whether it is
-    /// usable as one.
+    /// The member claims to be a server, of any implementation. [`Server::from_member`] checks
+    /// whether it is usable as one.
     Server,
     /// A client agent.
     Client,
@@ -165,8 +165,8 @@ pub fn is_herald(tags: &Tags) -> bool {
     tag_value(tags, "impl").starts_with(HERALD_IMPL_PREFIX)
 }
 
-/// Whether the member with `tags` claims to be a server but does not run herald. The two cannot
-/// replicate to each other.
+/// Whether the member with `tags` claims to be a server but does not run herald. Such a server and
+/// a herald server cannot replicate to each other.
 pub fn is_non_herald_server(tags: &Tags) -> bool {
     Role::from_tags(tags) == Role::Server && !is_herald(tags)
 }

@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-/// Number of ephemeral ports to try, in case UDP finds the one picked for TCP taken.
+/// Number of ephemeral ports to try. The port that the kernel picks for TCP may already be in use
+/// for UDP.
 const MAX_PORT_ATTEMPTS: usize = 64;
 
 /// The TCP listen backlog.

@@ -19,9 +19,9 @@ use crate::wire::{Assembler, DropReason, StreamMessage, WireSettings, seal_strea
 /// Size of the read buffer.
 const READ_BUFFER_BYTES: usize = 8 * 1_024;
 
-/// Maximum bytes buffered across all streams of a pool, counting both received and decoded data. A
-/// few members can send the largest possible message, but 128 untrusted peers cannot exhaust the
-/// machine's memory.
+/// Maximum bytes buffered across all streams of a pool, counting both received and decoded data.
+/// This lets a few members send the largest possible message at once, but keeps 128 untrusted peers
+/// from exhausting the machine's memory.
 const MAX_BUFFERED_BYTES: usize = 128 * 1_024 * 1_024;
 
 /// Why no message could be read from a stream.

@@ -70,7 +70,8 @@ pub struct Assembler {
     stage: Stage,
     /// The bytes received for the current layer, with the outer layers removed.
     buffer: Vec<u8>,
-    /// Whether the buffer is final, because it was unwrapped from an outer layer.
+    /// Whether the buffer can receive no more data, because it was decrypted or decompressed as a
+    /// whole.
     is_final: bool,
 }
 
@@ -86,14 +87,14 @@ enum Stage {
     Dropped(DropReason),
 }
 
-/// Finds the end of a message. Every scanner starts after the type byte.
+/// Finds the end of a message. Each variant scans the bytes after the type byte.
 #[derive(Debug)]
 enum EndScanner {
     /// The message is a single map.
     Map(Scanner),
-    /// A header map announces what follows.
+    /// The message starts with a header map, which gives the size of the rest.
     Head { kind: u8, scanner: Scanner },
-    /// The header is followed by the nodes, then by the user state.
+    /// The header has been read. It is followed by the nodes, then by the user state.
     Body {
         head_bytes: usize,
         nodes: Scanner,

@@ -16,14 +16,14 @@ const LZW: u64 = 0;
 /// Minimum size that the output buffer grows to.
 const MIN_BUFFER_BYTES: usize = 4 << 10;
 
-/// Smaller packets are sent uncompressed. Field names occur only once per message and the
-/// compression header takes 15 bytes, so a ping or an accusation only grows. So does an ack, whose
-/// coordinate is effectively random. Compression helps with several messages or with tags; the
-/// shortest packet from a real agent that was seen to shrink had 150 bytes.
+/// Packets smaller than this are sent uncompressed, because compression would enlarge them. The
+/// compression header takes 15 bytes, a single message repeats no field name, and the coordinate in
+/// an ack is effectively random. Compression helps with several messages or with tags. The shortest
+/// packet from a real agent that was seen to shrink had 150 bytes.
 pub(super) const MIN_COMPRESSED_PACKET_BYTES: usize = 100;
 
-/// The bytes after the type byte: a map with the algorithm, up to the data's length, which is
-/// always encoded in two bytes.
+/// The bytes between the type byte and the length of the compressed data: the start of a msgpack
+/// map with the keys `Algo` and `Buf`. The length is always encoded in two bytes.
 const PACKET_HEADER: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
 
 /// An LZW encoder that reuses its tables.
@@ -50,7 +50,8 @@ impl Compressor {
     /// Appends the compressed payload, giving up as soon as it cannot be shorter than the original.
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let header_len = 1 + PACKET_HEADER.len() + 2;
-        // Limit the output to one byte less than would break even, so that the encoder stops early.
+        // Leave only enough space for a result that is shorter than the payload, so that the
+        // encoder stops early otherwise.
         let space = payload.len().checked_sub(header_len + 1)?;
         u16::try_from(space).ok()?;
         out.push(kind::COMPRESSED);

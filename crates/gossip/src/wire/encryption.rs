@@ -81,8 +81,8 @@ impl Cipher {
 #[derive(Default, derive_more::Debug)]
 #[debug("Ciphers({} keys)", ciphers.len())]
 pub(super) struct Ciphers {
-    /// The source keyring. Holding it prevents its address from being reused, so comparing pointers
-    /// is safe.
+    /// The keyring that the ciphers were built from. Holding the `Arc` prevents its address from
+    /// being reused, so comparing pointers reliably detects a new keyring.
     keyring: Option<Arc<Keyring>>,
     ciphers: Vec<Cipher>,
 }

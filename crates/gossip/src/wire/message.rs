@@ -106,7 +106,7 @@ pub struct Accusation<'a> {
 /// Announces that a node is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alive<'a> {
-    /// Increases each time the node updates or defends its state.
+    /// A counter that the node increases each time it updates its state or refutes an accusation.
     pub incarnation: u32,
     /// The node's name.
     pub node: &'a str,

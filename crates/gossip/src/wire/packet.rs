@@ -1,5 +1,5 @@
-//! The framing layers of a packet, outermost first: label, encryption, CRC, compression, compound.
-//! Each layer is optional and may occur at most once.
+//! The framing layers of a packet, outermost first: label, encryption, CRC, compression, and the
+//! compound, which bundles several messages. Each layer is optional and may occur at most once.
 
 use std::sync::Arc;
 

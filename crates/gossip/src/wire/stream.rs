@@ -26,7 +26,7 @@ pub(super) const LIMITS: Limits = Limits {
     user_bytes: MAX_USER_BYTES,
 };
 
-/// The highest valid state value, which means left.
+/// The highest valid value of a node's state. It means that the node has left.
 const MAX_STATE: u8 = 3;
 
 /// A node's entry in a push/pull, borrowing from it.
@@ -183,8 +183,8 @@ impl<'a> PushPull<'a> {
         // Do not reserve from the announced count, which the peer controls.
         let mut nodes = Vec::new();
         for _ in 0..header.nodes {
-            // Skip a node that exceeds a limit. Peers admit such nodes, and one of them must not
-            // block the exchange of all others.
+            // Skip a node that is invalid or exceeds a limit. Other implementations admit such
+            // nodes, and one of them must not make the whole exchange fail.
             nodes.extend(PushPullNode::decode(&mut Reader::new(reader.raw()?)).ok());
         }
         Ok(Self {

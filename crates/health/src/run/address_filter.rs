@@ -1,8 +1,9 @@
 //! Decides which addresses checks may reach.
 //!
-//! Cloud metadata services give credentials to any request from the host, and a check exposes its
-//! peer's response. So their addresses, and link-local addresses that are not the host's own, are
-//! blocked unless the configuration allows their network.
+//! Cloud metadata services give credentials to any request from the host, and a check shows the
+//! response that it gets in its output. The addresses of those services are therefore blocked, and
+//! so are link-local addresses that do not belong to this host. The configuration can allow
+//! individual networks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -67,7 +68,8 @@ impl AddressFilter {
     /// Removes the addresses that checks may not reach.
     ///
     /// # Errors
-    /// All addresses are blocked. The message names the first one, and the key that allows it.
+    /// All addresses are blocked. The message names the first address, and the setting that can
+    /// allow it.
     pub(super) fn retain_allowed(
         &self,
         mut addresses: Vec<SocketAddr>,

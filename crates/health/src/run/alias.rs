@@ -29,7 +29,7 @@ pub trait AliasResolver: Sync {
 pub enum AliasTarget {
     /// The node or service does not exist. The message names it.
     Unknown(String),
-    /// Its checks.
+    /// The node or service exists and has these checks.
     Known(Vec<AliasedCheck>),
 }
 
@@ -61,8 +61,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the result of the worst check, the first on a tie. Aliases in a cycle quote each other,
-/// but the output limit bounds that.
+/// Returns the result of the worst check, or of the first one if several are equally bad. Aliases
+/// that form a cycle quote each other's output, which `max_bytes` keeps from growing forever.
 fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
     let failing = checks
         .iter()

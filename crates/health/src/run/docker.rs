@@ -84,7 +84,7 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
     if status.is_success() {
         return Ok(response.into_body());
     }
-    // The status alone is enough of an error, so ignore a body that cannot be read.
+    // The status is sufficient as an error message, so ignore a body that cannot be read.
     let error_body = read_json(response.into_body()).await.unwrap_or_default();
     let message = error_body.get("message").and_then(Value::as_str);
     let message = super::truncate_lossy(message.unwrap_or_default().as_bytes(), MAX_ERROR_BYTES);

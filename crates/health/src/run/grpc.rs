@@ -145,7 +145,7 @@ fn encode_request(service: &str) -> Result<Bytes, String> {
 /// malformed.
 fn decode_serving_status(bytes: &[u8]) -> Option<u64> {
     let (&[0, length @ ..], message) = bytes.split_first_chunk::<5>()? else {
-        return None; // compressed, which the request did not offer
+        return None; // the message is compressed, although the request did not offer that
     };
     if usize::try_from(u32::from_be_bytes(length)).ok()? != message.len() {
         return None;

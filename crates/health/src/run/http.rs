@@ -180,7 +180,7 @@ impl CheckRequest {
             return Err(rejected("it leads to another host or port"));
         }
         if self.url.scheme() == "https" && url.scheme() != "https" {
-            // The headers of the check may hold secrets.
+            // The check's headers may hold secrets, which must not be sent unencrypted.
             return Err(rejected("it leaves TLS"));
         }
         // A method that may have side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).

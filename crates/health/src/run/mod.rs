@@ -145,13 +145,14 @@ impl CheckRunner {
         }
     }
 
-    /// Sets the networks that checks may reach even if they are link-local or host cloud metadata
-    /// services, which are otherwise blocked.
+    /// Sets the networks that checks may always reach. Link-local addresses and cloud metadata
+    /// services are blocked unless they are in one of these networks.
     pub fn set_allowed_networks(&self, networks: Vec<Network>) {
         self.dialer.filter.set_allowed(networks);
     }
 
-    /// Sends the request `http` as a check would, for callers other than checks.
+    /// Sends the request `http` the way an HTTP check would, for callers that are not checks.
+    /// Returns the output that the check would have.
     ///
     /// # Errors
     /// No response within `timeout`, or a status other than 2xx.

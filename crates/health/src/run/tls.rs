@@ -13,9 +13,9 @@ use herald_base::tls::{Trust, explain_handshake_error, system_roots};
 /// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]
 pub enum TrustRoots {
-    /// The system's. `SSL_CERT_FILE` and `SSL_CERT_DIR` override their location.
+    /// The system's CAs. `SSL_CERT_FILE` and `SSL_CERT_DIR` override their location.
     System,
-    /// Only these.
+    /// Only these CA certificates.
     Custom(Vec<CertificateDer<'static>>),
 }
 

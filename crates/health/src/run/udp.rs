@@ -1,7 +1,7 @@
 //! UDP checks: pass unless the peer reports the port as closed.
 //!
-//! The check sends an empty datagram, which no service can mistake for a request. A response and
-//! silence both pass. Only the "port unreachable" error is critical.
+//! The check sends an empty datagram, which no service can mistake for a request. It passes whether
+//! or not the service responds. Only a "port unreachable" error makes it critical.
 
 use std::io;
 use std::net::SocketAddr;

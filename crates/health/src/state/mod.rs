@@ -19,12 +19,15 @@ pub struct CheckLimits {
     pub max_output_bytes: usize,
     /// Time between two runs; `None` for a check that does not run.
     pub interval: Option<Duration>,
-    /// Consecutive successes before the check turns passing (or warning, if that is the result). 0
-    /// and 1 both mean the first. Default 0.
+    /// Number of consecutive successes before the check turns passing. A warning result counts as a
+    /// success, and turns the check warning instead. With 0 (the default) or 1, the first success
+    /// is enough.
     pub success_before_passing: u32,
-    /// Consecutive failures before it turns warning. The default, 0, skips the warning state.
+    /// Number of consecutive failures before the check turns warning. The default, 0, skips the
+    /// warning state.
     pub failures_before_warning: u32,
-    /// Consecutive failures before it turns critical. 0 and 1 both mean the first. Default 0.
+    /// Number of consecutive failures before the check turns critical. With 0 (the default) or 1,
+    /// the first failure is enough.
     pub failures_before_critical: u32,
 }
 
@@ -74,8 +77,8 @@ pub struct CheckActions {
     pub run: Option<Instant>,
 }
 
-/// The state machine of one check. It is pure: the driver passes in the time, and queries when to
-/// call it next.
+/// The state machine of one check. It is pure: its driver (`herald-local`) passes in the time, and
+/// queries when to call it next.
 #[derive(Debug)]
 pub struct CheckMachine {
     limits: CheckLimits,
@@ -93,6 +96,7 @@ pub struct CheckMachine {
 /// A check's scheduled runs and its counts of consecutive results.
 #[derive(Debug, Default)]
 struct RunState {
+    /// When the next regular run is due.
     next: Option<Instant>,
     /// An extra run before `next`, which does not shift the schedule.
     early: Option<Instant>,
@@ -109,9 +113,9 @@ struct RunState {
 impl CheckMachine {
     /// Creates a check with no result yet. The first report of a TTL check is due within its TTL.
     ///
-    /// Time in critical state counts from now if the check was registered as critical, otherwise
-    /// from the first critical result: a check that has not run yet is no reason to deregister a
-    /// service.
+    /// If the check is registered as critical, its time in critical state counts from now.
+    /// Otherwise it counts from the first critical result, because a check that has not run yet is
+    /// no reason to deregister a service.
     pub fn new(now: Instant, limits: CheckLimits, initial_status: Option<Status>) -> Self {
         let mut machine = Self {
             limits,
@@ -129,9 +133,10 @@ impl CheckMachine {
         machine
     }
 
-    /// Restores the result from before a restart, and returns the result to publish now. A TTL
-    /// check stays valid until `until`, but at most one TTL from now. If that time has passed, it
-    /// expires unless it was already critical.
+    /// Restores `before`, the result from before the agent restarted, and returns the result to
+    /// publish now. For a TTL check, `until` is when that result expires; it is limited to one TTL
+    /// from now. If `until` has passed, the check expires immediately, unless it was already
+    /// critical.
     pub fn restore(
         &mut self,
         now: Instant,
@@ -162,7 +167,7 @@ impl CheckMachine {
     }
 
     /// Applies the limits of a new definition and restarts the TTL. The status and the time spent
-    /// in it are preserved.
+    /// in critical state are preserved.
     pub fn redefine(&mut self, now: Instant, limits: CheckLimits) {
         self.limits = limits;
         self.expires = limits.ttl.and_then(|ttl| now.checked_add(ttl));
@@ -177,7 +182,7 @@ impl CheckMachine {
         };
     }
 
-    /// Returns whether the check is critical, which excludes its service from answers.
+    /// Returns whether the check is critical, which excludes its service from DNS answers.
     pub fn is_critical(&self) -> bool {
         self.status == Status::Critical
     }
@@ -241,8 +246,9 @@ impl CheckMachine {
             .min()
     }
 
-    /// Returns the due time of the run to start now, if any. Runs stay aligned to the interval:
-    /// missed ones are skipped, and so is one whose predecessor is still in flight.
+    /// If a run should start now, marks it as in flight and returns the time at which it was due.
+    /// Runs stay aligned to the interval: missed runs are skipped, and so is a run that falls due
+    /// while the previous one is still in flight.
     fn take_due_run(&mut self, now: Instant) -> Option<Instant> {
         if let Some(due) = self.runs.early.take_if(|at| *at <= now) {
             let in_flight = std::mem::replace(&mut self.runs.running, true);
@@ -269,8 +275,9 @@ impl CheckMachine {
         }
     }
 
-    /// Publishes a result once enough consecutive ones reach its threshold. A result below the
-    /// threshold that matches the current status still updates the output.
+    /// Publishes a result once the number of consecutive successes or failures reaches its
+    /// threshold. Below the threshold, a result that matches the current status still updates the
+    /// output.
     fn apply_thresholds(&mut self, now: Instant, report: CheckResult) -> CheckActions {
         let limits = self.limits;
         // A warning counts as a success: it ends a series of failures.
@@ -320,7 +327,7 @@ impl CheckMachine {
         }
     }
 
-    /// Turns critical if the TTL has elapsed. The next report restarts it.
+    /// Turns the check critical if its TTL has elapsed. The next report restarts the TTL.
     fn expire(&mut self, now: Instant) -> Option<CheckResult> {
         let at = self.expires.take_if(|at| *at <= now)?;
         // Use the time of expiry rather than `now`, in case the driver is late.
@@ -344,6 +351,7 @@ impl CheckMachine {
         };
     }
 
+    /// Returns when the check's service is to be deregistered, if the check stays critical.
     fn reap_at(&self) -> Option<Instant> {
         self.critical_since?.checked_add(self.limits.reap_after?)
     }

@@ -1,8 +1,8 @@
 //! Keeps the output pipe of an exited process readable for the daemons it started.
 //!
-//! A write to a pipe without a reader raises SIGPIPE, so a `cat` discards the output until the last
-//! writer is gone. Unlike a task, it survives an agent restart and uses none of the agent's
-//! descriptors.
+//! A write to a pipe without a reader raises SIGPIPE, so a `cat` process discards the output until
+//! the last writer is gone. Unlike a task in the agent, that process survives an agent restart and
+//! uses none of the agent's file descriptors.
 
 use std::fs::File;
 use std::io;
@@ -31,8 +31,8 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
     if Handle::try_current().is_ok() && cat.spawn().is_ok() {
         return Ok(());
     }
-    // A container image may have no `cat`. The thread runs until the last writer exits, so shutdown
-    // cannot wait for it.
+    // A container image may have no `cat`, so fall back to a thread. The thread runs until the last
+    // writer exits, so shutdown does not wait for it.
     let thread = std::thread::Builder::new().name("herald-drain".to_owned());
     thread
         .spawn(move || io::copy(&mut pipe, &mut io::sink()))

@@ -1,13 +1,15 @@
 //! Runs the child process of `lock`, `watch` or `container` in the foreground.
 //!
-//! The child shares the command's output, and its group receives the command's signals. It gets the
-//! terminal immediately if that is its stdin, otherwise when it first needs it, so that a pager or
-//! calling script keeps it until then.
+//! The child shares the command's output, and its process group receives the command's signals. If
+//! the child's stdin is the terminal, the child gets the terminal immediately. Otherwise it gets
+//! the terminal when it first needs it, so that a pager or a calling script can use the terminal
+//! until then.
 //!
-//! **Invariant**: the child's group is killed if this process drops it, or dies before the child
-//! exits.
-//! **Invariant**: the terminal never leaves a child stopped while this process keeps running.
-//! **Invariant**: waiting reaps every child of this process, so only one may run at a time.
+//! # Invariants
+//!
+//! - The child's group is killed if this process drops the child, or dies before the child exits.
+//! - A child that was stopped by the terminal never stays stopped while this process keeps running.
+//! - Waiting reaps every child of this process, so only one foreground process may run at a time.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
@@ -67,6 +69,7 @@ pub enum WaitOutcome {
 /// The result of terminating the child.
 #[derive(Debug)]
 pub struct Termination {
+    /// The exit status of the child.
     pub status: ExitStatus,
     /// Whether the group outlasted the grace period and got SIGKILL.
     pub was_killed: bool,
@@ -78,11 +81,13 @@ pub struct ForegroundProcess {
     group: ProcessGroup,
     policy: SignalPolicy,
     stdin: Option<ChildStdin>,
+    /// Set while the child's group has the terminal.
     loan: Option<TerminalLoan>,
     /// The exit status of the group's leader, once it is reaped.
     status: Option<ExitStatus>,
     /// Whether this process has sent the group a potentially fatal signal.
     was_signalled: bool,
+    /// The pipe to the watchdog process; see `spawn_watchdog`.
     watchdog: Option<ChildStdin>,
 }
 
@@ -117,8 +122,8 @@ impl ForegroundProcess {
         if input == StdinMode::Inherited && io::stdin().is_terminal() {
             process.lend_terminal();
         }
-        // The kernel kills all processes of a container when PID 1 exits. An image without a shell
-        // has to do without the watchdog.
+        // PID 1 needs no watchdog: the kernel kills all processes of a container when PID 1 exits.
+        // If the image has no shell, the watchdog cannot be started, which is ignored.
         if std::process::id() != 1 {
             process.watchdog = spawn_watchdog(process.group).ok().flatten();
         }
@@ -147,7 +152,8 @@ impl ForegroundProcess {
             if stop_signal.is_some_and(|signal| !self.resume(signal)) {
                 return WaitOutcome::NeedsTerminal;
             }
-            // The terminal stops the whole group, but a leader such as `timeout` ignores that.
+            // The terminal stops the whole group, but a group leader such as `timeout` ignores that
+            // signal. No SIGCHLD arrives in that case, so poll for stopped processes.
             let may_need_terminal = self.loan.is_none() && terminal::open().is_some();
             let signal = tokio::select! {
                 biased;
@@ -169,7 +175,8 @@ impl ForegroundProcess {
                     suspend();
                     self.group.signal(SIGCONT);
                 }
-                // SIGTTIN and SIGTTOU concern another process of this group, such as a pager.
+                // SIGTTIN and SIGTTOU were caused by another process in this command's own group,
+                // such as a pager.
                 SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
                 signal => {
                     // Remember this, so that `finish` also terminates the rest of the group.
@@ -226,7 +233,8 @@ impl ForegroundProcess {
         }
         self.loan = None;
         if let Some(signal) = keyboard_signal {
-            // Without the loan, ^C would have reached this group, and with it a script that runs the command.
+            // If the child had not had the terminal, ^C would have reached this command's group,
+            // including a script that runs the command. Send the signal to that group now.
             ProcessGroup(getpgrp()).signal(signal);
             if (self.policy.interrupts)(signal) {
                 return WaitOutcome::Interrupted;
@@ -294,7 +302,7 @@ impl Drop for ForegroundProcess {
         if self.status.is_none() {
             self.group.signal(SIGKILL);
         }
-        // A line notifies the watchdog of a clean exit, so it kills nothing.
+        // Writing a line tells the watchdog that this is a clean exit, so that it kills nothing.
         if let Some(watchdog) = &mut self.watchdog {
             // This fails only if the watchdog has already exited.
             drop(watchdog.write_all(b"\n"));
@@ -302,8 +310,8 @@ impl Drop for ForegroundProcess {
     }
 }
 
-/// Spawns a shell that kills `group` if the returned pipe closes without a line, as when this
-/// process gets SIGKILL.
+/// Spawns a shell that kills `group` if the returned pipe closes before a line is written to it.
+/// That happens when this process is killed with SIGKILL.
 fn spawn_watchdog(group: ProcessGroup) -> io::Result<Option<ChildStdin>> {
     let script = format!("read -r line || kill -s KILL -- -{}", group.0);
     let mut command = ProcessGroup::command(&["/bin/sh".to_owned(), "-c".to_owned(), script])?;

@@ -33,8 +33,9 @@ impl ProcessGroup {
         let _ = killpg(self.0, signal);
     }
 
-    /// Returns whether the terminal has stopped a process of the group. Only a parent is notified
-    /// of that, so this reads `/proc`, and returns `false` without it.
+    /// Returns whether the terminal has stopped a process of the group. Only the parent of a
+    /// process is notified of a stop, so this reads `/proc`. Returns `false` if `/proc` is
+    /// unavailable.
     pub(super) fn waits_for_terminal(self) -> bool {
         let processes = procfs::process::all_processes().into_iter().flatten();
         let mut stats = processes.flat_map(|process| process?.stat());
@@ -46,7 +47,8 @@ impl ProcessGroup {
         })
     }
 
-    /// Returns whether the group has any process, including those of another user, as after `sudo`.
+    /// Returns whether the group still has any process. Processes of another user, such as those
+    /// started by `sudo`, count too.
     pub(super) fn exists(self) -> bool {
         killpg(self.0, None) != Err(Errno::ESRCH)
     }

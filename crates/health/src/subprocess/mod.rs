@@ -1,11 +1,11 @@
 //! Runs child processes. Each leads a process `group`, so that it can be killed with all its
 //! descendants.
 //!
-//! A [`ForegroundProcess`] runs on behalf of a command, and receives its `signals` and its
-//! `terminal`. A [`Subprocess`] runs in the background of an agent, for a check, a watch or
-//! `herald exec`. Its stdout and stderr share one pipe, which preserves their order. Daemons that
-//! it leaves behind may hold the pipe open: nothing waits for them, and `drain` discards their
-//! output.
+//! A [`ForegroundProcess`] is the child of a CLI command. It receives the command's `signals` and
+//! can use its `terminal`. A [`Subprocess`] runs in the background of an agent, for a check, a
+//! watch or `herald exec`. Its stdout and stderr share one pipe, which preserves the order of the
+//! output. Daemons that a subprocess leaves behind may hold the pipe open. Nothing waits for them,
+//! and `drain` discards their output.
 //!
 //! **Invariant**: a process that is dropped before it exits is killed with its whole group.
 
@@ -37,7 +37,8 @@ pub(crate) use tail::TailBuffer;
 
 /// Size of one read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// Maximum reads after the process has exited: a full pipe, with some to spare.
+/// Maximum number of reads after the process has exited. It is more than enough to empty a full
+/// pipe.
 const MAX_READS_AFTER_EXIT: usize = 128;
 
 /// The final output of a process that tried to use the terminal.
@@ -62,9 +63,9 @@ const WITHHELD_ENV_VARS: [&str; 10] = [
 #[derive(Debug)]
 pub struct Subprocess {
     child: Child,
-    /// `None` only during the drop.
+    /// The read end of the output pipe. `None` only while the process is being dropped.
     pipe: Option<Receiver>,
-    /// SIGCHLD, if the agent has a terminal that could stop the process.
+    /// A listener for SIGCHLD, if the agent has a terminal that could stop the process.
     sigchld: Option<unix::Signal>,
     /// Whether anything still holds the pipe open for writing.
     is_open: bool,
@@ -208,7 +209,8 @@ impl Subprocess {
 
 impl Drop for Subprocess {
     fn drop(&mut self) {
-        // A child has an id only until it is reaped, so the number still belongs to its group.
+        // `id` returns `None` once the child is reaped, so this cannot kill an unrelated group that
+        // has reused the ID.
         if let Some(id) = self.child.id() {
             ProcessGroup::led_by(id).signal(Signal::SIGKILL);
         }
@@ -221,8 +223,8 @@ impl Drop for Subprocess {
     }
 }
 
-/// Kills the group of a child that is stopped waiting for the terminal, as `sudo` and `ssh` do. It
-/// would wait forever.
+/// Kills the child's group if the child was stopped because it tried to use the terminal, as `sudo`
+/// and `ssh` do. It would otherwise wait forever. Returns whether the group was killed.
 fn kill_if_stopped_by_terminal(child: &Child) -> bool {
     let Some(group) = child.id().map(ProcessGroup::led_by) else {
         return false;

@@ -43,7 +43,8 @@ impl Signals {
                 listeners.push((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
             }
         }
-        // Lets this thread write to the terminal, and take it back, while a child has it.
+        // With SIGTTOU blocked, this thread can write to the terminal, and take it back, while a
+        // child is in the foreground.
         SigSet::from(SIGTTOU).thread_block()?;
         // A group exists until its orphans are reaped, which a container's init process may never
         // do. If this call fails, the end of a group is merely noticed later.
@@ -95,7 +96,8 @@ pub fn is_fatal(signal: Signal) -> bool {
     )
 }
 
-/// Returns whether a shell could resume this process. Nothing resumes a session leader's group.
+/// Returns whether a shell could resume this process after it is suspended. That is not the case if
+/// the process is in the group of its session's leader.
 pub(super) fn has_job_control() -> bool {
     getsid(None).is_ok_and(|session| session != getpgrp())
 }
@@ -106,7 +108,8 @@ pub(super) fn suspend() {
     let _ = raise(SIGSTOP);
 }
 
-/// Returns the ignored signals, with signal 1 in the lowest bit. `sigaction` would need unsafe code.
+/// Returns the ignored signals as a bit mask, with signal 1 in the lowest bit. Reads `/proc`,
+/// because `sigaction` would need unsafe code.
 fn ignored_mask() -> Option<u64> {
     Some(
         procfs::process::Process::myself()

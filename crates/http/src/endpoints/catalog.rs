@@ -89,7 +89,8 @@ async fn apply_registration(
 ///
 /// Returns `true`, even if there was nothing to remove.
 ///
-/// - `X-Herald-Owner`: The node whose agent is alive and will re-register the entry.
+/// - `X-Herald-Owner`: Name of the node that had the entry, if that node's agent is alive and will
+///   register the entry again.
 ///
 /// Body: `DeregisterRequest`.
 /// Answer: boolean.

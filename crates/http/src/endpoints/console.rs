@@ -88,9 +88,9 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
 /// `GET /v1/internal/ui/overview`: Reports what is down, why and since when, and whether there is a
 /// quorum.
 ///
-/// Returns at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no
-/// leader, and responds immediately even before bootstrap. A change in the voters alone does not
-/// wake a blocking query.
+/// The response lists at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale`,
+/// the request needs no leader and gets an immediate response even before the cluster has
+/// bootstrapped. A blocking query does not wake if only the Raft voters change.
 ///
 /// Answer: `Overview`.
 async fn overview(get: Get) -> Result<Response, ApiError> {
@@ -116,6 +116,7 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
         .read::<GetOverview>(&DatacenterRequest::default())
         .await?;
     // The row borrows from the state, which must not be held during calls to other servers.
+    // Encoding and decoding the row makes an independent copy.
     let meta = result.meta;
     let row = result.encode(&app.encode_limiter, |mut rows| {
         encode(&rows.next().unwrap_or_default())
@@ -139,8 +140,8 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     respond(&overview.with_voters(voters, failed.count() as u64), meta)
 }
 
-/// `GET /v1/internal/ui/overview/services`: Lists each service with how many of its instances are
-/// up, and a reason.
+/// `GET /v1/internal/ui/overview/services`: Lists each service with the number of its instances
+/// that are up, and the reason if it is unhealthy.
 ///
 /// Answer: list of `ServiceHealth`.
 async fn service_health(get: Get) -> Result<Response, ApiError> {
@@ -148,8 +149,8 @@ async fn service_health(get: Get) -> Result<Response, ApiError> {
         .await
 }
 
-/// `GET /v1/internal/ui/overview/nodes`: Lists each node with how many of its instances are up, and
-/// a reason.
+/// `GET /v1/internal/ui/overview/nodes`: Lists each node with the number of its instances that are
+/// up, and the reason if it is unhealthy.
 ///
 /// Answer: list of `NodeHealth`.
 async fn node_health(get: Get) -> Result<Response, ApiError> {

@@ -44,7 +44,8 @@ async fn datacenters(
 
 /// `GET /v1/coordinate/nodes`: Lists the network coordinates of all nodes.
 ///
-/// - `segment`: Network segment. herald has no segments, so any name matches no nodes.
+/// - `segment`: Name of a network segment. herald has no segments, so the result is empty if this
+///   is set.
 ///
 /// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
@@ -60,7 +61,8 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 
 /// `GET /v1/coordinate/node/:node`: Returns the network coordinate of a node.
 ///
-/// - `segment`: Network segment. herald has no segments, so any name matches no nodes.
+/// - `segment`: Name of a network segment. herald has no segments, so the response is 404 if this
+///   is set.
 ///
 /// Answer: list of `LocationRecord`.
 ///
@@ -76,8 +78,8 @@ async fn node(get: Get) -> Result<Response, ApiError> {
     Ok(reply::without_consistency_header(response))
 }
 
-/// Returns whether the query names a network segment. herald has no segments, so none contains a
-/// node.
+/// Returns whether the query names a network segment. herald has no segments, so such a query
+/// matches no node.
 ///
 /// # Errors
 /// 400: the query has a filter, which these endpoints do not support.

@@ -70,7 +70,7 @@ impl<'a> EventResponse<'a> {
 ///
 /// - `node`: Regular expression; only nodes with a matching name accept the event.
 /// - `service`: Regular expression; only nodes with a matching service accept the event.
-/// - `tag`: Regular expression that a tag of that service must match.
+/// - `tag`: Regular expression; the service selected by `service` must also have a matching tag.
 ///
 /// Body: bytes.
 /// Answer: object.
@@ -104,7 +104,7 @@ async fn fire(
 ///
 /// - `name`: Returns only events with this name.
 /// - `X-Consul-Index`: Derived from the ID of the last event, so it is not monotonic. A blocking
-///   query waits while it equals `index`.
+///   query waits as long as this value equals the `index` parameter.
 ///
 /// Answer: list of object.
 ///
@@ -148,7 +148,8 @@ async fn list(
                 }
                 next = tokio::time::timeout_at(deadline, next) => timed_out = next.is_err(),
             }
-            // Look again even after a timeout: the response is then the current list.
+            // Read the events again even after a timeout, so that the response has the current
+            // list.
             continue;
         }
         let matching: Vec<_> = matching

@@ -58,7 +58,8 @@ async fn explain(
         runtime.block_on(explainer.explain(&question))
     });
     let mut explanation = job.await?;
-    // Only a client agent tracks known servers; a server's catalog already has the timestamps.
+    // `known_servers` is `Some` only on a client agent. On a server, the explanation already has
+    // the timestamps from the catalog.
     if app.api.known_servers().is_some() {
         // The timestamps are optional: explaining must also work while no server responds.
         let annotate = add_check_times(&app, context, &mut explanation);
@@ -67,8 +68,8 @@ async fn explain(
     Ok(Json(explanation).into_response())
 }
 
-/// Fetches from a server when each failing check started to fail. A client agent's views do not
-/// have that.
+/// Adds to each failing check the time at which it started to fail. The times are fetched from a
+/// server, because the DNS cache of a client agent does not have them.
 async fn add_check_times(
     app: &App,
     context: RequestContext,

@@ -153,8 +153,8 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 /// `GET /v1/operator/keyring?relay-factor`: Lists the gossip keys of each pool, with the number of
 /// members that have each key.
 ///
-/// Remote datacenters are queried only over TLS with verified certificates. A datacenter whose
-/// response is incomplete has an `Error` field.
+/// Remote datacenters are queried only over TLS with verified certificates. If the response of a
+/// remote datacenter is incomplete, its entry has an `Error` field.
 ///
 /// - `local-only`: `true` queries only the LAN pool.
 ///
@@ -271,8 +271,8 @@ impl App {
     }
 }
 
-/// Fails with one line per error. With `list_successes`, a last line names the pools that
-/// succeeded.
+/// Fails if any pool reported an error, with one line per error. If `list_successes` is set, a
+/// final line names the pools that succeeded.
 fn require_success(results: &[PoolKeys], list_successes: bool) -> Result<(), ApiError> {
     let lines = keyring_errors(results);
     if lines.is_empty() {

@@ -37,7 +37,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// `GET /v1/kv/:key`: Reads a key, or all keys with a prefix.
 ///
 /// For an existing key, `X-Consul-Index` is the key's `ModifyIndex`. A blocking query wakes only
-/// for the keys it requests.
+/// when one of the requested keys changes.
 ///
 /// - `raw`: Returns only the value, without JSON encoding.
 /// - `recurse`: Treats the key as a prefix and returns all matching entries.
@@ -63,7 +63,7 @@ async fn read(get: Get) -> Result<Response, ApiError> {
             separator: separator.unwrap_or_default().into(),
             ..ListKeysRequest::default()
         });
-        // The root exists even in an empty store.
+        // Listing the root of an empty store returns `[]` rather than 404.
         let is_root = prefix.is_empty();
         get.respond(result.await?, move |rows| list_response(rows, is_root))
             .await
@@ -118,8 +118,8 @@ fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// - `cas`: Writes only if the key has this `ModifyIndex`; with 0, only if the key does not exist.
 /// - `acquire`: Writes only if this session acquires or already holds the lock.
 /// - `release`: Writes only if this session holds the lock, and releases it.
-/// - `X-Herald-Lock-Delay`: Response header with the remaining lock-delay that made `acquire` fail,
-///   such as `12.3s`.
+/// - `X-Herald-Lock-Delay`: If `acquire` failed because of a lock-delay, the remaining time of that
+///   delay, such as `12.3s`.
 ///
 /// Body: `bytes`.
 /// Answer: `boolean`.
@@ -215,7 +215,8 @@ async fn apply(
     Ok(app.api.write(context, method).await? || !verb.has_condition())
 }
 
-/// Returns the verb whose parameter is in the query. More than one is an error.
+/// Returns the verb whose parameter is in the query. Fails if the query has more than one of the
+/// parameters.
 fn select_verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiError> {
     let present = choices.iter().filter(|(name, _)| query.has(name));
     let choice = present.at_most_one().map_err(|present| {

@@ -20,8 +20,9 @@ use herald_api::Resource;
 
 use crate::routes::RouteGroup;
 
-/// The endpoint groups. API methods authorize their own callers, so only a group that does not call
-/// them names the resource on which its callers need permission.
+/// The endpoint groups. A group that calls API methods has `None`, because those methods authorize
+/// their callers themselves. Any other group names the resource on which its callers need
+/// permission.
 pub(crate) const GROUPS: &[RouteGroup] = &[
     (catalog::routes, None),
     (console::routes, None),

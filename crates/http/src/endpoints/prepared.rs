@@ -119,8 +119,9 @@ async fn delete(
 /// The response has `Service`, `DNS` and `Nodes`, which lists instances in the format of
 /// `/v1/health/service`. Blocking queries are not supported.
 ///
-/// - `near`: Sorts by round-trip time from this node. `_agent` means the agent's own node, and
-///   `_ip` the node with the client's address or the address in `X-Forwarded-For`.
+/// - `near`: Sorts by round-trip time from the named node. `_agent` means the agent's own node.
+///   `_ip` means the node that has the address in `X-Forwarded-For` or, without that header, the
+///   client's address.
 /// - `limit`: Maximum number of instances.
 /// - `connect`: Requests service mesh proxies. herald has no service mesh.
 ///

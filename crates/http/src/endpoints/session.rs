@@ -42,8 +42,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/session/list", list)
 }
 
-/// The body of a session creation, with the HTTP API's defaults applied. The node may still be
-/// unset.
+/// The body of a request to create a session, with the HTTP API's defaults applied. The handler
+/// chooses the default for `node`.
 pub(crate) struct SessionBody {
     node: Option<Text<'static>>,
     session: SessionRecord<'static>,
@@ -87,7 +87,8 @@ impl ApiBody for SessionBody {
 )]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     match &field.node.value {
-        // As in Consul: nobody means a lock-delay of less than a microsecond.
+        // As in Consul, a small number means seconds, because a lock-delay of less than a
+        // microsecond would be useless.
         Value::Number(number) if number.as_u64().is_some_and(|it| it < SECONDS_THRESHOLD) => {
             Some(number.as_u64().map(Duration::from_secs))
         }
@@ -115,10 +116,10 @@ fn read_session(bytes: &[u8]) -> Result<SessionBody, ApiError> {
 /// `PUT /v1/session/create?dc`: Creates a session and returns its `ID`.
 ///
 /// The session is invalidated when its node is removed, when one of its checks turns critical or is
-/// removed, or twice its `TTL` after its last renewal. The defaults are this agent's node, the
-/// `serfHealth` check, no `TTL`, a `LockDelay` of 15 s and the `Behavior` `release`. `"Checks": []`
-/// omits the check. In a remote datacenter, the default node is a healthy server of that
-/// datacenter.
+/// removed, or when it has not been renewed for twice its `TTL`. By default, a session belongs to
+/// this agent's node, depends on the `serfHealth` check, has no `TTL`, has a `LockDelay` of 15 s,
+/// and has the `Behavior` `release`. Send `"Checks": []` to create a session without checks. In a
+/// remote datacenter, the default node is a healthy server of that datacenter.
 ///
 /// Body: `SessionBody`.
 /// Answer: `object`.

@@ -75,8 +75,8 @@ async fn transact(
             problem.to_http_message()
         ))
     })?;
-    // The server validates this too, but a client agent could not distinguish that rejection from
-    // other errors.
+    // The server also validates the value sizes. But a client agent could not distinguish the
+    // server's rejection from other errors, and so could not respond with 413.
     for operation in operations.iter().filter_map(|it| it.key.as_ref()) {
         validate_size(
             &operation.entry.key,
@@ -99,7 +99,8 @@ async fn transact(
     };
     // The reply is still encoded, so estimate its row count from its size.
     let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
-    // If encoding is rejected, the error must not prompt the client to repeat the transaction.
+    // The transaction has already run. If the encode limiter rejects the response, the error must
+    // say so, or the client might repeat the transaction.
     let responded = app
         .encode_limiter
         .run_sized(rows, move || respond(&reply, writes))
@@ -139,9 +140,9 @@ fn respond(reply: &Encoded, writes: bool) -> Result<Response, ApiError> {
     if reply.errors.is_some_and(|errors| !errors.is_empty()) {
         *response.status_mut() = StatusCode::CONFLICT;
     } else {
-        // Results can be large, so they count against the response budget. The error must then say
-        // whether the transaction wrote. A function pointer cannot capture `writes`, hence two
-        // closures.
+        // Results can be large, so they count against the response budget. If the budget is
+        // exhausted, the error must say whether the transaction wrote anything. A function pointer
+        // cannot capture `writes`, so there are two closures.
         response.extensions_mut().insert(if writes {
             OverBudget(|reason| results_unavailable(true, reason).into())
         } else {

@@ -146,6 +146,7 @@ async fn collect(
     Ok(bytes)
 }
 
+/// Adds `bytes` from the budget to `permit`. Returns `None` if the budget is exhausted.
 fn reserve(
     permit: &mut Option<tokio::sync::OwnedSemaphorePermit>,
     budget: &BodyBudget,

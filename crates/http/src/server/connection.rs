@@ -200,6 +200,7 @@ pub(crate) struct TimeoutStream<S> {
     /// Set when the client half-closes during a request. EOF is hidden from the HTTP server until
     /// this timer fires.
     half_closed: Option<Pin<Box<Sleep>>>,
+    /// The timeout that has expired, if any.
     expired: Option<Limit>,
 }
 
@@ -301,7 +302,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The socket is at EOF, so only the timer or the end of the response matters now.
+        // The socket is already at EOF. What remains is to decide when to report that to the HTTP
+        // server.
         if self.half_closed.is_some() {
             return self.check_half_closed(context);
         }

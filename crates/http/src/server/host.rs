@@ -1,9 +1,11 @@
 //! Protects against DNS rebinding and cross-site writes.
 //!
-//! Any web page can make its own name resolve to 127.0.0.1 and then read and write like a local
-//! program (DNS rebinding). Its requests carry that name in `Host`, so a loopback address serves
-//! only names that an attacker cannot control. A page can also send a write to any address without
-//! reading the response; such writes are recognised by the origin headers that browsers add.
+//! Any web page can make its own host name resolve to 127.0.0.1, and then read and write like a
+//! local program (DNS rebinding). The page's requests carry that name in the `Host` header. So on a
+//! loopback address, the agent accepts only names that an attacker cannot control.
+//!
+//! A page can also send a write to any address without reading the response. Such writes are
+//! recognised by the `Sec-Fetch-Site` and `Origin` headers that browsers add.
 
 use std::net::IpAddr;
 
@@ -18,8 +20,8 @@ use crate::query::quote_truncated;
 /// The relation between a page's site and the target of its request (Fetch Metadata §2.3).
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Domains that public DNS does not serve: `.localhost` (RFC 6761 §6.3) and those under which
-/// container runtimes name their host.
+/// Domains that public DNS does not serve: `.localhost` (RFC 6761 §6.3), and the domains that
+/// container runtimes use for the host machine, as in `host.docker.internal`.
 const LOCAL_SUFFIXES: [&str; 6] = [
     ".localhost",
     ".containers.internal",
@@ -96,7 +98,8 @@ impl HostPolicy {
         let headers = request.headers();
         if headers.contains_key(SEC_FETCH_SITE) {
             let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
-            // `none` is a request by the user. `same-site` is not enough: it includes other ports.
+            // `none` means that the user started the request. `same-site` is not enough, because it
+            // includes pages on other ports.
             if sites.all(|site| site == "same-origin" || site == "none") {
                 return Ok(());
             }
@@ -203,7 +206,7 @@ mod tests {
             "1.2.3",
             // An instance may be registered with the address 127.0.0.1.
             "evil.service.consul",
-            // The network can resolve it through the search domain that it hands out.
+            // A DHCP server could resolve this name through the search domain that it hands out.
             "a-name-without-dots",
             "sub.consul.example.com",
         ] {

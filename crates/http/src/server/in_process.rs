@@ -1,7 +1,7 @@
 //! Serves the API to other components of this agent over in-memory connections.
 //!
 //! This lets watches and `exec` share code with the CLI, and work regardless of where or whether
-//! HTTP listens. Callers bound their own connections: one per watch or job.
+//! HTTP listens. There is no connection limit, because each watch or job uses only one connection.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(crate) fn serve(router: Router, tasks: &Tasks) -> HttpClient {
         while let Some(pipe) = incoming.recv().await {
             let service = TowerToHyperService::new(router.clone());
             let served = http1::Builder::new().serve_connection(TokioIo::new(pipe), service);
-            // The client observes every failure itself.
+            // An error needs no handling here, because the client sees it too.
             connections.spawn(async { drop(served.await) });
         }
     });

@@ -199,8 +199,8 @@ impl Server {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            // `TimeoutStream` enforces the real timeouts. This one only makes hyper read again
-            // after a response, which starts the stream's idle timer.
+            // `TimeoutStream` enforces the real timeouts. Setting hyper's timeout only makes hyper
+            // read again after a response, which starts the idle timer of the stream.
             .header_read_timeout(self.config.idle_timeout + self.config.header_timeout)
             .max_headers(self.config.max_header_fields)
             .max_header_size(self.config.max_header_bytes)
@@ -229,7 +229,8 @@ impl OpenConnection {
         let Ok(local) = stream.local_addr() else {
             return; // The client is gone.
         };
-        // A response must not wait for the client to acknowledge the previous one.
+        // Disable Nagle's algorithm, so that a response does not wait for the client to acknowledge
+        // the previous one.
         drop(stream.set_nodelay(true));
         let phase = Arc::new(Phase::new());
         let timeouts = Timeouts {
@@ -240,8 +241,8 @@ impl OpenConnection {
         let timed_stream =
             TimeoutStream::new(stream, Arc::clone(&phase), timeouts, server.metrics.clone());
         let service = service_fn(|request: Request<Incoming>| {
-            // The guard moves into the response body, so the idle timeout starts only once that is
-            // sent.
+            // The guard moves into the response body, so that the idle timeout starts only after
+            // the response has been sent.
             let guard = phase.start_request();
             let request = request.map(|body| RequestBody::new(body, Arc::clone(&phase)));
             Box::pin(async move {
@@ -305,8 +306,8 @@ async fn handle_request(
         let Ok(response) = server.router.clone().oneshot(request).await;
         response
     };
-    // Writes skip the budget by default: they have already been applied and must not appear to have
-    // failed.
+    // The response to a write is not charged to the budget unless it has an `OverBudget` extension.
+    // The write has already been applied and must not appear to have failed.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
         let reserved = server.response_budget.reserve(response, client.ip()).await;
         response = reserved.unwrap_or_else(|error| {

@@ -21,8 +21,9 @@ pub(crate) struct ResponseBudget {
     max_client_bytes: usize,
 }
 
-/// Response extension that makes a non-GET response count against the budget. Its function builds
-/// the replacement error from a reason, and that error must say whether anything was written.
+/// Response extension that makes the response to a write count against the budget. If the budget is
+/// exhausted, the function builds the error from a reason. That error must say whether anything was
+/// written.
 #[derive(Clone)]
 pub(crate) struct OverBudget(pub(crate) fn(&str) -> ApiError);
 

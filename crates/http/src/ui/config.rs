@@ -6,11 +6,12 @@ keys! {
     /// The settings of the console.
     #[derive(Clone, Debug)]
     pub struct Config {
-        /// Path at which the console is served; may contain letters, digits, `-`, `_` and `/`. A
-        /// reverse proxy can add a prefix without this setting. `ui_config.content_path` is an
-        /// alias.
+        /// Path at which the console is served. It may contain letters, digits, `-`, `_` and `/`.
+        /// This setting is not needed if a reverse proxy only adds a path prefix.
+        /// `ui_config.content_path` is an alias.
         path: String = "/ui/".to_owned() => key_with("ui_content_path", path).shown("UIContentPath"),
-        /// Hides all console buttons that write. The HTTP API still accepts writes.
+        /// Hides all buttons in the console that change something. The HTTP API still accepts
+        /// writes.
         read_only: bool => key("ui_config.read_only"),
         /// `http` or `https` URL of a dashboard that each service's page links to. The console
         /// substitutes `{{Service.Name}}` and `{{Datacenter}}`.

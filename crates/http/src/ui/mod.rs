@@ -3,7 +3,7 @@
 //!
 //! The files in `files/` are served as written, without a build step; start reading at `main.js`.
 //! They contain no data, so they need no token. A new file needs an entry in `FILES`, and a test
-//! holds all of them to 40 kB gzipped. `.ci/run` checks them with `tsc`; format them with
+//! limits their total size to 40 kB gzipped. `.ci/run` checks them with `tsc`; format them with
 //! `prettier --print-width 120`.
 //!
 //! **Invariant**: every link and redirect is relative, so the console works under any proxy prefix.
@@ -50,7 +50,8 @@ const FILES: &[(&str, &str)] = embed!(
     "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js"
 );
 
-/// The pages that Consul's UI also has, under a datacenter name.
+/// The pages that Consul's UI also has. There, their paths start with a datacenter name, as in
+/// `dc1/services`.
 const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
 /// Adds the route for `/`, and the console's routes if it is `enabled`.

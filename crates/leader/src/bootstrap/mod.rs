@@ -1,9 +1,9 @@
 //! Cluster bootstrap: a server without a log creates a cluster, alone or with the servers it sees
 //! in gossip.
 //!
-//! `decide` is pure; `run` queries the peers it needs and executes its decision. Of the servers
-//! that wait for each other exactly one bootstraps, because all choose the same one when they see
-//! the same members.
+//! `decide` chooses the next step without I/O. `run` queries the peers that `decide` asks for, and
+//! executes the decision. When several servers wait for each other, exactly one of them bootstraps,
+//! because they all choose the same server when they see the same members.
 //!
 //! **Invariant**: a server that has a log never bootstraps, whatever its configuration.
 
@@ -23,8 +23,8 @@ use super::{LocalServer, MemberSource};
 
 /// Interval at which peers are queried again while nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the set of servers must be stable before one bootstraps. Gossip reveals every server
-/// that started with them within this time.
+/// How long the set of servers must be unchanged before one of them bootstraps. Within this time,
+/// gossip reveals all servers that were started together.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// How long a server with both `bootstrap` and join addresses first looks for an existing cluster:
 /// its host may have been rebuilt while the others kept running.
@@ -213,7 +213,7 @@ impl<M: MemberSource> Driver<M> {
                     }
                 }
                 Decision::Misconfigured(conflict) => {
-                    // Any other decision restarts the settle time.
+                    // Any decision other than `Bootstrap` restarts the settle time.
                     seen = None;
                     self.log_once(conflict, |text| tracing::error!("cannot bootstrap: {text}"));
                     POLL_INTERVAL
@@ -285,8 +285,9 @@ impl<M: MemberSource> Driver<M> {
     }
 }
 
-/// Returns how much longer the set of servers must stay stable, or `None` once it has settled. A
-/// server that bootstraps alone does not wait.
+/// Returns how much longer the set of servers must stay unchanged, or `None` once it has settled.
+/// `seen` holds the previous set and the time at which it first appeared. A server that bootstraps
+/// alone does not wait.
 fn remaining_settle_time(
     seen: &mut Option<(BTreeMap<ServerId, Peer>, Instant)>,
     servers: &BTreeMap<ServerId, Peer>,

@@ -4,13 +4,16 @@
 //! member turns critical, and one that has left is removed. `plan` decides without I/O, whenever
 //! the members change and periodically otherwise. A node's metadata is maintained by its own agent.
 //!
-//! **Invariant**: this server's own node is never removed because of gossip about it.
-//! **Invariant**: servers that are not herald get no node.
-//! **Invariant**: a node whose agent was never a member stays, whatever checks it has.
-//! **Invariant**: no member counts as failed or left because the leader itself is, or just was,
-//! partitioned from the pool, nor on gossip alone (`verify`).
-//! **Invariant**: nothing is proposed if nothing differs, and no command has more than 128
-//! operations unless they all belong to one node.
+//! # Invariants
+//!
+//! - This server's own node is never removed because of gossip about it.
+//! - Servers that do not run herald get no node.
+//! - A node whose agent was never a member is not removed, whatever checks it has.
+//! - Gossip alone never marks a member as failed or left; `verify` confirms it first. While the
+//!   leader itself is partitioned from the pool, and shortly afterwards, no member is marked as
+//!   failed.
+//! - Nothing is proposed if the catalog already matches the pool.
+//! - No command has more than 128 operations, unless they all belong to one node.
 
 mod verify;
 
@@ -41,15 +44,16 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay of the follow-up round after a node was removed. A Consul agent may re-register while it
 /// leaves, which takes it about three seconds.
 const RECHECK_AFTER_REMOVAL: Duration = Duration::from_secs(5);
-/// Interval between rounds while no member is heard.
+/// Interval between rounds while this server is, or just was, partitioned from the pool.
 const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds while a member's absence is being verified.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(200);
-/// Grace period for members that this server considered dead while it was partitioned. Gossip
-/// retries those every 30 s.
+/// How long after a partition this server still ignores failed members. It considered all members
+/// dead during the partition, and gossip tries to reconnect to failed members only every 30 s.
 const REJOIN_GRACE: Duration = Duration::from_secs(35);
 
-/// A round did not complete. Its changes stay, and the next round does the rest.
+/// A round did not complete. The changes that it has committed remain, and the next round makes the
+/// others.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error(transparent)]
@@ -75,11 +79,13 @@ pub(super) struct Reconciler<M> {
     unconfirmed: HashSet<String>,
 }
 
-/// Tracks whether this server is, or just was, partitioned from the pool, and so cannot judge
-/// members.
+/// Tracks whether this server is, or just was, partitioned from the pool. If so, its view of which
+/// members have failed is unreliable.
 #[derive(Debug, Default)]
 struct Isolation {
+    /// Whether no member was being heard at the last observation.
     is_silent: bool,
+    /// The end of the grace period after the partition, if it is still running.
     until: Option<Instant>,
 }
 
@@ -102,7 +108,8 @@ impl Isolation {
 impl<M: MemberSource> Duty for Reconciler<M> {
     async fn lead(&mut self) {
         let mut changes = self.members.members_changed();
-        // The previous leader may have known fewer members, and so may this one just after a start.
+        // Do not remove unknown nodes right away: this server may have just started, and may not
+        // know all members yet.
         let reap_from = clock::now() + self.config.interval;
         let mut backoff = MIN_BACKOFF;
         self.verifier = Verifier::default();
@@ -156,8 +163,8 @@ impl<M: MemberSource> Reconciler<M> {
         }
     }
 
-    /// Returns the members. Those whose absence is unconfirmed get no status, which leaves their
-    /// nodes unchanged.
+    /// Returns the members. A member whose failure or leave is not confirmed yet gets
+    /// `MemberStatus::None`, which leaves its node unchanged.
     async fn verified_members(&mut self) -> Arc<[Member]> {
         let mut members = self.members.members();
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
@@ -177,12 +184,13 @@ impl<M: MemberSource> Reconciler<M> {
         members
     }
 
-    /// Runs one round and proposes the differences. Returns whether a node was removed.
+    /// Runs one round and proposes the differences. With `reap`, the nodes of former members are
+    /// removed too. Returns whether a node was removed.
     async fn reconcile(&mut self, reap: bool) -> Result<bool, RoundError> {
         let mut members = self.verified_members().await;
         let state = self.reader.catalog();
-        // A leader with other voters is in contact with one of them, so silent gossip means a
-        // partition.
+        // A leader with other voters is in Raft contact with at least one of them. If it hears no
+        // member through gossip, its gossip traffic must be blocked.
         let status = self.raft.status();
         let voters = status.servers.iter().filter(|server| server.voter);
         let is_silent = voters.count() > 1 && self.members.is_isolated();
@@ -278,7 +286,7 @@ fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
     removed.collect()
 }
 
-/// Replaces `known` with `now`, and returns the names that are new.
+/// Replaces `known` with `current`, and returns the names that are new.
 fn replace_and_diff(known: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
     let before: BTreeSet<String> = std::mem::replace(known, now).into_iter().collect();
     let new = known.iter().filter(|name| !before.contains(*name));

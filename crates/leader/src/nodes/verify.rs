@@ -1,9 +1,9 @@
 //! Confirms with the leader's own pings that members which gossip reports as failed or left are
 //! really gone.
 //!
-//! Such a status invalidates sessions and releases their locks, and gossip can be wrong: after a
-//! partition, a server considers everyone dead for up to 30 s, has missed which members came back,
-//! and may gossip that stale state.
+//! Either status invalidates the node's sessions and releases their locks, and gossip can be wrong.
+//! After a partition, a server considers all members dead for up to 30 s, does not know which of
+//! them have come back, and may gossip that stale state.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -29,10 +29,11 @@ const MAX_PINGS: usize = 64;
 /// The verification state of one leadership.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
-    /// Members that were absent in gossip before this server became leader, or that have responded
-    /// since.
+    /// Members whose failed or left status is distrusted. Either they had that status before this
+    /// server became leader, or they have responded to a ping despite it.
     distrusted: HashSet<String>,
-    /// The time of the last ping and the consecutive misses, for each member being verified.
+    /// For each member being verified, the time of the last ping and the number of consecutive
+    /// missed pings.
     pings: HashMap<String, (Instant, u32)>,
 }
 
@@ -76,7 +77,8 @@ impl Verifier {
         for (member, responded) in due.iter().zip(join_all(pings).await) {
             let ping = self.pings.entry(member.name.clone()).or_insert((now, 0));
             *ping = (now, if responded { 0 } else { ping.1 + 1 });
-            // Gossip was wrong about this member once, so one lost ping no longer confirms it.
+            // Gossip was wrong about this member, so a single missed ping is no longer enough to
+            // confirm its absence.
             if responded {
                 self.distrusted.insert(member.name.clone());
             }
@@ -97,8 +99,10 @@ impl Verifier {
         } else if self.distrusted.contains(&member.name) {
             DISTRUSTED_MISSES
         } else {
-            // A leave comes from the member itself. A node marked unreachable has already missed
-            // the pings of a majority of the servers, and the leader's since.
+            // A leave needs no ping, because it comes from the member itself. Neither does a node
+            // that is marked unreachable: it has already missed the pings of a majority of the
+            // servers, and all the leader's pings since then. Any other failure needs one missed
+            // ping.
             u32::from(!has_left && !entry.unreachable)
         }
     }

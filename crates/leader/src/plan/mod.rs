@@ -21,8 +21,8 @@ pub(super) struct Plan {
     pub(super) invalid_names: Vec<String>,
 }
 
-/// The state of a name in the pool. Of two members whose names differ only by case, the later
-/// variant wins.
+/// The state of a node name in the pool. If the names of two members differ only by case, the
+/// member whose variant is declared later in this enum determines the state.
 #[derive(Clone, Copy)]
 enum Presence<'a> {
     /// The member has left.
@@ -46,8 +46,8 @@ impl Presence<'_> {
     }
 }
 
-/// Compares `members` with `catalog`. A node unknown to the pool is removed if `was_member` returns
-/// true for it; the others were registered through the API.
+/// Compares `members` with `catalog`. A node that has no member in the pool is removed only if
+/// `was_member` returns true for its name. Other such nodes were registered through the API.
 pub(super) fn plan(
     config: &ReconcilerConfig,
     members: &[Member],
@@ -91,8 +91,8 @@ pub(super) fn plan(
     plan
 }
 
-/// Classifies a member. Returns `None` for servers that are not herald and for other spellings of
-/// this node's name, which the catalog ignores.
+/// Classifies a member. Returns `None` for a member that gets no entry in the catalog at all: a
+/// server that does not run herald, or a member whose name differs from this node's only by case.
 fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presence<'a>> {
     let own_name = config.node.name.as_str();
     let own = member.name == own_name;
@@ -148,13 +148,13 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Plans the changes for members that failed or left. These come first, since DNS still returns
-    /// them.
+    /// Plans the changes for members that failed or left. These changes come first, because DNS
+    /// still returns the instances of those members.
     fn plan_absent(&self, was_member: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
         for (name, presence) in &self.presences {
             let entry = self.catalog.node(name);
-            // A renamed machine's old name fails or leaves, but `plan_alive` moves its node
-            // instead.
+            // When a machine is renamed, its old name fails or leaves. Skip that node, because
+            // `plan_alive` renames it instead.
             let Some(entry) = entry.filter(|entry| !self.is_renamed(entry)) else {
                 continue;
             };
@@ -240,7 +240,7 @@ impl Planner<'_> {
         }
         let service = desired.filter(|desired| stored != Some(desired));
         let node = self.node(name, member, id);
-        // Until the node's agent has registered it, the pool has the best address.
+        // Until the node's agent has registered the node itself, use the address from gossip.
         let moved = is_leader_created(entry)
             && entry.node.id == node.id
             && entry.node.address != node.address;
@@ -262,8 +262,8 @@ impl Planner<'_> {
         member: &Member,
         id: Option<NodeId>,
     ) -> impl Iterator<Item = Operation> {
-        // The catalog reassigns a name only from a dead node. This one is dead: the pool's only
-        // member with that name is another machine.
+        // The catalog reassigns a name only from a dead node, so mark the old node as failed first.
+        // It is known to be dead, because the pool's only member with that name is another machine.
         let dead = (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed));
         let taken = Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
@@ -274,8 +274,9 @@ impl Planner<'_> {
         dead.into_iter().chain([taken])
     }
 
-    /// Returns whether `entry` was created while another name still had this ID. The node with that
-    /// ID is now to get this name, along with its services.
+    /// Returns whether `entry` is a placeholder: a node that was created without an ID because a
+    /// node with another name still had `id`. That other node must now be renamed to this name, and
+    /// keeps its services.
     fn is_placeholder(&self, entry: &NodeEntry, id: Option<NodeId>) -> bool {
         let other = id.and_then(|id| self.catalog.node_by_id(id));
         let mut instances = entry.instances();
@@ -326,8 +327,8 @@ fn has_check(entry: &NodeEntry, check: &Check) -> bool {
     stored.is_some_and(|stored| stored.check == *check)
 }
 
-/// Sets a check on an existing node. Omits the node ID, so that it cannot rename another node if
-/// this one was removed or renamed meanwhile.
+/// Sets a check on an existing node. The operation omits the node ID, so that it cannot cause a
+/// rename if the node has been removed or renamed in the meantime.
 fn set_check(entry: &NodeEntry, check: &Check) -> Operation {
     Operation::from(Registration {
         node: Node::new(entry.node.name.clone(), entry.node.address.clone()),

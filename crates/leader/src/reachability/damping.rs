@@ -1,5 +1,6 @@
-//! Flap damping: a node that is repeatedly marked unreachable is held down for longer each time, so
-//! that a bad link does not change query results every second.
+//! Flap damping: a node that is repeatedly marked unreachable keeps its mark for a minimum time,
+//! the hold-down time, which grows with each mark. This keeps a bad link from changing query
+//! results every second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,9 +1,10 @@
 //! Marks nodes as unreachable long before gossip declares their agents dead.
 //!
-//! An unreachable node's instances are omitted from answers as long as the service has other
-//! healthy ones, so a false mark costs no client an answer. The pool's fast probe decides which
-//! agents are reachable. This module reports closed connections to the pool, writes its verdicts to
-//! the log, and on the leader has it keep probing the marked nodes.
+//! An unreachable node's instances are omitted from answers only while the service has other
+//! healthy instances, so a false mark never leaves a client without an answer. The pool's fast
+//! probe decides which agents are reachable. This module reports closed connections to the pool and
+//! writes the pool's verdicts to the Raft log. On the leader, it also has the pool keep probing the
+//! marked nodes.
 //!
 //! **Invariant**: an unreachable mark is cleared only when the agent responds, `serfHealth` is
 //! critical, or the node is no longer a member.
@@ -32,12 +33,13 @@ use super::{MemberSource, ReconcilerConfig, newest_kind};
 
 /// Interval at which the leader reviews the unreachable nodes.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay before a closed connection is reported again: a stopping agent closes its gossip port
-/// last.
+/// Delay before a closed connection is reported a second time. A stopping agent closes its gossip
+/// port last, so it may still ack the probe that the first report starts.
 const SECOND_REPORT_DELAY: Duration = Duration::from_millis(300);
 /// Minimum interval between two scans for the members behind closed connections.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for committing a verdict. It outlasts an election; after that the verdict is stale.
+/// Timeout for committing a verdict. It is longer than an election. A verdict that takes even
+/// longer is stale.
 const WRITE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A pool in which this server runs fast probes.
@@ -127,8 +129,8 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
     async fn lead(&mut self) {
         let mut damping = FlapDamping::default();
         loop {
-            // One more review after the last unreachable mark is cleared updates `damping` and the
-            // pool.
+            // Review once more after the last unreachable mark is cleared, so that `damping` and
+            // the pool's list of watched nodes are updated.
             if self.reader.catalog().unreachable_count() > 0 || damping.has_unreachable() {
                 self.review(&mut damping).await;
             }
@@ -158,8 +160,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         }
     }
 
-    /// Has the pool probe the marked nodes that may return, and clears marks that gossip has
-    /// superseded.
+    /// Has the pool probe the marked nodes that may come back, and clears the marks that are no
+    /// longer needed.
     async fn review(&self, damping: &mut FlapDamping) {
         let (members, state, now) = (self.pool.members(), self.reader.catalog(), clock::now());
         let statuses: HashMap<_, _> = members.iter().map(|it| (&*it.name, it.status)).collect();
@@ -189,8 +191,9 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         self.write_marks(settled).await;
     }
 
-    /// Writes the marks that differ from the catalog, and returns whether they were committed. Does
-    /// not retry: the next missed probe or review reaches the same result.
+    /// Writes the marks that differ from the catalog, and returns whether they were committed. In
+    /// `marks`, `true` sets a node's mark and `false` clears it. A failed write is not retried,
+    /// because the next missed probe or review reaches the same result.
     async fn write_marks(&self, marks: BTreeMap<NodeName, bool>) -> bool {
         let state = self.reader.catalog();
         let is_change = |(name, unreachable): &(NodeName, bool)| {
@@ -215,7 +218,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     async fn propose(&self, marks: &[(NodeName, bool)]) -> Result<(), ProposeError> {
         let operation = |(node, unreachable)| Operation::SetUnreachable(node, unreachable);
         let operations: Vec<_> = marks.iter().cloned().map(operation).collect();
-        // A server halts at a command that it cannot decode.
+        // Write nothing while any server is too old for this operation, because a server halts at a
+        // command that it cannot decode.
         let newest = newest_kind(&self.config.datacenter, &self.pool.members());
         if operations.iter().any(|it| it.is_omitted_for(newest)) {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Autopilot: on the leader, keeps the Raft membership in line with the servers in gossip.
 //!
-//! `plan` decides without I/O; `observations` holds the leader's own observations. Changes are made one
-//! at a time. A new server starts as a learner, and is promoted once it has kept up and its vote
-//! raises the cluster's fault tolerance. A server that has left is removed, and a dead one if that
-//! lowers the quorum. So a restart never costs a vote in a cluster of three or five without a
-//! spare.
+//! `plan` decides without I/O, and `observations` tracks what the leader itself has seen of each
+//! server. Changes are made one at a time. A new server starts as a learner, and is promoted once
+//! it has kept up and its vote raises the cluster's fault tolerance. A server that has left is
+//! removed. A dead server is removed only if that lowers the quorum. In a cluster of three or five
+//! servers with no spare server, a restart therefore never removes a voter.
 //!
 //! **Invariant**: servers that are not herald, or belong to another datacenter, are never touched.
 
@@ -25,7 +25,8 @@ use super::duty::Duty;
 use super::members::changed;
 use super::{LocalServer, MemberSource};
 
-/// Interval between evaluations while the passing of time may change the decision.
+/// Interval between evaluations while the decision may change without any gossip event, such as
+/// when a timeout expires.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between evaluations otherwise.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -136,8 +137,8 @@ impl RejectionLog {
                     tracing::warn!("servers: {text}");
                     self.last_logged.insert(text, now);
                 }
-                // Announce the suppression once per window. These rejections are not recorded, so
-                // they are logged later.
+                // Announce the suppression once per window. Suppressed rejections are not added to
+                // `last_logged`, so they are logged in a later window.
                 count if count == MAX_REJECTIONS_PER_MINUTE + 1 => {
                     tracing::warn!("servers: more were rejected; they will be logged next minute");
                 }

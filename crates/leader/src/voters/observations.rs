@@ -26,7 +26,7 @@ const RESPONSE_TTL: Duration = Duration::from_secs(2);
 /// Initial and maximum backoff before a silent endpoint is probed again.
 const PROBE_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
-/// Tracks since when each server has been in its current state, as seen by this leader.
+/// Tracks how long each server has been silent or caught up, as seen by this leader.
 #[derive(Debug, Default)]
 pub(super) struct ContactHistory {
     /// When this leader first saw each server in the cluster.
@@ -36,7 +36,7 @@ pub(super) struct ContactHistory {
 
 impl ContactHistory {
     /// Updates the history from the current Raft contacts, and returns an observation for each
-    /// server.
+    /// server. `last` is the index of the leader's last log entry.
     pub(super) fn update(
         &mut self,
         servers: impl Iterator<Item = ServerId>,

@@ -1,12 +1,14 @@
 //! Decides the next membership change, without I/O, from the pool's members, the cluster's servers
 //! and the leader's own observations.
 //!
-//! **Invariant**: gossip alone neither moves a voter nor removes it. A move requires proof of
-//! identity from the server at the new address. A removal requires that the leader itself has lost
-//! contact with the server, or that the server confirms its leave.
-//! **Invariant**: no removal leaves the alive voters without a majority. Dead voters are never
-//! removed below `min_quorum`, which is at least 3, unless a server leaves that the others need for
-//! a majority.
+//! **Invariant**: gossip alone neither changes a voter's address nor removes the voter. A new
+//! address requires proof of identity from the server at that address. A removal requires that the
+//! leader itself has lost contact with the server, or that the server confirms its leave.
+//!
+//! **Invariant**: no removal leaves the alive voters without a majority. Removing dead voters never
+//! reduces the voters below `min_quorum`, which is at least 3. The one exception is when a server
+//! leaves whose vote the others need for a majority: the dead voters are then removed together with
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,10 +22,11 @@ use herald_types::{Member, MemberStatus};
 use super::super::LocalServer;
 use crate::members::{GossipServer, other_servers};
 
-/// Unanswered probes before a warning is logged. By then a starting server has started.
+/// Number of unanswered probes after which a warning is logged. This leaves a server that is still
+/// starting enough time to respond.
 const WARN_AFTER_FAILED_PROBES: u32 = 5;
-/// Time without contact after which a server that is also absent in gossip is dead. Most restarts
-/// take less.
+/// Time without contact after which a server counts as dead, provided that gossip does not list it
+/// as alive either. Most restarts take less time.
 pub(super) const DEAD_AFTER: Duration = Duration::from_secs(5);
 /// Time without contact after which a learner is removed. It is added again once it responds.
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +64,8 @@ pub(super) struct Plan {
     pub(super) rejected: Vec<String>,
     /// The endpoints to probe before more can be decided.
     pub(super) probes: BTreeSet<Endpoint>,
-    /// Whether the passing of time alone may change the decision.
+    /// Whether the decision may change without any gossip event, so that the leader must evaluate
+    /// again soon.
     pub(super) recheck_soon: bool,
 }
 
@@ -222,7 +226,8 @@ impl Planner<'_> {
                 && !self.has_majority_without(&removed)
                 && self.local.autopilot.cleanup_dead_servers
             {
-                // Its vote still counts, so use it to remove the dead voters in the same change.
+                // The remaining voters would have no majority. The leaving server's vote still
+                // counts for this change, so use it to remove the dead voters too.
                 removed.extend(self.voters().filter(|it| self.is_dead(it)).map(|it| it.id));
             }
             if server.voter && !self.has_majority_without(&removed) {
@@ -250,8 +255,9 @@ impl Planner<'_> {
         alive.count() > voters.len() / 2
     }
 
-    /// Removes dead voters if that lowers the quorum: one from an even number, two from an odd one.
-    /// Otherwise a dead voter costs nothing, and helps as soon as it returns.
+    /// Removes dead voters if that lowers the quorum. That takes one removal from an even number of
+    /// voters, and two from an odd number. Any other dead voter is kept: it does not raise the
+    /// quorum, and it can vote again as soon as it returns.
     fn remove_dead(&self, plan: &mut Plan) -> Decision {
         let count = self.voters().count();
         let mut dead: Vec<_> = self.voters().filter(|it| self.is_dead(it)).collect();

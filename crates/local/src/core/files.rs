@@ -25,7 +25,8 @@ use super::{Core, Limits, log};
 /// The entries that the current configuration files define.
 #[derive(Debug, Default)]
 pub(super) struct FileEntries {
-    /// Services as the files define them, without any tags adopted since.
+    /// Services as the files define them, without any tags that were later adopted from the catalog
+    /// (`enable_tag_override`).
     services: BTreeMap<ServiceId, Arc<Service>>,
     /// Checks that are nested in a service definition.
     nested_checks: BTreeSet<CheckId>,
@@ -120,7 +121,7 @@ impl Core {
             self.limit_outputs(now);
         }
         self.apply_plan(now, plan);
-        // Saved checks of services from files could not be restored until now.
+        // Persisted checks that belong to services from the files could not be restored until now.
         self.finish_restore(now);
         Ok(())
     }
@@ -195,7 +196,7 @@ impl Core {
             }
             plan.checks.insert(id, check);
         }
-        // A check from the files only moves if that returns the ID that it requested.
+        // A check from the files only moves if the move gives it back the ID that it requested.
         let moves = |check_move: &CheckMove| {
             let local = self.state.check(&check_move.from);
             let regains_id =
@@ -330,8 +331,8 @@ impl Core {
                 .collect(),
             standalone_checks: plan.checks.keys().cloned().collect(),
         };
-        // Swap before removing or adding anything, because check types and journal records depend
-        // on it.
+        // Replace `self.files` before removing or adding anything, because check types and journal
+        // records depend on it.
         let before = std::mem::replace(&mut self.files, files);
         // They may have been registered over HTTP until now, and must then leave the journal.
         plan.services

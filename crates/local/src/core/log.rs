@@ -7,7 +7,8 @@ use herald_types::{CheckId, Service, Status, is_dns_label};
 /// Maximum bytes of a check's output in a log line.
 const MAX_LOGGED_OUTPUT_BYTES: usize = 512;
 
-/// Logs that `service` was registered, by request or by file, replacing `before`.
+/// Logs that `service` was registered, over HTTP or by a file. `before` is the service that it
+/// replaces, if any.
 pub(super) fn service_registered(before: Option<&Service>, service: &Service) {
     let (id, name) = (&service.id, service.name.as_str());
     if before.is_none() {

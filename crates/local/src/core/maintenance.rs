@@ -22,8 +22,8 @@ use crate::journal::Record;
 pub enum ServiceMaintenance {
     /// Lasts until an operator ends it.
     Manual,
-    /// Also ends when the service is registered again over HTTP, but not before `drain_hold_time` if
-    /// address and port stay the same.
+    /// Also ends when the service is registered again over HTTP. If the address and port stay the
+    /// same, it ends no sooner than `drain_hold_time` after it began.
     Drain,
 }
 
@@ -31,7 +31,7 @@ impl ServiceMaintenance {
     /// Returns the ID of the check that represents it.
     ///
     /// # Errors
-    /// Fails if the service ID is too long to take the prefix.
+    /// Fails if the service ID is so long that the prefixed check ID would be invalid.
     pub fn check_id(self, service: &ServiceId) -> Result<CheckId, NameError> {
         match self {
             Self::Manual => format!("{SERVICE_MAINTENANCE}{service}").parse(),
@@ -138,6 +138,7 @@ impl Core {
             && self.is_drain_held(id)
     }
 
+    /// Returns whether the check `id` is a drain whose hold time has not expired yet.
     pub(super) fn is_drain_held(&self, id: &CheckId) -> bool {
         self.timers.contains(&Timer::DrainHold(id.clone()))
     }
@@ -198,8 +199,8 @@ pub(super) fn is_removed_by_registration(
     checks: &BTreeMap<CheckId, CheckDefinition>,
     replace_checks: bool,
 ) -> bool {
-    // A registrar that replaces checks does not know about an operator's maintenance, so spare
-    // that.
+    // A client that replaces checks does not know about an operator's maintenance check, so that
+    // check is retained.
     let is_replaced = replace_checks && !checks.contains_key(id) && !is_reserved_check(id);
     id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
 }

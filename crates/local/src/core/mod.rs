@@ -37,7 +37,7 @@ enum Timer {
     Machine(CheckId),
     /// A changed output is due to be synced to the catalog.
     Output(CheckId),
-    /// The hold time of this drain is over.
+    /// The `drain_hold_time` of the drain with this check ID is over.
     DrainHold(CheckId),
 }
 
@@ -112,7 +112,8 @@ impl Core {
         let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
-        // Last step that can fail, so a rejected registration changes nothing.
+        // Planning the moves is the last step that can fail, so a rejected registration changes
+        // nothing.
         for check_move in self.plan_moves(&checks)? {
             self.move_check(now, &check_move);
         }
@@ -125,9 +126,9 @@ impl Core {
         log::service_registered(before.as_deref(), &service);
         for existing in self.state.checks_of(&id) {
             if self.drain_survives(&existing, before.as_deref(), &service) {
-                // A registrar that resyncs looks the same as a restarted program. The former must
-                // not end the drain now, and the latter will not register again, so end it after
-                // the hold time.
+                // This may be a registration tool that resyncs, which must not end the drain yet,
+                // or a restarted service, which will not register again. The two cannot be told
+                // apart, so end the drain when its hold time is over.
                 self.expiring_drains.insert(existing.clone());
                 self.unsaved.mark_check(&existing);
             } else if is_removed_by_registration(&existing, &checks, replace_checks) {
@@ -245,7 +246,8 @@ impl Core {
                 Timer::DrainHold(id) if self.expiring_drains.contains(&id) => {
                     self.end_maintenance(id);
                 }
-                // No registration came during the hold time, so the drain lasts until the next one.
+                // The service did not register again during the hold time, so the drain lasts until
+                // it does.
                 Timer::DrainHold(_) => {}
             }
         }
@@ -281,8 +283,7 @@ impl Core {
             .and_then(|local| local.check.service_id.clone());
         if let Some(service) = service {
             tracing::info!(%service, check = %id, "critical for too long, deregistering the service");
-            // Its checks are removed with it, so this cannot happen twice, and the service must
-            // exist.
+            // This cannot fail: a check is removed with its service, so the service still exists.
             drop(self.deregister_service(&service));
             return;
         }
@@ -292,6 +293,7 @@ impl Core {
         self.reset_timer(id);
     }
 
+    /// Validates a service that is registered over HTTP, including the limit on services.
     fn admit_service(&self, service: &Service) -> Result<(), RegisterError> {
         let limit = self.limits.max_services;
         self.validate_service(service)?;
@@ -324,8 +326,8 @@ impl Core {
         checks: &BTreeMap<CheckId, CheckDefinition>,
     ) -> Result<(), RegisterError> {
         let limit = self.limits.max_checks;
-        // Taking the ID of another service's check adds a check, because that one moves to a new
-        // ID.
+        // A check that takes the ID of another service's check counts as new, because the other
+        // check moves to a new ID.
         let new = checks.iter().filter(|(id, check)| {
             let owner = self
                 .state

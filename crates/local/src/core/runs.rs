@@ -15,8 +15,8 @@ use super::Core;
 /// The minimum interval between the first runs of two checks.
 const FIRST_RUN_SPACING: Duration = Duration::from_millis(20);
 
-/// Lets new checks run immediately, so that new services are discoverable quickly, but at most 50
-/// per second, since there may be thousands at startup.
+/// Lets new checks run immediately, so that new services are discoverable quickly. It allows at
+/// most 50 such runs per second, since there may be thousands of new checks at startup.
 #[derive(Debug, Default)]
 pub(super) struct FirstRunLimiter {
     next: Option<Instant>,
@@ -108,7 +108,8 @@ impl Core {
         };
         if let Some(machine) = self.machines.get_mut(id) {
             machine.start_schedule(now, delay);
-            // A service that registers its check as passing may not be ready for it yet.
+            // Only critical checks run early: a service that registers its check as passing may not
+            // be ready to be checked yet.
             if machine.is_critical()
                 && !delay.is_zero()
                 && let Some(at) = self.first_runs.reserve(now, now + delay)
@@ -125,7 +126,7 @@ impl Core {
         };
         let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
         match local.check.service_id.clone() {
-            // Aliases ignore node-level aliases.
+            // Alias checks ignore the node's other alias checks, so none needs to be woken.
             None if is_alias => {}
             owner => self.wake_aliases(now, owner.as_ref()),
         }

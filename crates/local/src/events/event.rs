@@ -13,7 +13,8 @@ use super::filters::{FilterError, Filters};
 pub const MAX_EVENT_BYTES: usize = 512;
 /// The format version of the events that this agent sends.
 const VERSION: u64 = 1;
-/// The length of an ID string. Clients derive a list's index from its characters.
+/// The length of a hyphenated UUID. Clients derive the index of an event list from the characters
+/// of an ID, so no other notation is accepted.
 const ID_CHARACTERS: usize = 36;
 
 /// An event. Empty filters match every agent.
@@ -29,7 +30,7 @@ pub struct Event {
     pub node_filter: String,
     /// A regular expression that selects the nodes that have a service with a matching name or ID.
     pub service_filter: String,
-    /// Regular expression for a tag of such a service.
+    /// A regular expression that one of the tags of the matching service must match.
     pub tag_filter: String,
     /// The format version; currently 1.
     pub version: u64,
@@ -170,7 +171,8 @@ impl Event {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.payload.len());
         let id = self.id.to_string();
-        // Split around `p`, the only binary field, so that the keys are written in Consul's order.
+        // The string fields are split into those before and after `p`, the only binary field, so
+        // that the keys are written in Consul's order.
         let before = [
             ("ID", id.as_str()),
             ("n", &self.name),

@@ -1,5 +1,5 @@
-//! User events (`event`, `/v1/event`): their encoding, and the recent ones that this agent has
-//! received.
+//! User events (`herald event` and `/v1/event`): their encoding, and the recent ones that this
+//! agent has received.
 //!
 //! An event is a serf user event in the LAN pool whose name starts with `consul:event:`; its
 //! payload holds the user's data and filters. This module retains the latest events whose filters

@@ -46,7 +46,10 @@ pub(super) struct Journal {
     pub(super) file: File,
     /// The end of the last valid line.
     valid_len: u64,
+    /// The length at which the file is compacted next.
     rewrite_at: u64,
+    /// Whether a failed write left the file in an unknown state. Appends fail until the file is
+    /// rewritten.
     poisoned: bool,
 }
 
@@ -291,7 +294,8 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
     Ok((file, dir_synced.map_err(failed)))
 }
 
-/// Returns options that create files for their owner only, since registrations may hold secrets.
+/// Returns options for appending. A new file is only accessible to its owner, since registrations
+/// may hold secrets.
 fn owner_only_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);

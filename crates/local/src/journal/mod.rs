@@ -114,7 +114,7 @@ impl JournalContent {
 }
 
 /// Reads the registrations in `data_dir` without locking or changing the files, so it is safe while
-/// an agent uses them. Returns nothing if they cannot be read.
+/// an agent uses them. Returns empty content if they cannot be read.
 pub(super) fn peek(data_dir: &Path) -> JournalContent {
     let path = data_dir.join("local").join(REGISTRATIONS.name);
     let mut content = JournalContent::default();
@@ -197,8 +197,8 @@ impl JournalFiles {
         Ok((files, content))
     }
 
-    /// Appends registrations, each atomically, and syncs them to disk. The callback returns all
-    /// current registrations, in case the file must be compacted.
+    /// Appends registrations, each atomically, and syncs them to disk. `snapshot` must return all
+    /// current registrations, and is called if the file needs to be compacted.
     ///
     /// # Errors
     /// Fails if they cannot be written. None of them is then persisted.
@@ -252,7 +252,7 @@ impl JournalFiles {
             return Ok(());
         }
         journal.append(&lines)?;
-        // Only after a successful write, so that the IDs match the file.
+        // Update the IDs only after a successful write, so that they match the file.
         for record in lines.iter().flatten() {
             stored_ids.apply(record);
         }
@@ -260,7 +260,8 @@ impl JournalFiles {
     }
 }
 
-/// The persisted registrations of an agent that has not started yet, locked against other agents.
+/// The opened journals and their contents, before the agent has started. The directory is locked
+/// against other agents.
 #[derive(Debug)]
 pub struct Storage(pub(super) Option<(JournalFiles, JournalContent)>);
 

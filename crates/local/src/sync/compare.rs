@@ -7,8 +7,8 @@ use crate::core::Core;
 use crate::pending::DirtyEntries;
 
 /// Returns this node's entries that are missing from the catalog's `entry`, differ from it, or are
-/// unknown to the agent. Ignores other nodes, and the entries that the servers manage on every
-/// node.
+/// unknown to the agent. Ignores the service `consul` and the check `serfHealth` if only the
+/// catalog has them, because the servers manage those.
 ///
 /// A service that allows tag overrides adopts the catalog's tags.
 pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {

@@ -1,5 +1,5 @@
-//! Entries that a full catalog rejected. They are retried with backoff while other entries keep
-//! syncing.
+//! Entries that the catalog rejected because it is full. They are retried with backoff while other
+//! entries keep syncing.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ pub(super) struct DeferredEntries {
     entries: DirtyEntries,
     /// The error of the first rejection.
     first_error: Option<MethodError>,
+    /// Whether the lack of capacity has been logged.
     is_logged: bool,
     retry_at: Option<Instant>,
     /// The delay before the next retry.
@@ -28,8 +29,8 @@ pub(super) struct DeferredEntries {
 /// A change in the catalog's capacity that should be logged.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CapacityEvent {
-    /// The catalog has no capacity for this many entries of this node. The error is that of the
-    /// first.
+    /// The catalog has no capacity for this many entries of this node. The error is from the first
+    /// rejection.
     Full(usize, MethodError),
     /// The catalog has accepted all deferred entries.
     Recovered,

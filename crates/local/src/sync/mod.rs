@@ -1,11 +1,13 @@
 //! Syncs this agent's registrations to the catalog.
 //!
-//! One task collects the entries that change during a write and sends them as one command.
-//! Periodically it does a full sync (anti-entropy), comparing everything that the catalog has for
-//! this node. Full syncs are less frequent in larger clusters, and one follows soon after a server
-//! joins, since that may know nothing of this node. Failed rounds are retried with exponential
-//! backoff, and entries stay pending until the catalog has them. A failure and the recovery are
-//! each logged once. Entries that a full catalog rejects are retried separately (`deferred`).
+//! One task sends the changed entries. Entries that change while a write is in flight are batched
+//! into the next command. Periodically the task does a full sync (anti-entropy), comparing
+//! everything that the catalog has for this node. Full syncs are less frequent in larger clusters.
+//! One also follows soon after a server joins, since that server may know nothing of this node.
+//!
+//! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
+//! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
+//! because it is full are retried separately (`deferred`).
 
 mod compare;
 mod deferred;
@@ -163,8 +165,8 @@ impl Syncer {
                 // rejected.
                 self.shared.synced.send_replace(generation);
                 if !all_accepted && !full_sync {
-                    // The catalog has probably lost the service of a check, which a full sync will
-                    // find.
+                    // The catalog has probably lost the service that a rejected check belongs to. A
+                    // full sync will detect that.
                     self.shared.core().pending().needs_full_sync = true;
                     self.shared.sync_wake.notify_one();
                 }
@@ -180,8 +182,8 @@ impl Syncer {
         }
     }
 
-    /// Returns the entries to send, the state to read them from, and the generation that sending
-    /// them completes.
+    /// Returns the entries to send, the state to read them from, and the generation that is synced
+    /// once they have been sent.
     async fn collect_work(
         &self,
         full_sync: bool,
@@ -215,9 +217,11 @@ impl Syncer {
     }
 
     /// Sends the entries. Returns `false` if the catalog rejected one for a reason that a full sync
-    /// might fix. If a batch is rejected, its operations are sent one by one, so that one cannot
-    /// block the others. Entries that lack permission count as synced until the next full sync, and
-    /// those that exceed the catalog's capacity are deferred.
+    /// might fix.
+    ///
+    /// If a batch is rejected, its operations are sent one by one, so that one bad operation cannot
+    /// block the others. Entries that this agent has no permission to write count as synced until
+    /// the next full sync. Entries that exceed the catalog's capacity are deferred.
     async fn send_entries(
         &self,
         work: &DirtyEntries,
@@ -240,7 +244,8 @@ impl Syncer {
                 self.metrics.rejections.inc();
                 if rejection.is_full() {
                     deferred.defer(operation, rejection);
-                    // A status change must not wait for an entry that needs more capacity.
+                    // Send the checks on their own, so that a status change does not wait for an
+                    // entry that needs more capacity.
                     for check in plan::split_checks(operation) {
                         self.write(&context, &[check]).await?;
                     }
@@ -274,8 +279,8 @@ impl Syncer {
     ) -> Result<Option<MethodError>, MethodError> {
         self.metrics.commands.inc();
         let node = self.shared.node.load();
-        // With `skip_node_update` or a deregistration, nothing else would stop a write to another
-        // machine's node of the same name.
+        // Deregistrations and registrations with `skip_node_update` do not verify the node ID.
+        // Without this check, they could change another machine's node of the same name.
         let ownership = node
             .id
             .map(|id| Operation::CheckOwnership(node.name.clone(), id));

@@ -9,11 +9,11 @@ use crate::pending::DirtyEntries;
 use crate::state::LocalState;
 
 /// Returns the operations that sync the pending entries with `state`. A service and its checks form
-/// one registration, since it must never be discoverable without them. Checks of existing services
-/// come before new services, which may have taken over their IDs.
+/// one registration, since the service must never be discoverable without them. Checks of existing
+/// services come before new services, whose checks may have taken over their former IDs.
 ///
-/// Checks are removed last. A client agent sends the operations one by one, so an instance that a
-/// critical check excluded would otherwise briefly appear in answers in its old form.
+/// Checks are removed last, because a client agent sends the operations one by one. If a critical
+/// check were removed first, its instance would briefly appear in answers with its old address.
 pub(super) fn operations(
     node: &Node,
     state: &LocalState,
@@ -58,7 +58,8 @@ pub(super) fn operations(
     operations
 }
 
-/// Splits out one operation for each check that `operation` registers together with something else.
+/// Returns a separate registration for each check in `operation`. Returns none if `operation` is
+/// not a registration, or has no service and at most one check.
 pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
     match operation {
         Operation::Register(registration)

@@ -31,7 +31,8 @@ use super::types::{Proposal, ServerId, Types};
 /// openraft's node, with herald's state machine.
 pub(super) type OpenRaft = openraft::Raft<Types, StateMachine>;
 
-/// Returns whether all servers in the cluster can decode a timestamp in a command.
+/// A rule that says whether commands may carry a timestamp, which requires that all servers can
+/// decode one.
 type TimestampRule = Box<dyn Fn(&Status) -> bool + Send + Sync>;
 
 /// Why a submitted command has no outcome.
@@ -85,7 +86,7 @@ impl Core {
             return Destination::Local;
         }
         match (status.leader, status.leader_address) {
-            // The log may still name this server as leader after it has lost its majority.
+            // openraft may still name this server as the leader after it has lost its majority.
             (Some(leader), Some(address)) if leader != self.id => {
                 Destination::Remote(leader, address)
             }

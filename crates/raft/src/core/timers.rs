@@ -8,13 +8,14 @@ use crate::CompactionConfig;
 
 /// The leader's heartbeat interval, in ms.
 const HEARTBEAT_MS: u64 = 100;
-/// The minimum election timeout, in ms. A follower starts an election after silence for the lease
-/// plus a random time between this and the lease: 600 to 800 ms in total. A vote may take that long
-/// too, since voters sync it first.
+/// The minimum election timeout, in ms. A follower starts an election once it has not heard from
+/// the leader for `LEASE_MS` plus a random time between this value and `LEASE_MS`: 600 to 800 ms in
+/// total. The election timeout must also cover a vote, which each voter syncs to disk before it
+/// responds.
 const MIN_ELECTION_MS: u64 = 200;
 /// The maximum election timeout and the leader lease, in ms. For this long after a majority has
-/// acknowledged a heartbeat, the leader may serve reads alone, and no server in that majority votes
-/// for another.
+/// acknowledged a heartbeat, the leader may serve reads without contacting other servers, and no
+/// server in that majority votes for another candidate.
 const LEASE_MS: u64 = 400;
 /// The minimum number of entries purged from the log at a time.
 const PURGE_BATCH_ENTRIES: u64 = 1_024;
@@ -55,8 +56,8 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         election_timeout_max: scaled(LEASE_MS, multiplier),
         // A server that returns from a partition must not depose the leader with a higher term.
         enable_pre_vote: Some(true),
-        // A leader that hears from no majority for this long stays silent for as long, so that one
-        // that can send but not receive does not prevent an election.
+        // A leader that hears from no majority for this long stops sending for the same time.
+        // Otherwise a leader that can send but not receive would prevent an election.
         quorum_loss_probe_interval: Some(2 * scaled(LEASE_MS, multiplier)),
         // A snapshot of a million instances takes seconds to send and to read.
         install_snapshot_timeout: 300_000,
@@ -66,10 +67,11 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         max_in_snapshot_log_to_keep: compaction.trailing_logs,
         purge_batch_size: compaction.snapshot_threshold.min(PURGE_BATCH_ENTRIES),
         replication_lag_threshold: 2 * compaction.snapshot_threshold,
-        // A restarted leader may not have stored everything that it had sent. Without an election,
-        // it would reuse indexes that followers have already filled.
+        // A restarted leader must win a new election. It may not have stored everything that it had
+        // sent, so in its old term it would reuse indexes that followers have already filled.
         enable_leader_restore: Some(false),
-        // A server whose log was removed starts over. The vote guard makes that safe.
+        // A server whose log was removed starts again from an empty log. `VoteGuard` makes that
+        // safe.
         allow_log_reversion: Some(true),
         // Keep the backoff short, so that a returning server is contacted soon.
         backoff: "50ms 100ms 200ms ...300ms".to_owned(),

@@ -2,13 +2,13 @@
 //!
 //! A server that starts without a log is either new, or had a corrupt log removed. In the second
 //! case a majority may have relied on entries that are now gone, and the server's vote could elect
-//! a leader that is missing them too. So it neither votes nor stands for election until it has
-//! everything that was committed when it first heard from a leader. A marker file in the log
-//! directory preserves this across restarts.
+//! a leader that is missing them too. So the server neither votes nor stands for election until it
+//! has everything that was committed when it first heard from a leader. A marker file in the log
+//! directory preserves this restriction across restarts.
 //!
-//! A server that has been partitioned since its cluster's first entry looks the same as one that is
-//! bootstrapping. It does get a vote, provided that no leader has been heard since the log was
-//! removed.
+//! There is one exception, which bootstrap needs: until this server has heard from a leader, it may
+//! vote for a candidate whose log has only the bootstrap entry. A candidate that has been
+//! partitioned since that first entry looks the same, so it gets the vote too.
 
 use std::fs::{self, File};
 use std::io;
@@ -34,13 +34,14 @@ pub(crate) struct VoteGuard {
 enum State {
     /// Nothing is missing.
     Complete,
-    /// Entries may be missing. Holds the commit index from the first contact with a leader, if any.
+    /// Entries may be missing. Holds the commit index that this server must reach, once a leader
+    /// has reported one.
     Incomplete(Option<LogId>),
 }
 
 impl VoteGuard {
-    /// Opens the guard. With `fresh`, meaning that the server has no log, first writes and syncs
-    /// the marker file.
+    /// Opens the guard. If `fresh` is set, meaning that the server has no log, first writes and
+    /// syncs the marker file.
     ///
     /// # Errors
     /// The disk fails.
@@ -50,8 +51,8 @@ impl VoteGuard {
             None => fresh,
             Some(marker) if fresh => {
                 File::create(marker)?.sync_all()?;
-                // The marker must be durable before the first entry, or a crash could hide the
-                // loss.
+                // The marker must be durable before the first entry. Otherwise, after a crash, a
+                // partial log could look complete.
                 sync_parent(marker)?;
                 true
             }
@@ -95,8 +96,8 @@ impl VoteGuard {
         }
     }
 
-    /// Compares the leader's commit index with the local one. Returns `true` if the log has just
-    /// become complete.
+    /// Compares the leader's commit index, `committed`, with the local one. Returns `true` if the
+    /// log has just become complete.
     pub(crate) fn observe_commit(
         &self,
         vote: &Vote,

@@ -1,9 +1,10 @@
 //! Stores the commit index in a file next to the log.
 //!
-//! The log itself records it only a few times a second. This file is written immediately, without a
-//! sync, so it survives a process crash: the restarted server applies everything that it had
-//! acknowledged, and no index goes back. After a power failure its content is verified, and is only
-//! a hint.
+//! The log file records the commit index only a few times a second. This file is written
+//! immediately but never synced, so it survives a crash of the process. The restarted server then
+//! applies everything that it had acknowledged, and its applied index never decreases. After a
+//! power failure the file may be outdated or torn, so it is only a hint that is verified against
+//! the log.
 
 use std::fs::File;
 use std::io;
@@ -55,8 +56,9 @@ impl CommitFile {
 /// Returns how much of a stored commit index the log confirms. `last` is the log's last entry, and
 /// `found` is its entry at the stored index, if any.
 ///
-/// The log may be missing a tail that was committed but not yet durable here. All of the log is
-/// then committed if the same leader wrote both entries, since a leader's entries are contiguous.
+/// The stored index may be beyond the end of the log, if the last entries were committed but not
+/// yet durable on this server. In that case the whole log is committed if the same leader wrote the
+/// stored entry and the last entry, since a leader's entries are contiguous.
 pub(super) fn verify_commit(
     stored: LogId,
     found: Option<LogId>,
@@ -121,7 +123,7 @@ mod tests {
         // The entry is there.
         let (stored, last) = (at(2, 7), Some(at(2, 9)));
         assert_eq!(verify_commit(stored, Some(at(2, 7)), last), Some(stored));
-        // A different entry is there, which was about to be overwritten.
+        // The log has a different entry at that index, which was about to be overwritten.
         assert_eq!(verify_commit(stored, Some(at(1, 7)), last), None);
         assert_eq!(verify_commit(stored, None, last), None);
         // The tail is missing.

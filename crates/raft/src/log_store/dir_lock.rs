@@ -30,7 +30,8 @@ impl DirLock {
         // The log holds all replicated state, so only the owner may read it.
         builder.recursive(true).mode(0o700);
         builder.create(&directory).map_err(io)?;
-        // Lock the directory rather than the file, which may not exist yet and gets reopened.
+        // Lock the directory rather than the log file, which may not exist yet and is reopened
+        // after a failed write.
         let lock = File::open(&directory).map_err(io)?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, lock }),

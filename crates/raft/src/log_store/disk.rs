@@ -1,7 +1,8 @@
 //! Stores the log in a redb file: writes transactions, and verifies the file on open.
 //!
-//! Transactions are atomic, so a torn tail cannot occur. Anything that does not read back as
-//! written is therefore reported as corruption, and nothing is silently dropped.
+//! Transactions are atomic, so a crash cannot leave a partly written entry at the end of the log.
+//! Anything that does not read back as written is therefore reported as corruption, and nothing is
+//! silently dropped.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -30,6 +31,7 @@ use super::status::is_resource_exhausted;
 use super::view::{DiskView, ENTRIES};
 use super::window::Window;
 
+/// The table of metadata values. Its name is part of the on-disk format.
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const FORMAT_KEY: &str = "format";
 
@@ -123,7 +125,7 @@ impl Disk {
         })
     }
 
-    /// Returns a read snapshot of the file.
+    /// Returns a consistent, read-only view of the file.
     ///
     /// # Errors
     /// The file is closed or has failed.
@@ -144,12 +146,13 @@ impl Disk {
     /// failed write is there either completely or not at all.
     ///
     /// # Errors
-    /// The file cannot be opened, or not yet. The kind is
-    /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`DiskView`] of it exists, and that of a
-    /// full disk while there is no space for recovery.
+    /// The file cannot be opened. Two kinds of error are temporary:
+    /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`DiskView`] of the file exists, and a
+    /// full disk while there is no space to repair the file.
     pub(super) fn reopen(&self) -> io::Result<()> {
         let failed = self.replace_database(None)?;
-        // Repair outside the lock, so that readers of older entries do not wait.
+        // Reopening repairs the file. Do that outside the lock, so that readers of older entries do
+        // not wait.
         let reopened = catch_panic(|| {
             drop(failed);
             // After a failed sync, the page cache may hold data that is not on the disk.

@@ -65,6 +65,6 @@ facts! {
     "cluster" cluster: Cluster(u128),
     /// The server that owns this log.
     "owner" owner: Owner(ServerId),
-    /// A record about snapshots. The format has it, but no server writes it.
+    /// Reserved for a record about snapshots. It is part of the format, but no server writes it.
     "snapshot" snapshot: Snapshot(Bytes),
 }

@@ -1,9 +1,9 @@
 //! Stores the Raft log and the vote, on disk or in memory.
 //!
 //! `window` is the in-memory state of the log, `disk` is the file, and `writer` moves changes from
-//! one to the other. `record` and `metadata` define the on-disk format. Entries are readable as
-//! soon as they are accepted, and acknowledged once they are durable. `committed` records the
-//! commit index until the log file does.
+//! memory to the file. `record` and `metadata` define the on-disk format. Entries are readable as
+//! soon as they are accepted, and acknowledged once they are durable. The log file records the
+//! commit index with a delay, so `committed` also writes it to a separate file.
 //!
 //! **Invariant**: everything acknowledged survives a power failure.
 //! **Invariant**: a read returns what was written, or an error.
@@ -66,7 +66,8 @@ pub struct LogStore {
     handle: Arc<Handle>,
 }
 
-/// Notifies the writer thread when dropped.
+/// Shared by the clones of a `LogStore`. Tells the writer thread to close the log when the last
+/// clone is dropped.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -129,15 +130,16 @@ impl LogStore {
     }
 
     /// Subscribes to the log's status. The first failed write closes the log and stops Raft, unless
-    /// the disk is merely full. Once the status shows that, the log may be reopened.
+    /// the disk is merely full. Once the status is `Failed` or `Closed`, the log may be reopened.
     pub(super) fn subscribe_status(&self) -> watch::Receiver<LogStatus> {
         self.shared().subscribe_status()
     }
 
-    /// Returns whether the log has ever had an entry, even a purged one. A vote alone does not
-    /// count, since the candidate need not belong to any cluster. A server without entries holds no
-    /// data that a cluster could lose, so it is safe to treat as free. The vote handler
-    /// (`network::server`) keeps it from helping to bootstrap two clusters at once.
+    /// Returns whether the log has ever had an entry, even one that has since been purged.
+    ///
+    /// A vote alone does not count, since the candidate need not belong to any cluster. A server
+    /// without entries holds no data that a cluster could lose, so any cluster may add it.
+    /// `network::inbound::VotedCluster` keeps it from helping to bootstrap two clusters at once.
     pub(super) fn is_initialized(&self) -> bool {
         self.last_log_id().is_some()
     }
@@ -232,7 +234,7 @@ impl LogStore {
         &self.handle.shared
     }
 
-    /// Returns the available entries in `range`, from its start up to the size limit. A read that
+    /// Returns the available entries from the start of `range`, up to `max_bytes`. A read that
     /// fails because the disk is full is retried once there is space.
     async fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut status = self.subscribe_status();
@@ -269,8 +271,8 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// Streams the entries in `range` in chunks. After each read, the callback checks that the
-    /// chunk is still valid.
+    /// Streams the entries in `range` in chunks. After each read, `validate` checks that the chunk
+    /// is still valid.
     fn stream_chunks<'a, E: From<io::Error> + Send + 'a>(
         &'a self,
         range: Range<u64>,
@@ -319,8 +321,8 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Check after each chunk: the vote changes before any of the old leader's entries are
-        // truncated.
+        // Checking the vote after each chunk is enough, because the vote changes before any of the
+        // old leader's entries are truncated.
         self.stream_chunks(half_open(&range), move |log: &Self| {
             match log.shared().with_window(|log| log.metadata.vote) {
                 Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),

@@ -258,7 +258,7 @@ fn encode_membership(
         encode_length("the number of voters", set.len(), bytes)?;
         bytes.extend(set.iter().flat_map(|id| id.0.to_be_bytes()));
     }
-    // All servers follow, including learners, which are in no set.
+    // All servers follow, including the learners, which are in no set of voters.
     encode_length("the number of servers", servers.nodes().count(), bytes)?;
     for (id, peer) in servers.nodes() {
         bytes.extend(id.0.to_be_bytes());

@@ -1,4 +1,4 @@
-//! A read snapshot of the log file, for entries that are no longer in memory.
+//! A read-only view of the log file, for entries that are no longer in memory.
 
 use std::io;
 use std::ops::Range;

@@ -34,8 +34,8 @@ pub(super) struct RangeLookup {
 pub(super) struct Window {
     /// The values stored alongside the entries.
     pub(super) metadata: LogMetadata,
-    /// Index of the first entry, or of the next one if the log is empty. Earlier entries are
-    /// removed from disk.
+    /// Index of the first entry, or of the next one if the log is empty. Earlier entries have been
+    /// purged, and the writer removes them from disk.
     pub(super) first: u64,
     /// Index of the next entry.
     next: u64,
@@ -69,9 +69,11 @@ impl Window {
         }
     }
 
-    /// Returns the commit index, limited to the local log. An incomplete snapshot install can leave
-    /// the log shorter than the commit index. Its entries then count as committed only if the same
-    /// leader wrote them, since others may be about to be overwritten.
+    /// Returns the commit index, limited to the local log.
+    ///
+    /// An interrupted snapshot install can leave the log shorter than the stored commit index. The
+    /// log then counts as committed only if the same leader wrote its last entry and the committed
+    /// entry. Entries from another leader may be about to be overwritten.
     pub(super) fn committed(&self) -> Option<LogId> {
         let (committed, last) = (self.metadata.committed?, self.last?);
         // Log ids compare by term first, so the index is checked separately.
@@ -150,7 +152,8 @@ impl Window {
         true
     }
 
-    /// Records that all entries before `index` are durable, and evicts those over the memory limit.
+    /// Records that all entries before `index` are durable. Evicts the oldest durable entries from
+    /// memory while the window is over its size limit.
     pub(super) fn set_durable(&mut self, index: u64) {
         self.durable = index.min(self.next);
         let Some(max_recent_bytes) = self.max_recent_bytes else {
@@ -165,9 +168,11 @@ impl Window {
         }
     }
 
-    /// Locates the available entries in `range`. Returns recent entries up to the size limit, or
-    /// one if it alone is larger. If on-disk entries come first, recent ones are returned only when
-    /// the limit is `usize::MAX`.
+    /// Locates the available entries in `range`.
+    ///
+    /// Entries from memory are returned up to `max_bytes`, but at least one, however large. If the
+    /// range starts with entries that are only on disk, entries from memory are returned only if
+    /// `max_bytes` is `usize::MAX`.
     pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> RangeLookup {
         let end = range.end.min(self.next);
         let start = range.start.clamp(self.first, end.max(self.first));

@@ -1,11 +1,13 @@
 //! The log's writer thread. It batches all queued changes into one transaction with one fsync, then
 //! acknowledges them. An in-memory log acknowledges immediately.
 //!
-//! On ENOSPC the queued changes wait for space: openraft sees only a slow disk, and
-//! [`LogStatus::DiskFull`] makes a leader hand over to another server. Any other failed write closes
-//! the log, because its durability is unknown and neither the database nor openraft can continue.
-//! All waiters get the error, the file is closed, and [`LogStatus::Failed`] notifies the owner that
-//! it can be reopened. Everything acknowledged is still there.
+//! On ENOSPC the queued changes wait for space. openraft sees only a slow disk, and
+//! [`LogStatus::DiskFull`] makes a leader transfer leadership to another server.
+//!
+//! Any other failed write closes the log, because it is unknown whether the write is durable, and
+//! neither the database nor openraft can continue. All waiters get the error, the file is closed,
+//! and the status becomes [`LogStatus::Failed`]. The log can then be reopened, and still has
+//! everything that was acknowledged.
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
 //! **Invariant**: nothing is acknowledged before it is durable.
@@ -45,7 +47,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Free space required for recovery, in addition to twice the queued bytes.
 const MIN_FREE_BYTES: u64 = 8 << 20;
-/// A transaction may remove at least this many purged entries from the disk.
+/// Lower bound on the number of purged entries that one transaction may remove from the disk.
 const MIN_REMOVAL_BATCH: usize = 4_096;
 
 /// The waiter to notify when a change is durable.
@@ -86,7 +88,7 @@ type Guard<'a> = MutexGuard<'a, State>;
 struct State {
     window: Window,
     queue: Queue,
-    /// Since when the commit index has had an unwritten change.
+    /// When the commit index first changed since it was last written to the log file.
     commit_dirty_since: Option<Instant>,
     /// Purged entries may still be on disk.
     purge_pending: bool,
@@ -105,7 +107,7 @@ struct Queue {
     waiters: Vec<Waiter>,
     entries: usize,
     bytes: usize,
-    /// The lowest index that the changes touch.
+    /// The lowest index that the changes append or truncate.
     lowest: Option<u64>,
 }
 
@@ -141,7 +143,8 @@ impl Shared {
         read(&lock(&self.state).window)
     }
 
-    /// Returns the in-memory entries of `range`, and a view of the file for any before them.
+    /// Returns the entries of `range` that are in memory. If the range starts with entries that are
+    /// only on disk, also returns their indexes and a view of the file.
     ///
     /// # Errors
     /// Some entries are only on disk, and the file is closed.
@@ -187,7 +190,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Applies `change` to the window and queues the change that it returns, if any.
+    /// Runs `change` on the window, and queues the `LogChange` that it returns, if any.
     ///
     /// # Errors
     /// The log is closed. Nothing changed.
@@ -200,8 +203,8 @@ impl Shared {
         state.ensure_open()?;
         match change(&mut state.window) {
             Some(change) => {
-                // The file has the old entries until this is written, so it must not serve their
-                // indexes.
+                // The file keeps the truncated entries until this change is written, so reads of
+                // these indexes must be served from memory.
                 if let LogChange::Truncate(from) = change {
                     state.queue.touch(from);
                 }
@@ -336,7 +339,8 @@ impl Shared {
             }
             // redb accepts no write after a failed one until the file is reopened.
             match disk.reopen() {
-                // Transient: there is no space for the repair yet, or a reader still has a view.
+                // These errors are temporary: there is no space to repair the file yet, or a reader
+                // still has a view of it.
                 Err(error)
                     if is_disk_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => {}
                 Err(error) if is_resource_exhausted(&error) => {}
@@ -345,7 +349,7 @@ impl Shared {
         }
     }
 
-    /// Waits for `time`, or until the log should close. Returns whether it should.
+    /// Waits for `time`, or until the log should close. Returns whether the log should close.
     fn wait_for_close(&self, time: Duration) -> bool {
         let until = clock::monotonic() + time;
         let mut state = lock(&self.state);

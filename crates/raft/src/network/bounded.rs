@@ -28,7 +28,7 @@ pub(super) fn commands<'de, D: Deserializer<'de>>(
     BoundedVec::<_, MAX_COMMANDS>::deserialize(deserializer).map(|items| items.0)
 }
 
-/// Deserialises an append request, in the format in which openraft's own type serialises it.
+/// Deserialises an append request that was serialised from openraft's own type.
 ///
 /// # Errors
 /// There are too many entries, or a membership names voters without addresses.

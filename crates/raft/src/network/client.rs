@@ -206,8 +206,9 @@ impl RaftNetworkV2<Types> for Client {
 struct AppendPipeline<S> {
     input: Option<S>,
     target: Arc<Target>,
-    /// Opened at the first request. After a server was unreachable, openraft backs off before it
-    /// yields that request, and nowhere else.
+    /// The connection, which is opened only when the first request arrives. If the server was
+    /// unreachable, openraft applies its backoff only before it yields that request, so connecting
+    /// any earlier would bypass the backoff.
     link: Option<Arc<Link>>,
     /// Unsent parts of a request that was split.
     parts: VecDeque<AppendRequest>,
@@ -289,7 +290,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 
     /// Interprets the response to the oldest request. Anything but a full success ends the stream.
     fn handle_response(&mut self, response: Result<Response, RpcFailure>) -> AppendOutcome {
-        // Assume the end, so that every early return below stops the stream.
+        // Mark the stream as finished first, so that every early return below stops it.
         self.finished = true;
         let Some(sent) = self.in_flight.pop_front() else {
             return Err(network_error("a response without a request"));
@@ -301,7 +302,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                 Ok(Ok(sent.last))
             }
             Response::Append(AppendResponse::PartialSuccess(until)) => {
-                // The requests behind this one assume that all of its entries were accepted.
+                // The requests that were sent after this one assume that all of its entries were
+                // accepted.
                 self.finished = until != sent.last;
                 if until > sent.last {
                     return Err(network_error(

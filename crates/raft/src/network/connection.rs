@@ -1,5 +1,5 @@
-//! Serves the requests on an accepted connection. They start in order, and each is answered when it
-//! completes.
+//! Serves the requests on an accepted connection. Requests are started in the order in which they
+//! arrive, and each is answered as soon as it completes.
 //!
 //! **Invariant**: a request is passed to the node before the next is read, so entries arrive in
 //! order however many are in flight.
@@ -40,8 +40,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for the first request. A server connects only when it has one to send.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle timeout for peers outside the cluster. Members' connections stay open, because closing one
-/// just as it is used could lose a client's command.
+/// Idle timeout for peers outside the cluster. The connections of cluster members stay open,
+/// because closing one just as the member sends a forwarded command could lose that command.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A request in flight. Resolves to the request's size and its numbered response.
@@ -193,7 +193,8 @@ impl Connection {
             (bytes, Envelope { number, body })
         });
         self.in_flight_bytes += bytes;
-        // Poll once now to pass it to the node, since `FuturesUnordered` does not poll in order.
+        // Poll the request once now, which passes it to the node. `FuturesUnordered` would not poll
+        // the requests in order.
         match (&mut in_flight).now_or_never() {
             Some(done) => self.finish_request(done)?,
             None => self.in_flight.push(in_flight),
@@ -219,7 +220,7 @@ impl Connection {
             Some(_) => return Err(invalid_data("this server has joined another cluster")),
             None => {}
         }
-        // A pre-vote promises nothing, so it does not bind this server.
+        // A pre-vote promises nothing, so it does not bind this server to the candidate's cluster.
         let is_real_vote = matches!(
             request,
             Request::Vote {

@@ -13,14 +13,14 @@ pub(super) fn unreachable_error(error: impl std::fmt::Display) -> RpcFailure {
 
 pub(super) fn unexpected_response(response: &Response) -> RpcFailure {
     match response {
-        // As unreachable, so that openraft backs off from a server that has failed.
+        // Report a server that has failed as unreachable, so that openraft backs off from it.
         Response::Failed(text) => unreachable_error(text),
         _ => network_error("the response does not match the request"),
     }
 }
 
-/// Returns a network error. openraft retries immediately after one, and backs off if it then cannot
-/// connect.
+/// Returns a network error. After such an error openraft retries immediately, and backs off only if
+/// it then cannot connect.
 pub(super) fn network_error(error: impl std::fmt::Display) -> RpcFailure {
     RPCError::Network(NetworkError::from_string(error.to_string()))
 }

@@ -1,4 +1,5 @@
-//! A follower's requests to the leader, and those of a server without a cluster to other servers.
+//! Sends the requests that do not come from openraft: writes and reads that a follower forwards to
+//! the leader, and queries for another server's identity or cluster membership.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -60,7 +61,8 @@ impl PeerClient for Forwarder {
         let link = target.link().await?;
         let expected = commands.len();
         let mut pending: Vec<PendingResponse> = Vec::new();
-        // Send all batches before waiting for any, so that they cost one round trip.
+        // Send all batches before waiting for any response, so that together they take one round
+        // trip.
         for batch in split_batches(commands) {
             match link.send(&Request::Propose(batch)).await {
                 Ok((_, response)) => pending.push(response),

@@ -19,17 +19,19 @@ pub(super) const MAX_FRAME_BYTES: usize = (8 << 20) + (64 << 10);
 pub(super) const MAX_HELLO_BYTES: usize = 1 << 10;
 /// Base timeout for receiving a whole message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum transfer rate. Large messages get extra time at this rate.
+/// The slowest transfer rate that is tolerated. A message gets the time that it takes at this rate,
+/// in addition to `MESSAGE_TIMEOUT`.
 const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 /// Size of the length prefix.
 const PREFIX_BYTES: usize = 4;
 /// Minimum free buffer space for each read.
 const READ_RESERVE_BYTES: usize = 16 << 10;
-/// The unit of the memory quota for non-members. Smaller amounts are not counted.
+/// The unit in which the memory quota for peers outside the cluster is counted. Partial messages
+/// smaller than one unit are not counted.
 const QUOTA_UNIT: usize = 64 << 10;
 /// Maximum bytes of partial messages from peers outside the cluster.
 const MAX_NON_MEMBER_MEMORY: usize = 256 << 20;
-/// The same limit per address.
+/// Like `MAX_NON_MEMBER_MEMORY`, but per address.
 const MAX_NON_MEMBER_MEMORY_PER_ADDRESS: usize = 64 << 20;
 
 /// Creates the memory quota for partial messages from non-members.
@@ -47,7 +49,8 @@ pub(super) struct FrameReader<R> {
     buffer: BytesMut,
     /// Maximum accepted size of a message.
     pub(super) max_bytes: usize,
-    /// When the current message started to arrive, advanced by any time that reading was paused.
+    /// When the current message started to arrive. It is moved forward by any time during which
+    /// reading was paused.
     started: Option<Instant>,
     /// The quota for partial messages; `None` for members of the cluster.
     pub(super) quota: Option<Quota>,
@@ -237,7 +240,8 @@ mod tests {
         assert!(greatest.buffer.capacity() <= 4 * READ_RESERVE_BYTES);
     }
 
-    /// Sends `each` bytes of a message per second, and returns when and how the read fails.
+    /// Announces a message of `announced` bytes, then sends `bytes_per_second` of it each second.
+    /// Returns how long the read took to fail, and its error.
     async fn read_trickled(announced: u32, each: usize) -> (Duration, io::Error) {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
         let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);

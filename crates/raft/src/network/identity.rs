@@ -1,7 +1,7 @@
 //! Proves that a server belongs to a cluster, without either side revealing the cluster id.
 //!
-//! The caller sends random bytes. The server responds with its self-description and an HMAC-SHA-256
-//! (RFC 2104) over both, keyed with the cluster id.
+//! The caller sends a random challenge. The server responds with its description of itself and an
+//! HMAC-SHA-256 (RFC 2104) over the challenge and that description, keyed with the cluster id.
 //!
 //! **Invariant**: a proof is valid for one call, one server and one address. An attacker that
 //! relays a challenge to the real server gets a proof for that server's own address, which is
@@ -36,7 +36,8 @@ impl Challenge {
         postcard::to_stdvec(&(CONTEXT, self, id, info)).map_err(io::Error::other)
     }
 
-    /// Creates a proof that server `id` knows `cluster` and describes itself in this way.
+    /// Creates a proof that server `id` knows the cluster id `cluster` and describes itself as
+    /// `info`.
     ///
     /// # Errors
     /// The message cannot be encoded.
@@ -46,7 +47,8 @@ impl Challenge {
         Ok(Proof(tag))
     }
 
-    /// Returns whether `proof` is valid for server `id` in `cluster` with this self-description.
+    /// Returns whether `proof` shows that server `id` knows the cluster id `cluster` and describes
+    /// itself as `info`.
     pub(super) fn verify(
         self,
         proof: &Proof,

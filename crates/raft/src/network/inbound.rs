@@ -30,9 +30,13 @@ pub(super) struct InboundPeer {
     pub(super) _permit: ConnectionPermit,
 }
 
-/// The cluster in which this server last voted while it had none. A server joins a cluster only
-/// once it has a log, and until then must not help to bootstrap two. The binding is in memory and
-/// expires, so that a stranger's vote request cannot keep the server from its own cluster.
+/// The cluster of the candidate that this server last voted for, while this server belonged to no
+/// cluster.
+///
+/// A server joins a cluster only once it has a log. Until then, a vote binds it to the candidate's
+/// cluster, so that it does not help to bootstrap two clusters. The binding is kept only in memory
+/// and expires, so that a vote request from an unrelated server cannot keep this server out of its
+/// own cluster.
 #[derive(Debug, Default)]
 pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
 

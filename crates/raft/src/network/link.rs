@@ -1,7 +1,7 @@
 //! An established outbound connection to a server, with many requests in flight.
 //!
-//! **Invariant**: every request gets its response or learns that the connection is gone. A
-//! cancelled caller leaves only its request number behind.
+//! **Invariant**: every request gets its response or learns that the connection is gone. If a
+//! caller is cancelled, only its entry in the table of pending calls remains.
 //! **Invariant**: a server that is silent while a response is pending is pinged, and disconnected
 //! if it does not respond.
 
@@ -164,7 +164,8 @@ impl Link {
             term: body.term(),
             _permit: permit,
         };
-        // `None` means closed: a call registered now would never be failed.
+        // `None` means that the connection has closed. A call that was registered now would wait
+        // forever.
         match &mut *lock(&self.shared.pending) {
             Some(all) => all.insert(number, pending),
             None => return Err(closed()),
@@ -246,7 +247,7 @@ impl Shared {
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
         let mut pending = lock(&self.pending);
         let pending = pending.as_mut().and_then(|it| it.remove(&message.number));
-        // A pong, which has already done its job by arriving.
+        // No call waits for a pong. Its arrival has already shown that the server is alive.
         let Some(pending) = pending else {
             return Ok(());
         };
@@ -273,7 +274,8 @@ impl Shared {
     }
 }
 
-/// Sends a ping, unless the queue is full. A queued request then serves the same purpose.
+/// Sends a ping, unless the queue is full. In that case the response to a queued request shows just
+/// as well that the server is alive.
 fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
     if let (Some(outgoing), Ok(frame)) = (outgoing.upgrade(), encode(PING_NUMBER, &Request::Ping)) {
         drop(outgoing.try_send(frame));

@@ -45,10 +45,10 @@ pub(super) enum Purpose {
     Snapshot,
     /// Commands and reads that a follower forwards to the leader.
     Asks,
-    /// Only queries whether the server is in a cluster.
+    /// Asks whether the server is in a cluster. The connection closes after the handshake.
     Inquiry,
-    /// Only requests the server's identity, with a proof that callers who know its cluster id can
-    /// verify.
+    /// Requests the server's identity, with a proof that a caller who knows the cluster id can
+    /// verify. The connection closes after the handshake.
     Identity(Challenge),
 }
 
@@ -58,8 +58,8 @@ impl Purpose {
         self.into()
     }
 
-    /// Returns whether the handshake is the whole exchange. Neither side reveals its cluster id
-    /// then.
+    /// Returns whether the connection closes after the handshake. On such a connection, neither
+    /// side reveals its cluster id.
     pub(super) fn is_handshake_only(self) -> bool {
         matches!(self, Self::Inquiry | Self::Identity(_))
     }
@@ -227,8 +227,8 @@ enum WireConsistency {
     Stale,
 }
 
-/// The wire form of an [`Outcome`]. Earlier releases know the first three variants; everything else
-/// uses the last.
+/// The wire form of an [`Outcome`]. Earlier releases can decode only the first three variants. Any
+/// outcome that does not fit those is sent as `Any`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WireOutcome {
     Applied(u64),
@@ -240,7 +240,7 @@ pub(super) enum WireOutcome {
 impl From<Outcome> for WireOutcome {
     fn from(outcome: Outcome) -> Self {
         match outcome {
-            // Prefer the early variants, which servers of earlier releases can decode.
+            // Prefer the first three variants, which servers of earlier releases can decode.
             Outcome::Applied { index, replies } if replies.is_empty() => Self::Applied(index.0),
             Outcome::Refused(store::StoreError::Catalog(error)) => match error {
                 CatalogError::MissingService { node } => Self::MissingService { node },

@@ -1,13 +1,15 @@
 //! Server-to-server connections on port 8300 (protocol byte 0x48).
 //!
 //! This module owns the wire format, the connections and their limits. The meaning of a message is
-//! up to openraft on the sending side, and to the node behind [`PeerService`] on the receiving side.
-//! Entries, heartbeats and votes, snapshots, and followers' requests to the leader use separate
-//! connections, so that none blocks another. The first message in each direction names both servers
-//! and their cluster.
+//! up to openraft on the sending side, and to the node behind [`PeerService`] on the receiving
+//! side.
 //!
-//! **Invariant**: network input never causes a panic, an allocation for a merely announced length,
-//! or a wait without a deadline.
+//! Four kinds of traffic use separate connections, so that none blocks another: log entries;
+//! heartbeats and votes; snapshots; and the requests that followers forward to the leader. Each
+//! connection starts with a handshake, which identifies both servers and their cluster.
+//!
+//! **Invariant**: network input never causes a panic, an allocation for a length that a peer has
+//! only announced, or a wait without a deadline.
 //! **Invariant**: messages from another cluster or protocol version are never processed.
 
 mod bounded;
@@ -105,7 +107,8 @@ impl Network {
         Forwarder::new(&self.dialler)
     }
 
-    /// Returns the connection for heartbeats and votes, which outlives elections.
+    /// Returns the connection for heartbeats and votes to server `id`. It is cached, so that it
+    /// stays open across elections.
     fn heartbeat_target(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
         // Drop only the targets that no client holds, such as those of removed servers.
         if self.heartbeat_targets.len() >= MAX_CACHED_TARGETS {

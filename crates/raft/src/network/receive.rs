@@ -16,10 +16,11 @@ use crate::peer::PeerService;
 use crate::snapshots::{PartialSnapshot, SnapshotImage};
 use crate::types::{ServerId, SnapshotMeta, Vote};
 
-/// Timeout for the next chunk of a snapshot, since a partial one blocks the receipt of others.
+/// Timeout for the next chunk of a snapshot. A stalled transfer must end, because only one snapshot
+/// can be received at a time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Any failure to receive a snapshot. Its message is sent to the sender.
+/// Any failure to receive a snapshot. Its message is returned to the server that sent the snapshot.
 type ReceiveError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Receives the snapshots sent on one connection.
@@ -85,7 +86,7 @@ impl SnapshotReceiver {
     }
 
     fn begin(&self, partial: &mut Option<Transfer>) -> Result<Response, ReceiveError> {
-        // Drop any abandoned transfer first, to free its slot.
+        // Drop any abandoned transfer first, since only one snapshot can be received at a time.
         *partial = None;
         *partial = Some(Transfer {
             incoming: self.service.begin_snapshot(self.from)?,
@@ -95,6 +96,8 @@ impl SnapshotReceiver {
         Ok(Response::SnapshotAck)
     }
 
+    /// Verifies and installs a received snapshot. `expected` is its size in bytes and its checksum,
+    /// according to the sender.
     async fn finish(
         &self,
         partial: Option<Transfer>,
@@ -132,7 +135,7 @@ async fn append_chunk(
     partial: &mut Option<Transfer>,
     bytes: ByteString,
 ) -> Result<Response, ReceiveError> {
-    // Moved to the blocking thread, and put back only if the write succeeds.
+    // The transfer is moved to the blocking thread, and put back only if the write succeeds.
     let mut transfer = partial
         .take()
         .ok_or("snapshot chunk without a transfer in progress")?;

@@ -38,7 +38,8 @@ pub(super) async fn send_snapshot(
         .await
         .map_err(network_error)?;
     let mut in_flight = VecDeque::from([begun.1]);
-    // If a newer snapshot has replaced this one, openraft retries.
+    // The file may be gone because a newer snapshot has replaced it. openraft retries after this
+    // error.
     let read_error = |error| unreachable_error(format!("cannot read the snapshot: {error}"));
     let open = async { spawn_blocking(move || snapshot.snapshot.open()).await? };
     let mut reader = open.await.map_err(read_error)?;
@@ -88,8 +89,8 @@ async fn wait_for_ack(mut chunk: PendingResponse) -> Result<(), SendError> {
     }
 }
 
-/// Reads the next chunk on a blocking thread and adds it to `checksum`. An empty chunk marks the
-/// end.
+/// Reads the next chunk on a blocking thread. Returns the reader, `checksum` updated with the
+/// chunk, and the chunk. An empty chunk marks the end.
 async fn read_chunk(mut reader: Reader, checksum: u32) -> io::Result<(Reader, u32, Bytes)> {
     let read = move || {
         let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);

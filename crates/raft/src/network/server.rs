@@ -1,9 +1,10 @@
 //! Accepts connections from other servers and performs the handshake.
 //!
-//! **Invariant**: a connection that sends no hello, or no first request, in time is closed and
-//! counted, and has held at most one short message.
-//! **Invariant**: connection limits are per address, and cluster members have their own, which a
-//! peer with a false id cannot use.
+//! **Invariant**: a connection that does not send its handshake, or its first request, in time is
+//! closed and counted. Until the handshake is complete, at most one short message is buffered for
+//! it.
+//! **Invariant**: connection limits are per address. The addresses of cluster members have separate
+//! limits, which a peer cannot use by claiming a member's id.
 //! **Invariant**: this server's cluster id is sent only to callers that already know it.
 
 use std::collections::HashSet;
@@ -32,23 +33,25 @@ use crate::peer::PeerService;
 use crate::proposer::MAX_COMMAND_BYTES;
 use crate::types::ServerId;
 
-/// Timeout for reading the hello, and for writing the response to it.
+/// Timeout for reading the caller's handshake message, and for writing the response to it.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum connections that have not completed the handshake.
 const MAX_HANDSHAKES: usize = 128;
-/// The same limit per address.
+/// Like `MAX_HANDSHAKES`, but per address.
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 32;
 /// Maximum connections from peers that are not, or not yet, members of the cluster.
 const MAX_NON_MEMBER_CONNS: usize = 128;
-/// The same limit per address.
+/// Like `MAX_NON_MEMBER_CONNS`, but per address.
 const MAX_NON_MEMBER_CONNS_PER_ADDRESS: usize = 32;
 /// Maximum connections from the addresses of cluster members.
 const MAX_MEMBER_CONNS: usize = 512;
-/// The same limit per address: four for each server there, plus those that it has abandoned.
+/// Like `MAX_MEMBER_CONNS`, but per address. Each server at an address needs four connections, and
+/// may have abandoned others that are not closed yet.
 const MAX_MEMBER_CONNS_PER_ADDRESS: usize = 128;
 /// Maximum message size on connections that carry no large messages.
 const MAX_SHORT_MESSAGE_BYTES: usize = 1 << 20;
-/// Maximum addresses remembered as logged. At the limit, all are forgotten.
+/// Maximum addresses for which it is remembered that a warning was logged. At the limit, all are
+/// forgotten.
 const MAX_LOGGED_ADDRESSES: usize = 1_024;
 
 /// The end of the message that rejects a caller without a cluster id.
@@ -135,7 +138,8 @@ impl Server {
     /// Builds the handshake response for an admitted caller.
     fn build_welcome(&self, purpose: Purpose) -> std::io::Result<Welcome> {
         let cluster = self.service.cluster_id();
-        // A server that has just voted in a bootstrap must not look free to another cluster.
+        // A server that has just voted in a bootstrap election reports that it is initialized, so
+        // that no other cluster tries to add it.
         let initialized = self.service.is_initialized() || self.voted_cluster.is_bound();
         let Purpose::Identity(challenge) = purpose else {
             return Ok(Welcome::Accepted {
@@ -189,7 +193,8 @@ impl Server {
             let text = format!("{from} is this server's own id");
             return Err(Rejection(RejectReason::Target, text));
         }
-        // By address, not by the claimed id, so that a stranger cannot use up the members' permits.
+        // Membership is checked by address, not by the claimed id, so that a peer outside the
+        // cluster cannot use up the members' permits.
         let is_member = self.service.is_member(address);
         let limits = if is_member {
             &self.members
@@ -212,15 +217,16 @@ impl Server {
         })
     }
 
-    /// Returns the caller's cluster id if this server has not joined a cluster yet. A bootstrapping
-    /// server has a cluster id before it requests votes, so a caller without one may only make
-    /// handshake-only requests.
+    /// Returns the caller's cluster id if this server has not joined a cluster yet.
+    ///
+    /// A caller without a cluster id may only make handshake-only requests. This does not hinder
+    /// bootstrap, since a bootstrapping server creates its cluster id before it requests votes.
     fn cluster_to_join(&self, hello: &Hello) -> Result<Option<u128>, Rejection> {
         let (from, purpose) = (hello.from, hello.purpose);
         match (hello.cluster, self.service.cluster_id()) {
             _ if purpose.is_handshake_only() => Ok(None),
             (Some(theirs), Some(ours)) if theirs != ours => {
-                // The message repeats the caller's id, and never reveals ours.
+                // The message repeats the caller's cluster id, and never reveals this server's.
                 let text = format!("this server is in another cluster than {theirs:032x}");
                 Err(Rejection(RejectReason::Cluster, text))
             }
@@ -239,7 +245,8 @@ impl Server {
         if logged.len() >= MAX_LOGGED_ADDRESSES {
             logged.clear();
         }
-        // During bootstrap, a server can call before it has the cluster id. It retries by itself.
+        // During bootstrap, a server can connect before it has the cluster id. It retries by
+        // itself, so that is not worth a warning.
         if !text.ends_with(NO_CLUSTER_YET) && logged.insert(peer.ip()) {
             tracing::warn!("rejected a Raft connection from {peer}: {text}");
         } else {

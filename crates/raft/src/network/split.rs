@@ -32,7 +32,8 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
         if let Some(last) = current.entries.last()
             && (current_bytes + bytes > MAX_REQUEST_BYTES || current.entries.len() == MAX_ENTRIES)
         {
-            // Each part continues from the last entry of the one before, as the log check requires.
+            // Each part names the last entry of the part before it as its previous entry, which the
+            // follower's consistency check requires.
             let next = part(Some(last.log_id));
             parts.push(std::mem::replace(&mut current, next));
             current_bytes = 0;

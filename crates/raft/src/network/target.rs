@@ -1,4 +1,5 @@
-//! The connection to one server for one purpose, dialled on demand with one dial at a time.
+//! The outbound connection to one server for one purpose. It is dialled on demand, with at most one
+//! dial in flight.
 //!
 //! **Invariant**: a dial continues after its callers have timed out, so that their next attempt
 //! finds the connection.
@@ -108,7 +109,7 @@ impl Dialler {
         Ok(Identity {
             relation: match (proven, proof, initialized) {
                 (true, ..) => ClusterRelation::SameCluster,
-                // Only a server with neither a proof nor a log is free to join.
+                // A server is in no cluster only if it has neither a cluster id nor a log.
                 (false, None, false) => ClusterRelation::NoCluster,
                 _ => ClusterRelation::OtherCluster,
             },
@@ -244,7 +245,8 @@ impl Target {
                     let (done, dialling) = watch::channel(None);
                     *slot = LinkState::Dialling(dialling.clone());
                     let target = Arc::clone(self);
-                    // In its own task, since the caller's timeout may be shorter than a dial.
+                    // Dial in a separate task, since the caller's timeout may be shorter than a
+                    // dial.
                     self.dialler
                         .tasks
                         .spawn(async move { target.dial(&done).await });
@@ -289,10 +291,11 @@ impl Target {
         done.send_replace(Some(outcome));
     }
 
-    /// Connects to the server at its address in the log, while checking its address in gossip.
+    /// Connects to the server at the address that the log records. If gossip has a different
+    /// address, checks that address concurrently. Also returns whether the server has a log.
     ///
-    /// **Invariant**: gossip is only a hint. The peer at that address must prove that it is the
-    /// server before it is sent the cluster id.
+    /// **Invariant**: gossip is only a hint. The peer at the address from gossip must prove that it
+    /// is the expected server before it is sent the cluster id.
     async fn connect(&self) -> Result<(HandshakenConnection, bool), PeerError> {
         let dialler = &self.dialler;
         let logged = *lock(&self.logged_address);
@@ -303,12 +306,14 @@ impl Target {
         };
         let proven = async {
             let identity = dialler.identify(self.id, hinted).await.ok()?;
-            // The proof covers the address, which defeats relaying the real server's proof.
+            // The proof covers the server's address, so an attacker cannot relay the real server's
+            // proof from another address.
             let is_proven = identity.relation == ClusterRelation::SameCluster
                 && identity.peer.address == hinted;
             is_proven.then_some(hinted)
         };
-        // Race both, so that a moved server is found without waiting for a dial timeout.
+        // Try both addresses at once, so that a server that has moved is found without waiting for
+        // a dial timeout.
         match select(pin!(connect_to(logged)), pin!(proven)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
             Either::Left((Err(error), proven)) => match proven.await {

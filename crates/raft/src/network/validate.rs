@@ -1,11 +1,12 @@
-//! Validates a request before the node acts on it: it must belong on its connection, speak only for
-//! its sender, and contain nothing that would break the log or openraft.
+//! Validates a request before the node acts on it. The request must match the purpose of its
+//! connection, carry only its sender's own vote, and contain nothing that would break the log or
+//! openraft.
 //!
 //! openraft trusts the servers of its cluster. Given a message that no correct server could send,
 //! it panics or persists the damage, so such messages are stopped here.
 //!
 //! **Invariant**: no accepted message can make a term or an index overflow, now or later.
-//! **Invariant**: no command is accepted that no release could decode.
+//! **Invariant**: a malformed command, which no release of herald could decode, is never accepted.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,8 +26,9 @@ use crate::types::{
 /// How many terms another server may be ahead. Each term takes an election, so no real cluster
 /// reaches this.
 pub(super) const MAX_TERMS_AHEAD: u64 = 1 << 32;
-/// How many terms a candidate may be ahead, since a voter adopts its term. Far lower than for
-/// leaders, so that it takes many such jumps before an absent server can no longer catch up.
+/// How many terms a candidate may be ahead. A voter adopts the candidate's term, so each request
+/// can raise the cluster's term by this much. The limit is far lower than `MAX_TERMS_AHEAD`, so
+/// that many such jumps are needed before an offline server would reject the cluster's term.
 const MAX_CANDIDATE_TERMS_AHEAD: u64 = 1 << 16;
 /// How many indexes another server may be ahead. A new server is behind by the whole log, which
 /// will not grow this long in centuries.
@@ -75,11 +77,11 @@ pub(super) fn validate_request(
     }
 }
 
-/// Checks that this server can decode all of `commands`, since one that it cannot apply would stop
-/// it. The inner error means that a command is from a newer release.
+/// Checks that this server can decode all of `commands`, since a command that it cannot apply would
+/// stop Raft. The inner error means that a command is from a newer release.
 ///
 /// # Errors
-/// `InvalidData`: no release could decode a command.
+/// `InvalidData`: a command is malformed, so that no release could decode it.
 pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
     for Proposal(command) in commands {
         match stored::decode(command) {
@@ -121,8 +123,8 @@ impl Validator {
             })
     }
 
-    /// Checks that the leaders of the log ids never decrease, and that none is newer than the
-    /// sender.
+    /// Checks that the leader ids (term and server) in `ids` never decrease, and that none is
+    /// greater than the sender's.
     fn check_log_ids<'a>(
         &self,
         vote: &Vote,
@@ -207,7 +209,8 @@ impl Validator {
         check_plausible("index", id.index, self.local.index, MAX_INDEXES_AHEAD)
     }
 
-    /// Checks a term. A server with no state yet accepts a cluster of any age.
+    /// Checks that a term is plausible. A server that has no state yet accepts any term up to the
+    /// absolute limit.
     fn check_term(&self, term: u64) -> io::Result<()> {
         let ahead = match self.local {
             LogPosition { term: 0, index: 0 } => MAX_TERM_OR_INDEX,
@@ -217,7 +220,8 @@ impl Validator {
     }
 }
 
-/// Checks that a term or index from a peer is at most `ahead` beyond the local one.
+/// Checks that `number`, a term or an index from a peer, is at most `ahead` beyond the local value
+/// `newest`.
 pub(super) fn check_plausible(what: &str, number: u64, newest: u64, ahead: u64) -> io::Result<()> {
     if number > newest.saturating_add(ahead).min(MAX_TERM_OR_INDEX) {
         let reason = format!("{what} {number} is implausibly far ahead of {newest}");

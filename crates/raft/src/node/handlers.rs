@@ -71,8 +71,8 @@ impl PeerService for Node {
             ));
         }
         let raft = &self.core.openraft;
-        // A transfer wins votes even from servers that still hear a leader, so only a voter may
-        // claim one.
+        // In a leadership transfer, servers grant their vote even while they still hear from a
+        // leader. So only a voter may claim that its request is such a transfer.
         if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
             return Err(node_failure(
                 "a leadership transfer was claimed by a server that is not a voter",
@@ -82,7 +82,8 @@ impl PeerService for Node {
             return raft.pre_vote(request).await.map_err(node_failure);
         }
         let response = raft.vote(request).await.map_err(node_failure)?;
-        // An incomplete server votes only in a bootstrap election, so it has lost nothing.
+        // A server with an incomplete log votes only in a bootstrap election. So if it has granted
+        // this vote, it cannot have lost any entries.
         if response.vote_granted {
             self.core.mark_log_complete();
         }
@@ -205,9 +206,9 @@ impl Node {
         Ok(())
     }
 
-    /// Rejects requests while the disk is full. openraft would buffer every message, even an empty
-    /// one, until earlier ones are durable, and anything it applied meanwhile would not be on the
-    /// local disk.
+    /// Rejects requests while the disk is full. Otherwise openraft would buffer every message, even
+    /// a heartbeat, until earlier entries are durable. It could also apply entries that are not on
+    /// the local disk.
     fn ensure_disk_space(&self) -> Result<(), NodeFailure> {
         if self.core.is_disk_full() {
             return Err(node_failure("the disk of this server is full"));
@@ -265,7 +266,7 @@ impl Node {
     }
 }
 
-/// Returns whether both ids can be in one log, in which leaders never decrease.
+/// Returns whether both ids can be in the same log. Leader ids never decrease along a log.
 fn is_consistent(id: &LogId, committed: &LogId) -> bool {
     match id.index.cmp(&committed.index) {
         Ordering::Less => id.leader_id <= committed.leader_id,

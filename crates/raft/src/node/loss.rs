@@ -13,12 +13,13 @@ use crate::status::{Role, Status};
 /// seconds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Distinguishes an election, which reads wait out, from a server that no longer sees the cluster's
-/// writes.
+/// Distinguishes a short election, during which reads wait, from a server that no longer receives
+/// the cluster's writes.
 #[derive(Debug)]
 pub(super) struct LossDetector {
     /// How long the absence of a leader still counts as an election.
     grace: Duration,
+    /// Whether this server has had a leader since it started.
     had_leader: bool,
     leaderless_since: Option<Instant>,
     applied: Index,
@@ -28,8 +29,8 @@ pub(super) struct LossDetector {
 impl LossDetector {
     pub(super) fn new(timers: Timers) -> Self {
         Self {
-            // A follower notices that its leader is gone only after the maximum silence, when an
-            // election has already started. This allows for two more rounds.
+            // A follower notices that its leader is gone only after `max_silence`, when an election
+            // has already started. This grace period allows for two more election rounds.
             grace: timers.max_silence + timers.heartbeat,
             had_leader: false,
             leaderless_since: None,
@@ -40,7 +41,8 @@ impl LossDetector {
 
     /// Records the status at `now`, and returns whether the leader is lost.
     pub(super) fn update(&mut self, status: &Status, now: Instant) -> bool {
-        // A starting server has lost nothing: its reads wait for the first leader.
+        // A server that has not had a leader yet cannot have lost one. Its reads wait for the first
+        // leader.
         self.had_leader |= status.leader.is_some();
         let is_leaderless = self.had_leader && status.leader.is_none();
         // Heartbeats may arrive while entries do not, or cannot be applied.
@@ -50,7 +52,8 @@ impl LossDetector {
             *since = condition.then(|| since.unwrap_or(now));
             since.is_some_and(|since| now >= since + limit)
         };
-        // Both run on every update, so that each timer resets when its condition ends.
+        // Evaluate both conditions on every update, so that each timer resets when its condition
+        // ends.
         let is_cut_off = persists(&mut self.leaderless_since, is_leaderless, self.grace);
         let is_stuck = persists(&mut self.stalled_since, is_stalled, STALL_TIMEOUT);
         is_cut_off || is_stuck || status.role == Role::Stopped
@@ -84,7 +87,8 @@ mod tests {
             (0, false, 0, 0),
             (9_000, false, 0, 0),
             (9_100, true, 1, 1),
-            // The process was paused. The time counts from when it notices.
+            // The process was paused. The grace period starts only when it notices that there is no
+            // leader.
             (20_000, false, 1, 1),
             (20_800, false, 1, 1),
             (20_850, true, 1, 1),

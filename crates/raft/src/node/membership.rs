@@ -52,7 +52,8 @@ impl Node {
         // A bootstrapping server has lost nothing, and must be able to stand for election.
         self.core.mark_log_complete();
         raft.initialize(servers).await.map_err(change_failed)?;
-        // A single server elects itself, so its caller can rely on a leader. Others need votes.
+        // A single server elects itself, so wait for that and the caller can rely on a leader. With
+        // more servers, the election needs the votes of the others.
         if is_single {
             let mut status = self.core.status.subscribe();
             let elected = status.wait_for(|status| status.is_leader());
@@ -73,7 +74,8 @@ impl Node {
         let guard = guard.map_err(|_| ChangeError::InProgress)?;
         let core = self.core.clone();
         self.run_change(async move {
-            // Moved into the task, so that the lock is held until the change ends, not the caller.
+            // The guard moves into the task, so that the lock is held until the change ends, even
+            // if the caller is cancelled.
             let _guard = guard;
             core.change_membership(change).await
         })
@@ -128,7 +130,8 @@ impl Core {
         others.map(contact).collect()
     }
 
-    /// Returns whether `id` is already a member, or there is capacity for another.
+    /// Returns whether `id` is already a member, or the cluster has fewer than `MAX_SERVERS`
+    /// servers.
     fn can_add(&self, id: ServerId) -> bool {
         let metrics = self.openraft.metrics();
         let metrics = metrics.borrow_watched();
@@ -137,7 +140,8 @@ impl Core {
     }
 
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
-        // `retain` keeps a removed voter as a learner, so it is off only for removing voters.
+        // With `retain`, openraft keeps a removed voter as a learner. It is `false` only when
+        // voters are removed, so that they leave the cluster.
         let (members, retain) = match change {
             MembershipChange::AddLearner(id, _) if !self.can_add(id) => {
                 return Err(too_many_servers());
@@ -169,6 +173,8 @@ impl Core {
         }
     }
 
+    /// Transfers leadership to another voter if this server is the leader. Returns whether this
+    /// server is no longer the leader.
     pub(crate) async fn step_down(&self) -> bool {
         if !self.status.borrow().is_leader() {
             return true;
@@ -190,7 +196,8 @@ impl Core {
             return true;
         }
         let mut status = self.status.subscribe();
-        // Wait for a known successor, since having no leader may only mean an election.
+        // Wait until another server is known to be the leader. Having no leader may only mean that
+        // an election is in progress.
         let transferred =
             status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.id));
         matches!(timeout(STEP_DOWN_TIMEOUT, transferred).await, Ok(Ok(_)))

@@ -4,9 +4,9 @@
 //! a lost leader. `handlers` serves other servers, `reads` finds the index that a read must see,
 //! and `membership` changes the set of servers.
 //!
-//! **Invariant**: openraft runs on its own thread. Elections depend on its heartbeats, which a
-//! runtime that is busy with HTTP would send late. The OS scheduler gives a separate thread its
-//! share however many others are busy.
+//! **Invariant**: openraft runs on its own thread. A runtime that is busy with HTTP would send
+//! heartbeats late, which would cause elections. The OS scheduler gives a separate thread its share
+//! of the CPU, however many other threads are busy.
 
 mod handlers;
 mod loss;

@@ -24,7 +24,8 @@ use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
 use crate::types::Types;
 
-/// Spawns the observer tasks on openraft's thread, with which they end.
+/// Spawns the tasks that publish the status, compact the log, and step down on a full disk. They
+/// run on openraft's thread and end with it.
 pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
     register_gauges(&core.status, metrics);
     let log = core.log_status.clone();
@@ -62,7 +63,8 @@ async fn step_down_while_disk_full(core: Core) {
     }
 }
 
-/// Triggers snapshots and log purges by bytes applied. openraft does the same by entry count.
+/// Triggers snapshots and log purges based on the number of bytes applied. openraft itself triggers
+/// them only based on the number of entries.
 async fn compact_by_size(core: Core, progress: ApplyProgress) {
     let raft = &core.openraft;
     loop {
@@ -118,9 +120,10 @@ impl Observer {
         let mut server = self.core.openraft.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
-            // Indexes and contact times are polled, but a new leader is published immediately. An
-            // unconfirmed leader wakes at every change, to see its quorum early. The first applied
-            // entry is published immediately too, since reads wait for it.
+            // Indexes and contact times are polled, but a new leader is published immediately. A
+            // leader that no quorum has confirmed yet refreshes at every change of the metrics, so
+            // that it sees the confirmation early. The first applied entry is published immediately
+            // too, since reads wait for it.
             let unconfirmed = self.refresh();
             let empty = self.core.status.borrow().applied == Index::ZERO;
             let tick = tokio::time::sleep(self.core.timers.heartbeat);
@@ -144,8 +147,8 @@ impl Observer {
 
     /// Logs why openraft stopped, unless the stop was requested.
     async fn log_stop_reason(&self) {
-        // Its metrics no longer update, but any request fails with the cause. Logging is disabled
-        // for the request, since openraft would report it as an error of its own.
+        // openraft's metrics no longer update, but any request to it fails with the cause. Logging
+        // is disabled for the request, since openraft would log the failure as a separate error.
         let probe = self.core.openraft.is_initialized();
         let Err(cause) = probe.with_subscriber(Dispatch::none()).await else {
             return;
@@ -232,8 +235,8 @@ impl Observer {
     fn publish(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
         self.core.status.send_if_modified(|progress| {
-            // Leaders and followers measure contact differently. A server that has just changed
-            // role has no measurement yet, but its state is no older than before.
+            // Leaders and followers measure the time of the last contact differently. A server that
+            // has just changed role has no new measurement yet, so keep the previous one.
             status.last_heard = status.last_heard.max(progress.last_heard);
             if status.leader != progress.leader {
                 self.log_leader(&status);
@@ -253,7 +256,8 @@ impl Observer {
         });
     }
 
-    /// Logs the new leader. Elections are rare, and the first thing to look for when writes failed.
+    /// Logs a change of leader. Elections are rare, and are the first thing that an operator looks
+    /// for after writes have failed.
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {

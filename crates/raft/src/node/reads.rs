@@ -1,6 +1,8 @@
 //! Obtains from the leader the index that a read must see.
 //!
-//! **Invariant**: a round serves only the reads that arrived before it started. Later ones share
+//! Reads are batched into rounds. Each round makes one request to the leader.
+//!
+//! **Invariant**: a round serves only the reads that arrived before it started. Later reads share
 //! the next round.
 
 use std::time::Duration;
@@ -30,7 +32,7 @@ pub(super) struct ReadQueues {
 }
 
 impl ReadQueues {
-    /// Spawns one task per queue on openraft's thread, with which they end.
+    /// Spawns one task per queue. The tasks run on openraft's thread and end with it.
     pub(super) fn start(core: &Core) -> Self {
         let start = |consistency| {
             let (queue, waiting) = mpsc::channel(MAX_PENDING_READS);
@@ -79,8 +81,8 @@ impl Core {
         }
     }
 
-    /// Returns the index that a read must see, if this server is the leader: under its lease, or
-    /// after a majority has confirmed it.
+    /// Returns the index that a read must see, if this server is the leader. A consistent read
+    /// first has a majority confirm the leadership. Other reads rely on the leader's lease.
     pub(super) async fn read_index(
         &self,
         consistency: Consistency,
@@ -107,8 +109,8 @@ impl Core {
 }
 
 impl Node {
-    /// The fast path for most reads: joins one round under this server's own lease, without a task
-    /// or a timer. Returns `None` if the read must wait or retry.
+    /// The fast path for default reads on the leader. It joins one round, without spawning a task
+    /// or starting a timer. Returns `None` if the read must wait or retry.
     pub(crate) async fn try_lease_read(&self, consistency: Consistency) -> Option<Index> {
         if consistency != Consistency::Default || !self.core.status.borrow().is_leader() {
             return None;
@@ -133,7 +135,7 @@ impl Node {
         let deadline = clock::now() + self.core.hold_timeout;
         loop {
             let (sender, response) = oneshot::channel();
-            // Shed rather than wait, so that pending reads stay bounded.
+            // Reject the read if the queue is full, so that pending reads stay bounded.
             queue.try_send(sender).map_err(|error| match error {
                 mpsc::error::TrySendError::Full(_) => FreshnessError::NotReady,
                 mpsc::error::TrySendError::Closed(_) => FreshnessError::NoLeader,
@@ -145,9 +147,9 @@ impl Node {
             };
             let round = tokio::select! {
                 biased;
-                // The hold timeout is for elections. If this server is partitioned, the others keep
-                // writing, and the caller must find out in time to query them or to give up its
-                // lock.
+                // Waiting up to the hold timeout is meant for elections. If this server is
+                // partitioned, the other servers keep writing. The caller must find that out in
+                // time to query another server or to give up a lock that it holds.
                 () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
                 round = tokio::time::timeout_at(deadline, round) => round,
             };

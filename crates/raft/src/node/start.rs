@@ -41,7 +41,8 @@ impl<N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = Sna
 {
 }
 
-/// The transport, the client for requests to other servers, and the cluster id that both present.
+/// The transport for openraft, the client for other requests, and the channel that tells both which
+/// cluster id to send in handshakes.
 type NetworkParts<N> = (N, Arc<dyn PeerClient>, watch::Sender<Option<u128>>);
 
 /// Starts the server on its own thread. On return, the log has been applied up to the last known
@@ -92,7 +93,8 @@ async fn run(
     let Ok(Raft { node, .. }) = &opened else {
         return drop(ready.send(opened));
     };
-    // Hold only these parts: holding the node would keep it from ever being dropped.
+    // Keep only these parts of the node. Holding the node itself would prevent it from ever being
+    // dropped.
     let (raft, log) = (node.core.openraft.clone(), node.log.clone());
     let running = node.shutdown_guard.token().clone();
     // If the caller is gone, the node is dropped here, which ends the wait below.
@@ -107,7 +109,7 @@ async fn run(
     {
         tracing::warn!("Raft did not shut down within {SHUTDOWN_TIMEOUT:?}");
     }
-    // After the shutdown, so that openraft's last writes are still accepted.
+    // Close the log only after the shutdown, so that openraft's last writes are still accepted.
     log.close();
 }
 
@@ -125,7 +127,8 @@ async fn open(
         snapshots,
         loaded,
     } = storage;
-    // Publish the stored id before openraft dials anyone, or its handshakes would be rejected.
+    // Publish the stored cluster id before openraft dials any server, or its handshakes would be
+    // rejected.
     cluster.send_replace(log.cluster_id());
     let last = log.last_log_id();
     let recovered = recover(writer, loaded, &mut log).await;
@@ -139,8 +142,8 @@ async fn open(
     let raft = raft.await.map_err(log_error)?;
     // A server that may be missing entries must not stand for election.
     raft.runtime_config().elect(vote_guard.is_complete());
-    // openraft reports the log only once it runs. Wait for that, or a caller would see no servers
-    // right after the start.
+    // openraft's metrics show the stored log only once openraft is running. Wait for that, or the
+    // status would list no servers right after the start.
     if let Some(last) = last {
         let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
         let progress = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
@@ -165,8 +168,8 @@ async fn open(
     };
     observe::start(&core, progress, metrics);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
-    // Just before it stopped, this server may have promised a leader not to vote for another during
-    // the lease.
+    // Just before it last stopped, this server may have promised a leader not to vote for another
+    // candidate until the lease expires.
     let promised = log.has_vote_or_entries();
     let node = Node {
         reads: reads::ReadQueues::start(&core),

@@ -33,7 +33,8 @@ impl Storage {
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
         let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
         let fresh = log.owner().is_none() && !log.has_vote_or_entries();
-        // Write the marker before the owner. Once there is an owner, the log no longer looks fresh.
+        // The vote guard writes its marker file before the owner is recorded. Once the log has an
+        // owner, it no longer looks fresh, so a crash in the other order would lose the marker.
         let vote_guard = VoteGuard::open(config.directory.as_deref(), fresh).map_err(log_error)?;
         claim_ownership(&log, &config).await?;
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);

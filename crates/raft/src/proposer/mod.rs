@@ -1,5 +1,5 @@
-//! Queues commands, with limits, and passes them to the leader in batches: into the local log, or
-//! in one message to another server.
+//! Queues commands, within limits, and passes them to the leader in batches. On the leader, a batch
+//! is appended to the local log. A follower forwards it to the leader.
 //!
 //! **Invariant**: a command is retried only if it cannot have been committed.
 
@@ -72,12 +72,14 @@ struct ProposerMetrics {
 #[derive(Debug)]
 struct QueuedCommand {
     command: Bytes,
-    /// Shared with the caller, which holds it across retries.
+    /// The command's share of the backlog quota. The caller also holds it, so that it lasts across
+    /// retries.
     reservation: Arc<Reservation>,
     caller: Caller,
 }
 
-/// A caller waiting for an outcome. It gets a result even if this is dropped.
+/// A caller waiting for an outcome. If this value is dropped without a response, the caller is sent
+/// an error.
 #[derive(Debug)]
 struct Caller {
     responder: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
@@ -137,8 +139,8 @@ impl ForwardInbox {
         let count = commands.len();
         let (responder, outcomes) = oneshot::channel();
         let bytes: usize = commands.iter().map(Bytes::len).sum();
-        // A full backlog is reported like a full disk: nothing was applied, so the follower
-        // retries.
+        // A full backlog is reported like a full disk. In both cases nothing was applied, so the
+        // follower retries.
         let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
             return vec![Err(SubmitError::DiskFull); count];
         };
@@ -156,7 +158,7 @@ impl ForwardInbox {
     }
 }
 
-/// Spawns the queue's task on openraft's thread, with which it ends.
+/// Spawns the task that drains the queues. It runs on openraft's thread and ends with it.
 pub(super) fn start(
     limits: &QueueLimits,
     core: Core,
@@ -212,7 +214,8 @@ impl Proposer {
     /// hold timeout.
     ///
     /// # Errors
-    /// [`ProposeError`]. The command may have changed state only after `Deadline`.
+    /// [`ProposeError`]. After `Deadline`, the command may have been applied. After any other
+    /// error, it was not.
     pub(super) async fn propose(
         &self,
         context: &RequestContext,
@@ -242,14 +245,16 @@ impl Proposer {
                 .await?
             {
                 Ok(outcome) => return Ok(outcome),
-                // It may be in the log, so a retry could apply it twice.
+                // The command may be in the log, so a retry could apply it twice.
                 Err(SubmitError::Unknown) => return Err(self.timed_out(limit)),
                 Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
-                // This server cannot follow a new leader, so send the caller elsewhere immediately.
+                // With a full disk this server cannot follow a new leader, so fail immediately and
+                // let the caller try another server.
                 Err(SubmitError::NotLeader) if self.core.is_disk_full() => {
                     return Err(ProposeError::DiskFull);
                 }
-                // A leader's own command must not wait for, or go to, another leader.
+                // A leader-only command is valid only while this server leads, so it must not wait
+                // for another leader. Other commands wait until the hold timeout.
                 Err(SubmitError::NotLeader)
                     if context.leader_only || clock::now() >= hold_until =>
                 {
@@ -267,7 +272,8 @@ impl Proposer {
         }
     }
 
-    /// Makes one attempt through the queue.
+    /// Queues the command once and waits for the result. The outer error means that the command
+    /// could not be queued.
     async fn try_once(
         &self,
         context: &RequestContext,

@@ -13,7 +13,8 @@ use crate::types::{LogId, Peer, ServerId, SnapshotMeta, StoredMembership, Types}
 
 const MAGIC: [u8; 8] = *b"hrldsnap";
 const FORMAT: u16 = 1;
-/// Enough for thousands of servers. The length is checked before anything is allocated.
+/// Maximum size of the header's body, which is enough for thousands of servers. The length is
+/// checked before anything is allocated.
 const MAX_BODY_BYTES: u32 = 1 << 20;
 
 /// Failure to read the header. The snapshot is unusable.
@@ -58,7 +59,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
         return Err(HeaderError::Corrupt("wrong magic number"));
     }
     let format = fields.u16()?;
-    // Before the checksum, whose position another format may change.
+    // Check the format before the checksum, since another format may store the checksum elsewhere.
     if format != FORMAT {
         return Err(HeaderError::Format(format));
     }
@@ -66,7 +67,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     if length > MAX_BODY_BYTES {
         return Err(HeaderError::Corrupt("its length exceeds the limit"));
     }
-    // Grows with the bytes actually read, since the length is not verified yet.
+    // The buffer grows with the bytes actually read, since the length is not verified yet.
     let mut body = Vec::new();
     let read = input.take(u64::from(length)).read_to_end(&mut body)?;
     if read as u64 != u64::from(length) {

@@ -1,7 +1,8 @@
 //! Snapshot files: written locally, sent to other servers, and received from them.
 //!
-//! This module owns the files and their lifetime. `header` records the log position and membership
-//! of a snapshot, and the rest of the file is the store's (`store::snapshot`).
+//! This module owns the files and their lifetime. A file starts with a `header`, which records the
+//! log position and the membership. The rest of the file is the state, in the format of
+//! `store::snapshot`.
 //!
 //! **Invariant**: a file gets a snapshot's name only once it is complete and synced.
 
@@ -131,7 +132,7 @@ struct TempFile {
 impl TempFile {
     fn create(path: PathBuf) -> io::Result<Self> {
         let mut options = File::options();
-        // It holds the same data as the log, so it is as private.
+        // The snapshot holds the same data as the log, so only the owner may read it.
         options.write(true).create(true).truncate(true).mode(0o600);
         Ok(Self {
             file: options.open(&path)?,

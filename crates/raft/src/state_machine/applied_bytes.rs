@@ -1,19 +1,21 @@
-//! Tracks the bytes applied, and at which log indexes. Snapshots and log retention go by bytes as
-//! well as by entries, since one entry can be several megabytes.
+//! Tracks how many bytes of commands have been applied, and at which log indexes. Snapshots and log
+//! retention depend on bytes as well as on the number of entries, since one entry can be several
+//! megabytes.
 
 use std::collections::VecDeque;
 
 use herald_types::Index;
 
-/// Bytes of commands that trigger the next snapshot, which is also the most that the log retains
-/// after one.
+/// Bytes of commands that trigger the next snapshot. The log also retains about this many bytes
+/// after a snapshot.
 const COMPACTION_BYTES: u64 = 64 << 20;
 
 /// The bytes applied since this server started.
 #[derive(Debug)]
 pub(crate) struct AppliedBytes {
-    /// The snapshot and retention threshold in bytes. `step` is the distance between two marks.
+    /// The number of bytes that triggers a snapshot, and that the log retains.
     threshold: u64,
+    /// The minimum number of bytes between two entries of `marks`.
     step: u64,
     total: u64,
     /// The total when the last snapshot was taken.
@@ -48,7 +50,7 @@ impl AppliedBytes {
             return false;
         }
         self.marks.push_back((index, self.total));
-        // Keep the newest mark that has at least the threshold after it.
+        // Drop old marks, but keep the newest mark that is followed by at least `threshold` bytes.
         while let Some((_, second)) = self.marks.get(1)
             && self.total - second >= self.threshold
         {
@@ -67,8 +69,8 @@ impl AppliedBytes {
         self.total - self.at_snapshot >= self.threshold
     }
 
-    /// Returns the index up to which the log can be purged while retaining enough for briefly
-    /// absent servers.
+    /// Returns the index up to which the log can be purged. Enough entries remain after it for a
+    /// server that was briefly offline to catch up without a snapshot.
     pub(crate) fn purge_index(&self) -> Option<Index> {
         let (index, total) = self.marks.front()?;
         (self.total - total >= self.threshold).then_some(*index)

@@ -5,7 +5,8 @@
 //! tasks. Only the log and the snapshots are durable. The state itself is in memory, so on startup
 //! `recovery` loads the latest snapshot and applies the log after it.
 //!
-//! **Invariant**: a batch is published atomically, then its index, then its outcomes.
+//! **Invariant**: the changes of a batch are published atomically. The applied index is published
+//! after the changes, and the outcomes are returned to the callers last.
 //! **Invariant**: an entry that cannot be applied stops Raft on this server, with nothing of its
 //! batch published. Reads continue.
 
@@ -49,7 +50,8 @@ const MAX_BATCH_LENGTH: usize = 512;
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay between retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Maximum delay on a full disk, where each attempt takes space that the log needs.
+/// Maximum delay between retries while the disk is full. It is longer, because each attempt uses
+/// disk space that the log needs.
 const MAX_DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The progress and the metrics of the state machine.
@@ -105,8 +107,9 @@ impl ApplyProgress {
         }
     }
 
-    /// Locks the tracker of applied bytes. Check it again at every notification, since openraft
-    /// ignores a snapshot request while it is taking one.
+    /// Locks the tracker of applied bytes. Callers must check it again at every `compaction_check`
+    /// notification, since openraft ignores a request for a snapshot while it is already taking
+    /// one.
     pub(super) fn applied_bytes(&self) -> MutexGuard<'_, AppliedBytes> {
         lock(&self.applied_bytes)
     }
@@ -175,8 +178,8 @@ impl StateMachine {
             responders.push(responder);
         }
         let outcomes = self.thread.apply(committed).await?;
-        // Advance only after the batch is applied, so that a snapshot never claims more than it
-        // has.
+        // Advance the position only after the batch is applied, so that a snapshot's metadata never
+        // names an entry that its state lacks.
         self.applied = last;
         if let Some(membership) = membership {
             self.membership = membership;
@@ -220,7 +223,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),
             },
-            // Matches `applied`, since nothing is applied while this runs.
+            // The state matches `self.applied`, since no entry is applied while this method runs.
             state: self.thread.state().await,
             snapshots: self.snapshots.clone(),
             progress: self.progress.clone(),
@@ -235,7 +238,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let (snapshots, expected) = (self.snapshots.clone(), meta.clone());
         let image = snapshot.clone();
         let load = move || {
-            // The handler has usually read it already, to verify it.
+            // The request handler has usually read the snapshot already, to verify it.
             let (meta, state) = match snapshots.take_verified(&expected) {
                 Some(LoadedSnapshot { meta, state }) => (meta, state),
                 None => image.read().map_err(|error| match error {
@@ -300,7 +303,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             self.snapshots.clone(),
             self.progress.clone(),
         );
-        // Slightly inexact: the few bytes applied since the state was captured count as covered.
+        // This is slightly inexact: the few bytes applied since the state was captured are counted
+        // as part of the snapshot.
         progress.applied_bytes().begin_snapshot();
         let build = move || {
             let start = clock::monotonic();
@@ -317,13 +321,13 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             let meta = meta.clone();
             Ok::<_, io::Error>(SnapshotOf::<Types, SnapshotImage> { meta, snapshot })
         };
-        // The log has everything that the snapshot would, so no failure is fatal.
+        // The log still has everything that the snapshot would contain, so no failure is fatal.
         retry(&self.progress, |_| false, build).await
     }
 }
 
-/// Retries blocking `work` until it succeeds or its error `is_fatal`, because any error returned
-/// stops openraft permanently.
+/// Runs blocking `work`, retrying until it succeeds or `is_fatal` returns true for its error. Any
+/// error that is returned to openraft stops it permanently.
 async fn retry<T: Send + 'static>(
     progress: &ApplyProgress,
     is_fatal: fn(&io::Error) -> bool,

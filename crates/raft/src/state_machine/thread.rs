@@ -127,7 +127,8 @@ impl Applier {
         self.progress.commands.inc_by(outcomes.len() as u64);
         let seconds = start.elapsed().as_secs_f64();
         self.progress.apply_seconds.observe(seconds);
-        // Also for entries without a command, since a read index may point at one.
+        // Publish the index even if the last entry has no command, since a read may be waiting for
+        // that index.
         if let Some(last) = last {
             self.progress.applied.send_replace(last);
         }
@@ -139,7 +140,8 @@ impl Applier {
     }
 
     fn install(&mut self, index: Index, state: State) -> io::Result<()> {
-        // The indexes are equal if there was no command in between, and then so are the states.
+        // If no command lies between the current state and the snapshot, their applied indexes are
+        // equal. The states are then equal too, and there is nothing to install.
         if state.applied() > self.writer.applied() {
             let installed = self.writer.install(state);
             installed.map_err(|corrupt| fatal_error(corrupt.to_string()))?;

@@ -17,8 +17,8 @@ use herald_base::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 /// Bytes read at a time.
 const CHUNK_BYTES: usize = 4_096;
 
-/// Maximum wait for memory. Breaks the deadlock in which several streams each hold some and wait
-/// for more.
+/// Maximum wait for memory from the budget. It breaks the deadlock in which several streams each
+/// hold part of the budget and wait for more.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a header, which holds a method name and a sequence number.
@@ -163,7 +163,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
     /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
         let reserved = self.reservation.as_ref().map_or(0, Reservation::units);
-        // The first read is free, so that small requests do not wait for large ones.
+        // The first read is not charged to the budget, so that small requests do not wait for large
+        // ones.
         if self.buffer.len() >= (reserved + 1) * CHUNK_BYTES {
             let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one());
             let chunk = chunk.await.map_err(|_| FrameError::Memory)?;

@@ -43,7 +43,8 @@ const MAX_STREAMS: usize = 65_536;
 const MAX_STREAMS_PER_PEER: usize = 16_384;
 /// Maximum unread bytes across the streams of one mux.
 const MAX_UNREAD_BYTES: usize = 2 << 20;
-/// Idle time after which an agent is pinged. Agents ping after 30 s, so normally only they do.
+/// Idle time after which the server pings an agent. Agents send their own ping after 30 s, so the
+/// server normally sends none.
 const PING_INTERVAL: Duration = Duration::from_secs(35);
 
 /// How many disconnect events a subscriber may lag behind.
@@ -58,16 +59,17 @@ keys! {
         /// Maximum number of connections in total.
         max_connections: usize = MAX_CONNECTIONS,
         /// Maximum number of connections to the server port from one address. With 0, only the
-        /// limit on all connections applies. Many agents may share an address, as the containers on
-        /// a host do.
+        /// limit on the total number of connections applies. Many agents may share an address, for
+        /// example the containers on one host.
         max_conns_per_client: usize = 1_000
             => connection_limit("limits.rpc_max_conns_per_client", MAX_CONNECTIONS)
                 .reloads().shown("RPCMaxConnsPerClient"),
-        /// How long a server waits for the first byte of a connection, including its TLS handshake.
+        /// How long a server waits for a new connection to send its first byte, including the time
+        /// for a TLS handshake.
         handshake_timeout: Duration = Duration::from_secs(5)
             => duration_within("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
                 .shown_as("RPCHandshakeTimeout", as_go_duration),
-        /// Maximum streams per mux. Each blocking query from an agent uses one.
+        /// Maximum streams per yamux session. Each blocking query from an agent uses one stream.
         max_streams: usize = 4_096,
         /// Maximum size of a request, in bytes.
         max_request_bytes: usize = 4 * 1_024 * 1_024,
@@ -95,10 +97,10 @@ pub enum StartError {
     },
 }
 
-/// The handlers that the protocol byte selects between.
+/// The handlers of inbound connections. The first byte of a connection selects one of them.
 #[derive(Clone)]
 pub struct Handlers {
-    /// Handles RPCs, muxes and snapshots.
+    /// Handles RPCs, with or without multiplexing, and snapshot requests.
     pub service: Arc<dyn Service>,
     /// Handles Raft between herald servers. If `None`, such connections are closed.
     pub raft: Option<Arc<dyn ConnectionHandler>>,
@@ -132,8 +134,8 @@ impl Listener {
         })
     }
 
-    /// Subscribes to the addresses of peers whose mux or server connection closes. The agent at
-    /// such an address may be down.
+    /// Subscribes to disconnects. The receiver gets the peer's address whenever a yamux session or
+    /// a Raft connection closes, which suggests that the agent at that address is down.
     pub fn subscribe_disconnects(&self) -> broadcast::Receiver<IpAddr> {
         self.disconnects.subscribe()
     }
@@ -143,8 +145,8 @@ impl Listener {
         self.address
     }
 
-    /// Returns a handle to the per-address connection limit. A stored value applies to new
-    /// connections.
+    /// Returns a handle to the per-address connection limit. Storing a value in it changes the
+    /// limit for new connections.
     pub fn max_conns_per_client(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.max_conns_per_client)
     }

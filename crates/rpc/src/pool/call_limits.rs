@@ -1,4 +1,4 @@
-//! Limits the number of concurrent calls of one kind to each server.
+//! Limits the number of concurrent calls from one pool to each server.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

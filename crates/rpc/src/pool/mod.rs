@@ -1,12 +1,12 @@
-//! The RPC client's connection pool: one mux per server, with reusable streams.
+//! The RPC client's connection pool: one yamux session (a mux) per server, with reusable streams.
 //!
 //! The pool owns the connections and their streams. [`Rotation`](super::Rotation) decides which
 //! server to call.
 //!
 //! **Invariant**: a stream is reused only after a successful call. After any other outcome it is
 //! discarded.
-//! **Invariant**: nothing is sent on a stream until a whole request is ready, because older servers
-//! wait for the first bytes of each stream in turn.
+//! **Invariant**: nothing is sent on a stream until a whole request is ready. Older Consul servers
+//! wait for the first bytes of each stream in turn, so an empty stream would block the others.
 //! **Invariant**: there is at most one dial in flight per server. Concurrent callers share its
 //! result.
 
@@ -42,8 +42,8 @@ use super::dial::{self, dial_from};
 use super::protocol;
 use super::yamux::{Opener, Settings, Stream};
 
-/// Maximum bytes of partly read responses, across all muxes. A key listing can be as large as the
-/// store.
+/// Maximum bytes of partly read responses, across all muxes. The limit is high because a listing of
+/// KV keys can be as large as the whole store.
 const MAX_RESPONSE_MEMORY: usize = 2 << 30;
 
 /// Limits and timeouts of a pool.
@@ -69,11 +69,11 @@ pub struct PoolConfig {
     pub tls: Option<Tls>,
     /// Local address to connect from (`bind_addr`). The default, `None`, lets the OS choose.
     pub source: Option<IpAddr>,
-    /// When an idle server is pinged, and when it is considered dead.
+    /// The yamux settings, which say when an idle server is pinged and when it is considered dead.
     pub mux: Settings,
 }
 
-/// Why a call failed. The messages match Consul's, which clients know.
+/// Why a call failed. The messages match Consul's, because clients recognise them.
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum CallError {
@@ -172,8 +172,8 @@ impl Pool {
         self.inner.config.max_streams
     }
 
-    /// Returns a pool that shares the muxes but has its own limit on concurrent calls per server,
-    /// so that its calls never make other calls wait.
+    /// Returns a pool that shares this pool's muxes but has its own limit on concurrent calls per
+    /// server. Calls through one pool therefore never wait for the permits of the other.
     #[must_use]
     pub fn with_separate_limit(&self, max_streams: usize) -> Self {
         Self {
@@ -251,8 +251,8 @@ impl Inner {
             () = server.evicted.cancelled() => return Err(CallError::Broken(evicted_error())),
         };
         if let Err(CallError::Remote(_)) = &result {
-            // Close the stream cleanly, as Consul agents do. If that times out, dropping it resets
-            // it.
+            // Close the stream cleanly, as Consul agents do. If the shutdown times out, the stream
+            // is reset when it is dropped.
             drop(timeout_at(deadline, checkout.stream.stream().shutdown()).await);
         }
         // After an error the stream may hold half a response, so it is dropped, not reused.

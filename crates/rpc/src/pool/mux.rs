@@ -1,4 +1,4 @@
-//! A pooled mux: its idle streams, and the exchange of one call.
+//! A yamux session (a mux) in the pool: keeps its idle streams, and sends calls over them.
 
 use std::io;
 use std::pin::pin;
@@ -83,7 +83,8 @@ impl Mux {
 
     /// Retains a stream for reuse after a successful call, unless too many are idle already.
     pub(super) fn recycle(&self, mut stream: ValueReader<Stream>, max_idle: usize) {
-        // Polling also releases the memory that the response reserved.
+        // Besides checking the stream, `is_reusable` releases the memory that the response
+        // reserved.
         if !is_reusable(&mut stream) {
             return;
         }
@@ -189,7 +190,7 @@ fn is_reusable(stream: &mut ValueReader<Stream>) -> bool {
     readable.as_mut().poll(&mut context).is_pending()
 }
 
-/// Converts an error to the wording that Consul clients know.
+/// Converts an error to Consul's wording, which clients recognise.
 fn to_consul_error(error: FrameError) -> io::Error {
     match error {
         FrameError::Io(error) => match error.kind() {

@@ -1,7 +1,8 @@
 //! Detects within two seconds that a server has become unresponsive while calls are waiting for it.
 //!
-//! A mux pings only after 30 s of silence, which keeps idle agents cheap. Gossip does not help
-//! either, since it may still reach a server whose RPC port is cut off.
+//! The yamux keepalive is too slow for this: it pings only after 30 s of silence, so that idle
+//! agents cause little traffic. Gossip does not help either, since it may still reach a server
+//! whose RPC port is cut off.
 //!
 //! **Invariant**: a server gets at most one ping per second, however many calls are waiting for it.
 
@@ -28,15 +29,15 @@ pub(super) struct Probe {
 }
 
 impl Pool {
-    /// Waits until the server at `address` misses a ping. Sends none during the first second.
+    /// Waits until the server at `address` misses a ping. No ping is sent during the first second.
     pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
         if self.inner.config.mux.ping_interval <= INTERVAL {
-            // The mux detects this itself, and is not misled by a ping that is queued on a slow
-            // link.
+            // The yamux keepalive is fast enough with this setting. It is also more accurate, since
+            // it is not misled by a ping that is queued on a slow link.
             return std::future::pending().await;
         }
         let started = clock::now();
-        // Calls that complete quickly cost no ping.
+        // Wait first, so that calls that complete quickly cause no ping.
         sleep(INTERVAL).await;
         let server = self.inner.server_state(address);
         let mut probe = server.probe.lock().await;
@@ -44,7 +45,7 @@ impl Pool {
         while probe.last_missed.is_none_or(|missed| missed < started) {
             sleep_until(probe.last_sent.map_or(started, |sent| sent + INTERVAL)).await;
             let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;
-            // Use a separate permit, since the waiting calls may hold all of the pool's.
+            // Use a separate permit, since the waiting calls may hold all the permits of the pool.
             let permits = Arc::new(Semaphore::new(1));
             let ping = self
                 .inner

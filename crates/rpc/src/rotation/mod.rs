@@ -32,7 +32,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_micros(437_500);
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(500);
 /// The error message of a server that knows no leader.
 const NO_LEADER: &str = "No cluster leader";
-/// Minimum interval between returns to the preferred order. Jitter adds up to half as much again.
+/// Minimum interval at which the servers are put back in their preferred order. Jitter lengthens
+/// the interval by up to 50%.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
 /// Timeout for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +44,8 @@ const PARTITION_PING_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub struct Rotation {
     servers: Mutex<Order>,
-    /// Set when a server becomes unresponsive, until one answers [`Caller::ensure_reachable`].
+    /// Set when a server becomes unresponsive. Cleared when any server answers a ping from
+    /// [`Caller::ensure_reachable`].
     maybe_partitioned: AtomicBool,
 }
 
@@ -51,9 +53,10 @@ pub struct Rotation {
 #[derive(Debug, Default)]
 struct Order {
     current: Vec<SocketAddr>,
-    /// The order in the absence of failures. It is random, to spread agents over the servers, and
-    /// stable, so that an agent needs only one mux.
+    /// The order in the absence of failures. It is random, to spread agents over the servers. It is
+    /// also stable, so that an agent needs a connection to only one server.
     preferred: Vec<SocketAddr>,
+    /// Whether the first server has changed since `Rotation::take_first_changed` was last called.
     first_changed: bool,
 }
 
@@ -125,7 +128,8 @@ impl Rotation {
         }
     }
 
-    /// Returns whether a failure or a restore has changed the first server, and clears that flag.
+    /// Returns whether a failure or `Rotation::restore` has changed the first server since the last
+    /// call of this method.
     pub fn take_first_changed(&self) -> bool {
         std::mem::take(&mut self.lock().first_changed)
     }
@@ -139,7 +143,7 @@ impl Rotation {
         first_changed
     }
 
-    /// Locks the order, ignoring poisoning.
+    /// Locks the order of the servers.
     fn lock(&self) -> MutexGuard<'_, Order> {
         self.servers.lock()
     }
@@ -161,9 +165,10 @@ pub enum CallerError {
 pub enum RotatePolicy {
     /// Every error.
     AnyError,
-    /// Every error except a rejection, which another server would repeat.
+    /// Every error except a server's rejection of the call, since another server would reject it
+    /// too.
     ExceptRejections,
-    /// Only connection errors, for calls that the server merely relays.
+    /// Only connection errors. This is for calls that the server merely forwards to another server.
     ConnectionErrors,
 }
 
@@ -199,9 +204,11 @@ impl Caller {
         }
     }
 
-    /// Returns a caller for blocking queries that must not miss a change, with the same concurrency
-    /// limit. Its calls fail within 2 s of their server becoming unresponsive, and their 7 s wait
-    /// for a leader starts only when a server first reports having none.
+    /// Returns a caller for blocking queries that must not miss a change. It shares this caller's
+    /// concurrency limit.
+    ///
+    /// Its calls fail within 2 s of their server becoming unresponsive. Their 7 s wait for a leader
+    /// starts when a server first reports that it has no leader, not when the call starts.
     #[must_use]
     pub fn blocking(&self) -> Self {
         Self {
@@ -218,7 +225,8 @@ impl Caller {
             loop {
                 let jitter = RESTORE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
                 tokio::time::sleep(RESTORE_INTERVAL + jitter).await;
-                // With the same first server there is nothing to check, and idle agents stay quiet.
+                // If the first server did not change, there is nothing to check, so an idle agent
+                // sends nothing.
                 if !caller.rotation.restore() {
                     continue;
                 }
@@ -259,10 +267,11 @@ impl Caller {
     ) -> Result<Vec<u8>, CallerError> {
         let started = clock::now();
         let last_attempt = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
-        // A blocking query may run for minutes before the leader is lost, so its wait starts later.
+        // A blocking query may run for minutes before the leader is lost, so its wait for a leader
+        // starts only at the first `No cluster leader` error.
         let mut waiting_since = (!self.is_blocking).then_some(started);
-        // Other calls also advance the rotation, so counting attempts could skip the only live
-        // server.
+        // Remember which servers have failed. Other calls also advance the rotation, so merely
+        // counting attempts could skip the only live server.
         let mut unreachable = Vec::new();
         let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
         loop {
@@ -287,18 +296,18 @@ impl Caller {
             }
             let now = clock::now();
             match &error {
-                // A server that relays the call has already waited for a leader.
+                // A server that forwards the call has already waited for a leader.
                 CallError::Remote(_) if self.policy == RotatePolicy::ConnectionErrors => {
                     return Err(error.into());
                 }
                 CallError::Remote(message) if message.contains(NO_LEADER) => {
-                    // No server holds a call this long without a leader, so it had one meanwhile.
-                    // Restart the wait.
+                    // A server without a leader would have failed the call sooner, so there was a
+                    // leader during this attempt. Restart the wait.
                     waiting_since.take_if(|_| self.is_blocking && now > sent + 2 * LEADER_WAIT);
                     let wait_deadline =
                         last_attempt.min(*waiting_since.get_or_insert(now) + LEADER_WAIT);
-                    // A dead leader refuses the connection in every round, which must not end the
-                    // wait.
+                    // Try the unreachable servers again. Otherwise a dead leader, which refuses the
+                    // connection in every round, could end the wait early.
                     unreachable.clear();
                     let Some(delay) = retry_delay(now, wait_deadline, rand::rng().random()) else {
                         return Err(error.into());
@@ -356,7 +365,7 @@ impl Caller {
     /// Pings the first server and returns whether it responded. If it did not, rotates to the next.
     async fn ping(&self) -> bool {
         let Some(server) = self.rotation.first() else {
-            // There is no server to rotate to, so signal the caller to stop.
+            // There is no server to rotate to. Returning `true` ends the rebalancer's loop.
             return true;
         };
         let deadline = clock::now() + PING_TIMEOUT;
@@ -371,8 +380,8 @@ impl Caller {
     }
 }
 
-/// Returns the delay before the next retry, as a fraction (0 to 1) of the maximum, or `None` if it
-/// would outlast the wait for a leader.
+/// Returns the delay before the next retry, which is `fraction` (0 to 1) of `MAX_RETRY_DELAY`.
+/// Returns `None` if the delay would not end before `wait_deadline`.
 fn retry_delay(now: Instant, wait_deadline: Instant, fraction: f64) -> Option<Duration> {
     let delay = MAX_RETRY_DELAY.mul_f64(fraction);
     (now + delay < wait_deadline).then_some(delay)

@@ -19,7 +19,7 @@ impl ByteCounter {
     }
 }
 
-/// A FIFO of bytes. Its user enforces any size limit.
+/// A FIFO of bytes. It has no size limit of its own: the caller must enforce one.
 #[derive(Debug)]
 pub(super) struct ByteQueue {
     queue: VecDeque<u8>,
@@ -56,7 +56,8 @@ impl ByteQueue {
         self.counter.0.fetch_add(bytes.len(), Ordering::Relaxed);
     }
 
-    /// Moves at most `limit` bytes to `sink`, in at most two parts.
+    /// Removes at most `limit` bytes and passes them to `sink`, in at most two slices. Returns the
+    /// number of bytes removed.
     pub(super) fn take(&mut self, limit: usize, mut sink: impl FnMut(&[u8])) -> usize {
         let taken = limit.min(self.queue.len());
         let mut remaining = taken;

@@ -1,4 +1,4 @@
-//! Control frames, which belong to no open stream.
+//! Control frames: the frames that do not belong to any open stream.
 
 use super::frame::{Flags, Header, Kind};
 

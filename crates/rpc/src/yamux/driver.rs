@@ -1,7 +1,7 @@
 //! Drives the connection of a mux: one future reads, writes and runs the timers.
 //!
-//! **Invariant**: blocked writes do not block reading, except that reading pauses for a peer that
-//! keeps requesting control frames without reading them.
+//! **Invariant**: a blocked write does not block reading. The exception is a peer that keeps
+//! triggering control frames, such as pongs, without reading them: reading then pauses.
 //! **Invariant**: an idle mux holds no buffer.
 
 use std::future::poll_fn;
@@ -34,8 +34,9 @@ pub(super) struct Driver<C> {
     connection: C,
     shared: Arc<Shared>,
     parser: FrameParser,
-    /// Frames being written, and how many of their bytes have been.
+    /// The encoded frames that are being written.
     out: Vec<u8>,
+    /// The number of bytes of `out` that have already been written.
     written: usize,
     /// The connection may still be buffering bytes.
     unflushed: bool,

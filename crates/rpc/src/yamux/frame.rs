@@ -16,11 +16,11 @@ pub(super) struct Violation(pub(super) &'static str);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub(super) enum Kind {
-    /// A payload of that length follows.
+    /// The length is the size of the payload that follows.
     Data = 0,
-    /// The stream's window grows by that length.
+    /// The length is the number of bytes by which the stream's window grows.
     WindowUpdate = 1,
-    /// A ping or its response. The length is a token that pairs them.
+    /// A ping or its response. The length is a token that matches the response to its ping.
     Ping = 2,
     /// The sender accepts no more streams. The length is a reason code.
     GoAway = 3,

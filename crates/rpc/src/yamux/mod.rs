@@ -1,4 +1,5 @@
-//! An implementation of yamux, version 0: many streams over one connection.
+//! An implementation of yamux, version 0: many streams over one connection. Such a connection is
+//! called a mux here, and a session in the specification.
 //!
 //! `frame` defines the header and `receive` parses incoming bytes. `state` and `stream_state`
 //! implement the protocol for a mux and for one stream, without I/O. `driver` owns the connection,
@@ -53,7 +54,7 @@ pub struct Settings {
     /// MiB, the windows of 256 streams.
     #[default(64 << 20)]
     pub max_unread_bytes: usize,
-    /// Counts the streams that were reset for exceeding that limit.
+    /// Counts the streams that were reset for exceeding `max_unread_bytes`.
     pub overflows: Counter,
     /// Idle time after which the peer is pinged. Default 30 s.
     #[default(Duration::from_secs(30))]
@@ -65,7 +66,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Applies these limits to `state`.
+    /// Applies the limit on unread bytes to `state`.
     fn apply_to(&self, state: MuxState) -> MuxState {
         state.with_max_unread(self.max_unread_bytes, self.overflows.clone())
     }

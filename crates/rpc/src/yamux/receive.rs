@@ -74,7 +74,8 @@ impl FrameParser {
     fn feed_body<'a>(&mut self, body: Body, bytes: &'a [u8], state: &mut MuxState) -> &'a [u8] {
         let remaining = usize::try_from(body.remaining).unwrap_or(usize::MAX);
         let (bytes, rest) = bytes.split_at(remaining.min(bytes.len()));
-        // Without a stream the payload is skipped, but still counted to find the next frame.
+        // A payload that has no stream is discarded. Its bytes are still counted, to find the start
+        // of the next frame.
         if let Some(stream) = body.stream {
             state.deliver(stream, bytes);
         }

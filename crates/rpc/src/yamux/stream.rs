@@ -15,8 +15,8 @@ use super::stream_state::StreamState;
 /// A yamux stream. Reads return EOF after the peer's FIN. Shutting down sends FIN, and dropping the
 /// stream before that resets it.
 ///
-/// Written bytes are sent without a flush. Flush and shutdown wait until the peer's window has
-/// admitted all of them. One task may read while another writes.
+/// Written bytes are sent even without a flush. Flush and shutdown wait until all written bytes
+/// have fitted into the peer's receive window. One task may read while another writes.
 #[derive(Debug)]
 pub struct Stream {
     shared: Arc<Shared>,

@@ -1,7 +1,8 @@
 //! The state of one stream: its windows, its buffers, and the phase of each half.
 //!
-//! **Invariant**: unread bytes, bytes that the peer may still send, and bytes read but not yet
-//! granted back add up to one window.
+//! **Invariant**: these three always add up to one receive window: the unread bytes, the bytes that
+//! the peer may still send, and the bytes that have been read but not yet returned to the peer in a
+//! window update.
 
 use std::io;
 use std::task::{Context, Poll, Waker};
@@ -81,7 +82,7 @@ pub(super) struct StreamState {
     unsent: ByteQueue,
     /// Bytes that the peer may still send.
     recv_window: u32,
-    /// Bytes read but not yet granted back in a window update.
+    /// Bytes that have been read, but not yet returned to the peer in a window update.
     consumed: u32,
     /// Bytes that we may still send.
     send_window: u32,
@@ -141,7 +142,7 @@ impl StreamState {
 
     /// Returns whether enough has been read to send a window update.
     fn needs_window_update(&self) -> bool {
-        // Wait for half a window, so that small reads do not each cost a frame.
+        // Wait for half a window, so that small reads do not each cause a frame.
         self.has_handle && self.consumed >= WINDOW / 2 && !self.peer_finished
     }
 
@@ -189,8 +190,8 @@ impl StreamState {
         Ok(self.reset == Reset::No)
     }
 
-    /// Buffers payload bytes. If that would exceed the mux's limit on unread bytes, resets the
-    /// stream instead and returns `false`.
+    /// Buffers payload bytes and returns `true`. If the bytes would exceed the mux's limit on
+    /// unread bytes, resets the stream instead and returns `false`.
     pub(super) fn deliver(
         &mut self,
         bytes: &[u8],
@@ -344,8 +345,8 @@ impl StreamState {
             SendPhase::Open => {
                 self.check_writable(mux_closed)?;
                 if self.opening == OpenPhase::SynPending && self.unsent.is_empty() {
-                    // The peer does not know this stream, and should not: Consul servers mishandle
-                    // streams that carry no data.
+                    // Nothing has been sent, so the peer does not know this stream. Close it
+                    // locally, because Consul servers mishandle streams that carry no data.
                     self.sending = SendPhase::Finished;
                     self.peer_finished = true;
                     return Poll::Ready(Ok(()));

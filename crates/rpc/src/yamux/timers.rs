@@ -61,7 +61,8 @@ impl Timers {
         self.write_deadline = None;
     }
 
-    /// Records data from the peer. It answers a ping in flight, or else postpones the next one.
+    /// Records that data arrived from the peer. If a ping is outstanding, the data counts as its
+    /// response. Otherwise the next ping is postponed.
     pub(super) fn on_data(&mut self) {
         if self.pong_deadline.take().is_none() {
             self.next_ping = deadline_after(clock::now(), self.settings.ping_interval);
@@ -95,13 +96,15 @@ impl Timers {
         if self.next_ping <= now {
             self.next_ping =
                 deadline_after(now, self.settings.ping_interval.max(MIN_PING_INTERVAL));
-            // An unanswered ping keeps its deadline, or a short interval would postpone it forever.
+            // An unanswered ping keeps its deadline. Otherwise a short ping interval would postpone
+            // the timeout forever.
             if self.pong_deadline.is_none() || !awaiting_pong() {
                 self.pong_deadline = Some(deadline_after(now, self.settings.peer_timeout));
             }
             return Poll::Ready(TimerEvent::Ping);
         }
-        // Only the deadline of an answered ping expired. Poll again to re-arm the timer.
+        // The deadline that expired belonged to a ping that has been answered. Poll again to re-arm
+        // the timer.
         cx.waker().wake_by_ref();
         Poll::Pending
     }

@@ -21,7 +21,7 @@ impl Catalog {
         owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
     }
 
-    /// Applies one operation. Names that exist in `published` keep their slots.
+    /// Applies one operation. Nodes and services that exist in `published` keep their DNS slots.
     ///
     /// # Errors
     /// `Rejected` if the operation is refused, which changes nothing. `Invariant` if the catalog is
@@ -129,6 +129,7 @@ fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check])
         && ids.into_iter().all(|id| host.check(id).is_none())
 }
 
+/// Decides what a registration does to its node.
 fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, CatalogError> {
     let node = &registration.node;
     let by_name = state.nodes.get(&node.name);
@@ -150,8 +151,9 @@ fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Catalo
     })
 }
 
-/// Checks that the machine with `id` may take the name of `owner`. It may if it is the owner
-/// itself, if the owner has no ID (unless this is a rename), or if the owner's agent is dead.
+/// Checks that the machine with `id` may take the name of `owner`. This is allowed if `id` is
+/// missing or is the owner's ID, or if the owner's agent is dead. It is also allowed if the owner
+/// has no ID, unless another node is being renamed to this name.
 fn validate_owner(
     owner: &NodeEntry,
     name: &NodeName,

@@ -1,9 +1,9 @@
-//! Builds a small catalog from the rows of a server's response, so that readers need not know where
-//! a catalog came from.
+//! Builds a small catalog, called a fragment, from the rows of a server's response. Code that reads
+//! a catalog then works the same way on a client agent as on a server.
 //!
-//! A fragment contains only what the rows say. A node that is merely mentioned has just a name. A
+//! A fragment contains only what the rows say. A node that has no row of its own has just a name. A
 //! check whose service has no row of its own is attached to a placeholder instance built from the
-//! check's service fields. The indexes that only DNS needs are omitted.
+//! check's service fields. The lookup tables that only DNS needs are omitted.
 //!
 //! **Invariant**: the number of entries is proportional to the rows; above `MAX_WEIGHT` no catalog
 //! is built.
@@ -133,8 +133,8 @@ impl Fragment {
         let row = self.nodes.entry(node.clone()).or_default();
         match (&check.service_id, owner) {
             (Some(id), Some(owner)) => {
-                // A placeholder never overwrites a real instance; a later `put_instance` replaces
-                // it.
+                // A placeholder never overwrites a real instance, but a later `put_instance`
+                // replaces the placeholder.
                 let known = row.instances.entry(id.clone());
                 known.or_insert_with(|| {
                     let mut service = Service::new(id.clone(), owner.name);
@@ -243,6 +243,7 @@ impl NodeRow {
     }
 }
 
+/// Adds an instance to the entry of its service, which is created if necessary.
 fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
     state.totals.count_instance(&instance.service, true);
     let name = &instance.service.name;

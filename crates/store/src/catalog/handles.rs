@@ -43,7 +43,8 @@ impl Writer {
         Arc::clone(&self.state().catalog)
     }
 
-    /// Sets or clears the owner of an address in a partial catalog.
+    /// Sets or clears the node or service that owns an address, for reverse lookups on a client
+    /// agent.
     pub fn set_owner(&mut self, ip: IpAddr, owner: Option<AddressOwner>) {
         self.shared.projection.set_owner(ip, owner);
     }

@@ -1,5 +1,6 @@
-//! The DNS read index: one slot per service and node, each holding an immutable view whose parts
-//! are ready to be copied into an answer.
+//! The index that DNS reads. It has one slot per service and node. A slot is a cell that holds the
+//! latest immutable view of its name, whose parts are ready to be copied into an answer. A slot is
+//! linked while the index maps its name to it.
 //!
 //! A DNS worker caches the `Arc<Slot>`s that it has looked up, so in the steady state a query takes
 //! one atomic load and no lock. An empty slot has been unlinked: drop it and look the name up
@@ -43,7 +44,8 @@ pub struct DnsIndex {
     pub(super) services: SlotMap<ServiceView>,
     pub(super) nodes: SlotMap<NodeView>,
     pub(super) state: ArcSwap<Catalog>,
-    /// Address owners on a client agent, whose partial catalog may not contain the true owner.
+    /// The owners of addresses, for reverse lookups on a client agent, whose partial catalog may
+    /// not contain the true owner. `None` on a server.
     owners: Option<ArcSwap<Owners>>,
 }
 
@@ -166,8 +168,8 @@ impl<V> SlotMap<V> {
         match self.0.try_get(lowercase) {
             TryResult::Present(slot) => Some(Arc::clone(&slot)),
             TryResult::Absent => None,
-            // The catalog can lag the slots by the batch being published, so a slot that is already
-            // empty belongs to a removed name.
+            // The catalog may not include the batch that is being published. If its slot is already
+            // empty, that batch has removed the name.
             TryResult::Locked => fallback().filter(|slot| slot.load().is_some()),
         }
     }

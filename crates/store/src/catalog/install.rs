@@ -1,10 +1,9 @@
 //! Replaces the published catalog as a whole, as when a snapshot is installed.
 //!
 //! This module computes the difference between two unrelated catalogs, which `publish` then
-//! applies. Unchanged entries keep their views, so only what differs is rebuilt.
+//! applies. Unchanged entries keep their DNS views, so only what differs is rebuilt.
 //!
-//! **Invariant**: a name that is in both catalogs keeps its slot, so a linked slot is never
-//! replaced.
+//! **Invariant**: a name that is in both catalogs keeps its slot, because DNS workers cache slots.
 
 use std::sync::Arc;
 
@@ -13,12 +12,11 @@ use super::instance::{CheckSummary, Instance, is_same_service};
 use super::state::{Catalog, NodeEntry};
 use super::yielder::Yielder;
 
-/// Prepares `new` to replace the published catalog `old`, reusing its slots and its unchanged
-/// views. Returns the changes that DNS may see.
+/// Prepares `new` to replace the published catalog `old`, reusing the slots and unchanged views of
+/// `old`. Returns the changes that affect DNS.
 pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
     let mut changes = Changes::default();
-    // Slots first: `changed_instances` compares node views by pointer, so they must be shared by
-    // then.
+    // Reuse slots and views first, because `changed_instances` compares node views by pointer.
     reuse_service_slots(old, new, &mut changes);
     reuse_node_slots(old, new, &mut changes);
     let mut yielder = Yielder::default();
@@ -46,7 +44,8 @@ fn reuse_service_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) 
         };
         let entry = Arc::make_mut(entry);
         entry.slot = Arc::clone(&old_entry.slot);
-        // The view holds the name as spelled, so a change of case marks it dirty with no instances.
+        // The view holds the name as spelled, so a change of case makes the service dirty even if
+        // no instance changed.
         if !entry.name.same_spelling(&old_entry.name) {
             changes
                 .dirty
@@ -79,8 +78,8 @@ fn reuse_node_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     }
 }
 
-/// Returns the instances of `node` that are missing from its `other` version, or that look
-/// different to DNS there.
+/// Returns the instances of `node` that are missing from `other`, which is another version of the
+/// same node, or whose DNS data differs there.
 fn changed_instances<'a>(
     node: Option<&'a Arc<NodeEntry>>,
     other: Option<&'a Arc<NodeEntry>>,

@@ -39,7 +39,8 @@ pub struct CheckEntry {
     pub create_index: Index,
     /// The index that last changed the check.
     pub modify_index: Index,
-    /// When the check entered its current status; unknown if that predates the history.
+    /// When the check entered its current status. Unknown if that was before the cluster kept a
+    /// history.
     pub since: Timestamp,
 }
 

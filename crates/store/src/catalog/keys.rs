@@ -6,11 +6,11 @@ use herald_types::{NodeName, ServiceName};
 /// [`Catalog::index_of`](super::Catalog::index_of).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WatchKey {
-    /// The nodes table: nodes added, changed, removed.
+    /// Any node that is added, changed or removed.
     Nodes,
-    /// The services table: any instance added, changed, removed; not checks.
+    /// Any service instance that is added, changed or removed, but not its checks.
     Services,
-    /// The checks table.
+    /// Any check that is added, changed or removed.
     Checks,
     /// One node and the services on it (`catalog/node`).
     NodeServices(NodeName),

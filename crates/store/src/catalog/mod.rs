@@ -1,6 +1,7 @@
 //! The catalog: nodes, service instances and checks, and their views for DNS (`index`).
 //!
-//! **Invariant**: no map guard leaves this module; lookups return `Arc`s of immutable views.
+//! **Invariant**: no lock guard of a concurrent map leaves this module; lookups return `Arc`s of
+//! immutable views.
 
 pub mod fragment;
 pub mod index;

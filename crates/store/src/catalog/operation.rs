@@ -22,7 +22,8 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Returns the operation's kind. Kinds count up from 1 and are never reused.
+    /// Returns the operation's kind, the number that identifies it in the log. Kinds are never
+    /// reused.
     pub fn kind(&self) -> u16 {
         match self {
             // A kind of its own, so that plain registrations stay readable by older servers.
@@ -40,7 +41,7 @@ impl Operation {
     const REGISTER_WITH_PASSTHROUGH: u16 = 4;
     const CHECK_OWNERSHIP: u16 = 5;
     const SET_UNREACHABLE: u16 = 6;
-    /// All kinds.
+    /// The kinds of all catalog operations.
     pub(crate) const KINDS: [u16; 5] = [
         1,
         2,

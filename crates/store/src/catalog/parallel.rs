@@ -6,7 +6,8 @@ use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, Builder};
 
-/// Entries that a thread claims at a time; small, so that no thread waits long for another.
+/// The number of entries that a thread claims at a time. It is small, so that all threads finish at
+/// about the same time.
 const CHUNK_LEN: usize = 64;
 
 /// Applies `each` to all `entries` and returns the results in order.
@@ -42,7 +43,7 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
         }
         chunks
     });
-    // Chunks finish in any order; restore that of the input.
+    // Chunks finish in any order, so restore the order of the input.
     chunks.sort_unstable_by_key(|(start, _)| *start);
     chunks.into_iter().flat_map(|(_, done)| done).collect()
 }

@@ -46,8 +46,8 @@ impl DnsIndex {
     /// Publishes all views of `catalog` in an empty index.
     pub(crate) fn publish_all(&self, catalog: &Arc<Catalog>) {
         let nodes = catalog.nodes().map(|entry| link_node(entry)).collect();
-        // Every instance looks up its node, and hashing is cheaper than comparing names down a
-        // tree.
+        // Every instance looks up its node, and a hash map is faster for that than the catalog's
+        // ordered map.
         let nodes_by_name = catalog.nodes().map(|entry| (&entry.node.name, entry));
         let nodes_by_name: HashMap<_, _> = nodes_by_name.collect();
         let services: Vec<_> = catalog.services().collect();

@@ -4,11 +4,11 @@
 
 /// Longest label (RFC 1035 §2.3.4).
 const MAX_LABEL_BYTES: usize = 63;
-/// Longest name in wire format, with the root (RFC 1035 §2.3.4).
+/// Longest name in wire format, including the root label (RFC 1035 §2.3.4).
 const MAX_NAME_BYTES: usize = 255;
 /// Longest character-string (RFC 1035 §3.3).
 const MAX_STRING_BYTES: usize = 255;
-/// Longest RDATA: its length has 16 bits (RFC 1035 §3.2.1).
+/// Longest RDATA, whose length field has 16 bits (RFC 1035 §3.2.1).
 const MAX_RDATA_BYTES: usize = 65_535;
 
 /// Encodes the labels of `name` in wire format, without the root and preserving case. Returns
@@ -39,8 +39,9 @@ pub(super) fn host(name: &str) -> Option<Box<[u8]>> {
 /// Encodes one metadata pair as TXT RDATA of the form `key=value` (RFC 1464 §2). Returns `None` if
 /// it is too long for RDATA.
 ///
-/// In the key, a grave accent escapes itself, `=`, and leading and trailing spaces; in the value,
-/// only itself. If the key starts with `rfc1035-`, only the value is written.
+/// A backtick is the escape character. In the key, it escapes backticks, `=`, and leading and
+/// trailing spaces. In the value, it escapes only backticks. If the key starts with `rfc1035-`,
+/// only the value is written.
 pub(super) fn txt(key: &str, value: &str) -> Option<Box<[u8]>> {
     let mut text = Vec::with_capacity(key.len() + value.len() + 2);
     if !starts_with_ignore_case(key, "rfc1035-") {

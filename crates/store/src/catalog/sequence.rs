@@ -1,8 +1,8 @@
 //! A persistent list: clones share all nodes, and a change copies only the path to the element.
 //!
 //! The list is a balanced tree with the elements in its leaves. Lookup, insertion and removal by
-//! position are O(log n). The available persistent vectors split and rejoin for every insertion in
-//! the middle, which is a hundred times slower.
+//! position are O(log n). The persistent vectors of existing crates split and rejoin for every
+//! insertion in the middle, which is a hundred times slower.
 //!
 //! **Invariant**: all leaves have the same depth. No node has more than [`WIDTH`] entries, and only
 //! the root has fewer than a quarter of that.
@@ -177,7 +177,7 @@ impl<T: Clone> Node<T> {
                     let joined = changed.join(&children[1].node);
                     splice(children, 0..2, joined)
                 };
-                // No wider than before, so no need to split.
+                // The branch has not gained children, so it need not be split.
                 Self::Branch(with_offsets(nodes))
             }
         }
@@ -243,6 +243,7 @@ fn splice<T: Clone>(
     nodes
 }
 
+/// Pairs each node with the cumulative number of elements up to its end.
 fn with_offsets<T: Clone>(nodes: Vec<Node<T>>) -> Arc<[Child<T>]> {
     let mut end = 0;
     let count = |node: Node<T>| {

@@ -82,8 +82,8 @@ impl ServiceView {
         }
     }
 
-    /// Replaces one instance; a `None` argument means that it does not exist on that side. Returns
-    /// whether anything changed, or `None` if `old` is not in this view.
+    /// Replaces the instance `old` with `new`. `old` is `None` for an addition, and `new` is `None`
+    /// for a removal. Returns whether anything changed, or `None` if `old` is not in this view.
     pub(super) fn replace(
         &mut self,
         old: Option<(&Service, Eligibility)>,
@@ -141,8 +141,8 @@ impl ServiceView {
         for tag in tag_keys(&service.tags) {
             let subset = Arc::make_mut(self.by_tag.get_mut(&tag)?);
             subset.remove(eligibility)?;
-            // Excluded instances keep the tag alive: it exists as long as any registered instance
-            // has it.
+            // A tag exists as long as any registered instance has it, even one that is excluded
+            // from answers.
             if subset.registered() == 0 {
                 self.by_tag.remove(&tag);
             }
@@ -174,8 +174,8 @@ fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
     keys
 }
 
-/// Calls the predicate with the reversed bytes of a dot followed by the given suffix. Returns
-/// `false` if that is longer than any name. Does not allocate.
+/// Prepends a dot to the suffix `lowercase`, reverses the bytes, and calls `predicate` with the
+/// result. Returns `false` if the result would be longer than any DNS name. Does not allocate.
 pub(super) fn with_reversed_suffix(
     lowercase: &[u8],
     predicate: impl FnOnce(&[u8]) -> bool,

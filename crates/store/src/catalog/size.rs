@@ -56,8 +56,8 @@ pub(super) fn of_service(name: &ServiceName) -> u64 {
     SERVICE + 2 * len(name.as_str())
 }
 
-/// Bytes of an instance, excluding its checks, and its name and tag strings, which are counted once
-/// per service.
+/// Bytes of an instance, excluding its checks. Its service name and tag strings are excluded too,
+/// because they are counted once per service.
 pub(super) fn of_instance(service: &Service) -> u64 {
     let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
     let tagged = tagged.map(|(label, tagged)| PAIR + len(label) + of_address(&tagged.address));

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arc_swap::{ArcSwapOption, Guard};
 use smart_default::SmartDefault;
 
-/// Holds the latest view of one name. Never replaced while linked.
+/// Holds the latest view of one name. A slot is never replaced while the DNS index maps a name to
+/// it, so DNS workers can cache it.
 #[derive(Debug, SmartDefault)]
 pub struct Slot<V> {
     view: ArcSwapOption<V>,
@@ -31,12 +32,13 @@ impl<V> Slot<V> {
         self.used.swap(false, Ordering::Relaxed)
     }
 
-    /// Publishes `view`. Storing `None` is final.
+    /// Publishes `view`. After `None` is stored, the slot is never filled again.
     pub(super) fn store(&self, view: Option<Arc<V>>) {
         self.view.store(view);
     }
 }
 
+/// Sets the flag, but avoids the write if it is already set.
 pub(super) fn set_flag(used: &AtomicBool) {
     if !used.load(Ordering::Relaxed) {
         used.store(true, Ordering::Relaxed);

@@ -41,7 +41,7 @@ pub struct Catalog {
     pub(super) services: OrdMap<ServiceName, Arc<ServiceEntry>>,
     /// Nodes by address.
     pub(super) node_addresses: OrdSet<AddressEntry<NodeName>>,
-    /// Services by the instances' own addresses.
+    /// Services by the addresses of those instances that have an address of their own.
     pub(super) service_addresses: Multiset<AddressEntry<ServiceName>>,
     /// Tags in use, in ASCII lower case, counted once per service and spelling.
     pub(super) tags: Multiset<Arc<str>>,
@@ -100,15 +100,15 @@ impl NodeEntry {
         match entry {
             Deregistration::Node(_) => size::of_node(&self.node),
             Deregistration::Service(_, id) => self.instance(id).map_or(0, with_tags),
-            // A check is returned together with the tags of its service.
+            // A read of a check also returns the tags of its service, so count those too.
             Deregistration::Check(_, id) => self.check(id).map_or(0, |it| {
                 size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)
             }),
         }
     }
 
-    /// Returns the bytes by which the entries of `registration` exceed the entries that they
-    /// replace. The first `free_bytes` of a new check are not counted.
+    /// Returns by how many bytes the entries of `registration` exceed the entries that they
+    /// replace. A new check counts only as far as it exceeds `free_bytes`.
     pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
         let node = (!registration.skip_node_update)
             .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
@@ -181,8 +181,8 @@ impl NodeEntry {
     pub fn worst_check(&self) -> Option<&CheckEntry> {
         CheckEntry::worst(self.node_checks())
     }
-    /// Returns the check that best explains why an instance is not passing: the node's, unless one
-    /// of its own is worse.
+    /// Returns the check that best explains why an instance is not passing. This is the node's
+    /// worst check, unless one of the instance's own checks is worse.
     pub fn worst_check_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
         let both = [CheckEntry::worst(&instance.checks), self.worst_check()];
         both.into_iter().flatten().max_by_key(|it| it.check.status)
@@ -240,8 +240,8 @@ impl ServiceEntry {
         self.intern_with(sibling.map(|ByNodeAndId(sibling)| sibling), service);
     }
 
-    /// Shares the name and tags of `service` with this entry, or the whole tag list with the given
-    /// instance if the lists are equal.
+    /// Makes `service` share the allocations of its name and tags with this entry. If `sibling`,
+    /// another instance of the service, has an equal tag list, the whole list is shared.
     pub(super) fn intern_with(&self, sibling: Option<&Arc<Instance>>, service: &mut Service) {
         if self.name.same_spelling(&service.name) {
             service.name = self.name.clone();
@@ -278,8 +278,9 @@ impl ServiceEntry {
 
 impl Catalog {
     /// Returns the last index that changed what a read of `key` can see; at least 1. For a missing
-    /// service, this is the last index at which any service was removed (the extinction index), or
-    /// that of the services table if none ever was. The same applies to nodes.
+    /// service, this is the last index at which any service was removed (the extinction index). If
+    /// no service was ever removed, it is the index of the services table. The same applies to
+    /// nodes.
     pub fn index_of(&self, key: &WatchKey) -> Index {
         let tables = &self.indexes;
         let index = match key {

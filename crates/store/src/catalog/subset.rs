@@ -30,8 +30,8 @@ pub struct Subset {
     pub unencodable: usize,
 }
 
-/// Instances without a critical check, sorted by family, warning, address, port, node and ID, so
-/// that those with equal records are adjacent.
+/// The instances that are healthy enough to appear in answers. They are sorted by address family,
+/// warning state, address, port, node and ID, so that instances with equal records are adjacent.
 #[derive(Clone, Debug, Default)]
 pub struct Eligible {
     instances: Sequence<Arc<InstanceView>>,
@@ -39,19 +39,21 @@ pub struct Eligible {
     counts: [usize; 8],
     /// Per family, the number of members that repeat the address of an earlier member.
     repeats: [usize; 4],
-    /// Counts the members of `Family::Both` by IPv6 address, which they are not sorted by.
+    /// The number of dual-stack members for each IPv6 address. This needs a map, because these
+    /// members are sorted by their IPv4 address.
     dual_stack: OrdMap<Ipv6Addr, u32>,
 }
 
 impl Subset {
-    /// Returns all eligible instances if none is on an unreachable node, which is nearly always so.
+    /// Returns all eligible instances if none is on an unreachable node, which is nearly always the
+    /// case.
     #[inline]
     pub fn if_all_reachable(&self) -> Option<&Eligible> {
         self.unreachable.is_none().then_some(&self.reachable)
     }
 
-    /// Returns the instances on reachable nodes, or the unreachable ones if only those satisfy the
-    /// predicate.
+    /// Returns the instances on reachable nodes. Falls back to the instances on unreachable nodes
+    /// if only that group satisfies `can_answer`.
     pub fn eligible_for(&self, can_answer: impl Fn(&Eligible) -> bool) -> &Eligible {
         match &self.unreachable {
             Some(unreachable) if !can_answer(&self.reachable) && can_answer(unreachable) => {
@@ -61,8 +63,9 @@ impl Subset {
         }
     }
 
-    /// Returns the instances for any query type. With `only_passing`, instances with a warning do
-    /// not count.
+    /// Returns the group of instances to answer with, regardless of the query type. With
+    /// `only_passing`, instances with a warning are ignored when choosing between the reachable and
+    /// the unreachable group.
     pub fn eligible(&self, only_passing: bool) -> &Eligible {
         self.eligible_for(|group| group.has(|view| !(only_passing && view.warning)))
     }
@@ -158,8 +161,8 @@ impl Eligible {
         &self.instances
     }
 
-    /// Returns the positions of the instances of one family that are passing (`false`) or warning
-    /// (`true`).
+    /// Returns the positions of the instances of one family that have a warning, or of those that
+    /// are passing if `warning` is false.
     pub fn range(&self, family: Family, warning: bool) -> Range<usize> {
         let group = group_index(family, warning);
         let mut counts = self.counts.iter();
@@ -167,9 +170,9 @@ impl Eligible {
         start..start + counts.next().copied().unwrap_or(0)
     }
 
-    /// Returns how many instances share an address, and so possibly a record, with another. 0 means
-    /// that answers need no deduplication. The count is exact, except that dual-stack instances are
-    /// all counted if there are also single-stack ones.
+    /// Returns how many instances repeat the address, and so possibly a record, of another
+    /// instance. 0 means that answers need no deduplication. The count is exact, except that all
+    /// dual-stack instances are counted if there are also single-stack ones.
     ///
     /// Equal addresses are adjacent within an [`Eligible::range`], but passing and warning
     /// instances are in separate ranges, as are dual-stack and single-stack ones. Duplicates across
@@ -232,6 +235,8 @@ impl Eligible {
         self.range(family, false).start..self.range(family, true).end
     }
 
+    /// Finds the position of `view`, or the position at which to insert it, like a slice's
+    /// `binary_search`.
     fn search(&self, view: &InstanceView) -> Result<usize, usize> {
         let range = self.range(view.family(), view.warning);
         let position = self.partition_point(range.clone(), |other| other.compare(view).is_lt());
@@ -243,9 +248,9 @@ impl Eligible {
         if found { Ok(position) } else { Err(position) }
     }
 
-    /// Returns whether a member of the same family has the address of `view`, given where `view`
-    /// sorts. Such a member is either adjacent or in the family's range for the other warning
-    /// state.
+    /// Returns whether a member of the same family has the address of `view`, which sorts at
+    /// `position`. Such a member is either adjacent to `position` or in the family's range for the
+    /// opposite warning state.
     fn has_address(&self, view: &InstanceView, position: usize) -> bool {
         let has = |range: &Range<usize>, position: usize| {
             let member = self.instances.get(position);

@@ -19,7 +19,8 @@ pub(crate) enum Transition {
     Node(Versions<Node>),
     /// An instance on this node.
     Instance(Arc<Node>, Versions<Service>),
-    /// A check of this node, or of this instance on it.
+    /// A check on the named node. The service is the instance that the check belongs to, or `None`
+    /// for a node check.
     Check(NodeName, Option<Arc<Service>>, Versions<CheckEntry>),
     /// The node's unreachable mark was set or cleared.
     Unreachable(NodeName, bool),

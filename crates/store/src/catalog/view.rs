@@ -18,11 +18,14 @@ pub struct NodeView {
     pub name: NodeName,
     /// The name's labels in wire format, without the root; `None` where they cannot be encoded.
     pub labels: Option<Box<[u8]>>,
-    /// Address for A: `lan_ipv4`, else the address if it is IPv4.
+    /// The address for A records: the tagged address `lan_ipv4`, or else the node's address if that
+    /// is IPv4.
     pub v4: Option<Ipv4Addr>,
-    /// Address for AAAA: `lan_ipv6`, else the address if it is IPv6.
+    /// The address for AAAA records: the tagged address `lan_ipv6`, or else the node's address if
+    /// that is IPv6.
     pub v6: Option<Ipv6Addr>,
-    /// Address for ANY and for the glue of SRV: `lan_ipv6`, else `lan_ipv4`, else the address.
+    /// The address for ANY queries and for the additional records of SRV answers: `lan_ipv6`, or
+    /// else `lan_ipv4`, or else the node's address.
     pub any: Option<IpAddr>,
     /// The address if it is a host name, in wire format with the root and in its registered case.
     pub host: Option<Box<[u8]>>,
@@ -34,13 +37,14 @@ pub struct NodeView {
 /// The target of an instance's SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Own address: `<hex>.addr.<dc>.<domain>`.
+    /// The instance has an IPv4 address of its own. The target is `<hex>.addr.<dc>.<domain>`.
     V4(Ipv4Addr),
-    /// Own address: `<hex>.addr.<dc>.<domain>`.
+    /// The instance has an IPv6 address of its own. The target is `<hex>.addr.<dc>.<domain>`.
     V6(Ipv6Addr),
-    /// No own address: `<node>.node.<dc>.<domain>`.
+    /// The instance has no address of its own. The target is `<node>.node.<dc>.<domain>`.
     Node,
-    /// Its address, or that of its node, is a host name: labels in wire format with the root.
+    /// The address of the instance or of its node is this host name, in wire format with the root
+    /// label.
     Host(Box<[u8]>),
 }
 
@@ -62,19 +66,19 @@ pub enum Family {
 pub struct InstanceView {
     /// Its node.
     pub node: Arc<NodeView>,
-    /// Its id.
+    /// The instance's ID.
     pub id: ServiceId,
     /// Its tags as they were registered.
     pub tags: Arc<[Arc<str>]>,
-    /// Address for A.
+    /// The address for A records.
     pub v4: Option<Ipv4Addr>,
-    /// Address for AAAA.
+    /// The address for AAAA records.
     pub v6: Option<Ipv6Addr>,
     /// The SRV target.
     pub target: Target,
-    /// Port.
+    /// The port for SRV records.
     pub port: u16,
-    /// The weight for its current status.
+    /// The SRV weight for the instance's current status.
     pub weight: u16,
     /// Whether any check of the instance or its node has a warning.
     pub warning: bool,
@@ -115,9 +119,11 @@ impl NodeView {
         }
     }
 
-    /// Returns the host name that the node's name is an alias of, if it has no IP address.
+    /// Returns the node's address if that is a host name and the node has no IP address. In DNS,
+    /// the node's name is then an alias (CNAME) of this host name.
     ///
-    /// SRV records point there, since their target must not be an alias (RFC 2782).
+    /// SRV records point directly at the host name, since their target must not be an alias
+    /// (RFC 2782).
     pub fn alias(&self) -> Option<&[u8]> {
         self.host.as_deref().filter(|_| self.any.is_none())
     }
@@ -126,7 +132,7 @@ impl NodeView {
 impl InstanceView {
     /// Builds the view of an instance that a prepared query selected.
     ///
-    /// `warns` only affects the weight, because the query has already filtered by health and
+    /// `has_warning` only affects the weight, because the query has already filtered by health and
     /// reachability.
     ///
     /// # Errors

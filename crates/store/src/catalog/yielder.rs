@@ -1,5 +1,5 @@
-//! Keeps the writer from occupying a core for long. A failing node changes all of its services at
-//! once, and on a busy machine DNS workers should not have to wait for that to finish.
+//! Keeps the writer from occupying a CPU core for long. When a node fails, all of its services
+//! change at once, and on a busy machine DNS workers should not have to wait for that to finish.
 
 /// The number of steps, of a few microseconds each, between two yields.
 const STEPS_PER_YIELD: usize = 16;

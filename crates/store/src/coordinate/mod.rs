@@ -21,7 +21,8 @@ pub type Coordinates = Table<KIND, NodeCoordinate>;
 pub struct NodeCoordinate {
     /// The node.
     pub node: NodeName,
-    /// Its coordinate. Stored as received; applying a command never computes with it.
+    /// The node's coordinate. It is stored as received, and applying a command does no arithmetic
+    /// on it.
     pub coordinate: Coordinate,
 }
 

@@ -1,7 +1,8 @@
 //! The failover datacenters of each service name. A row outlives the instances of its service.
 //!
-//! Registrations carry the value in their metadata. The server that accepts one adds an operation
-//! for this table to the command, so the table is only used once all servers support it.
+//! A registration lists the datacenters in its service metadata. The server that accepts the
+//! registration adds an operation for this table to the command. That operation is dropped until
+//! all servers support it.
 //!
 //! **Invariant**: there are at most [`MAX_ROWS`] rows.
 
@@ -18,8 +19,8 @@ pub(super) const KIND: u16 = 24;
 /// Maximum number of rows. A new row evicts the oldest, preferring services without instances.
 pub const MAX_ROWS: usize = 4_096;
 
-/// The latest value for each lowercase service name. An empty value means that failover was turned
-/// off.
+/// The latest list of failover datacenters for each lowercase service name. An empty list means
+/// that failover was turned off.
 pub type Failovers = Table<KIND, Failover>;
 
 /// Records that an instance is about to be registered with this failover value.
@@ -79,7 +80,8 @@ pub fn with_policies(mut command: Command) -> Command {
     let policies = policies
         .into_iter()
         .map(|it| AnyOperation::Failover(Box::new(it)));
-    // They must come first, so that they compare against the instance as it was before.
+    // The failover operations must come first, so that they see each instance as it was before this
+    // command.
     command.operations.splice(..0, policies);
     command
 }

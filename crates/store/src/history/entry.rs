@@ -26,7 +26,7 @@ pub mod states {
     pub const LEFT: &str = "left";
     /// The servers cannot reach a member.
     pub const UNREACHABLE: &str = "doubted";
-    /// The servers can reach a member again that was marked unreachable.
+    /// The servers can again reach a member that was marked unreachable.
     pub const REACHABLE: &str = "reachable";
 }
 
@@ -51,7 +51,7 @@ pub struct Entry {
     pub from: Box<str>,
     /// The state after; empty if there is none.
     pub to: Box<str>,
-    /// The start of a check's output, the tags of an instance, or a leader's term.
+    /// The beginning of a check's output, the tags of an instance, or a leader's term.
     pub output: Box<str>,
 }
 
@@ -61,15 +61,16 @@ pub struct Entry {
 )]
 #[strum(serialize_all = "lowercase")]
 pub enum Kind {
-    /// A check changed status. The states are check statuses or `maintenance`.
+    /// A check changed status. The entry's `from` and `to` are check statuses or `maintenance`.
     Status,
-    /// A node or an instance was added or updated. The states are addresses.
+    /// A node or an instance was added or updated. The entry's `from` and `to` are addresses.
     Registration,
-    /// A node or an instance was removed. The state before is its address.
+    /// A node or an instance was removed. The entry's `from` is its address.
     Deregistration,
-    /// A node's agent joined, failed, left or became unreachable. The states are in [`states`].
+    /// A node's agent joined, failed, left or became unreachable. The entry's `from` and `to` are
+    /// constants in [`states`].
     Membership,
-    /// A server has won an election. The states are names of servers.
+    /// A server has won an election. The entry's `from` and `to` are server names.
     Leadership,
 }
 
@@ -114,8 +115,8 @@ impl Entry {
         entry.with_states(before, leader.as_str(), &format!("term {term}"))
     }
 
-    /// Returns the entry for a node change. Metadata changes are skipped, since every agent sends
-    /// one after joining.
+    /// Returns the entry for a node change. A change of metadata alone gets no entry, since every
+    /// agent updates its metadata after joining.
     fn for_node(versions: &Versions<Node>) -> Option<Self> {
         let (before, after) = (versions.before.as_deref(), versions.after.as_deref());
         let node = versions.latest()?;
@@ -131,6 +132,8 @@ impl Entry {
         Some(Self::new(kind, &node.name, None).with_states(&from, &to, &output))
     }
 
+    /// Completes this entry for a change of a check. Returns `None` if the change is not worth
+    /// recording.
     fn for_check(mut self, versions: &Versions<CheckEntry>) -> Option<Self> {
         let check = &versions.latest()?.check;
         let [before, after] =

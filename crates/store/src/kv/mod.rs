@@ -185,8 +185,8 @@ impl KvStore {
         }
     }
 
-    /// Expires lock-delays. The index check stops a retried command from expiring a later delay of
-    /// the same key.
+    /// Expires lock-delays, each identified by its key and the index at which it started. Comparing
+    /// the index stops a retried command from expiring a later delay of the same key.
     pub(super) fn expire_delays(
         &mut self,
         delays: &[(Arc<str>, Index)],

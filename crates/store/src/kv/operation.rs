@@ -15,15 +15,17 @@ use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 pub enum Verb {
     /// Writes value and flags. An existing lock is retained.
     Set,
-    /// Sets if the key has the operation's index; 0 requires a missing key.
+    /// Like `Set`, but only if the key's modify index equals the operation's index. Index 0
+    /// requires that the key does not exist.
     Cas,
-    /// Sets and takes the lock, unless another session holds it.
+    /// Like `Set`, and also acquires the lock. Fails if another session holds it.
     Lock,
-    /// Sets and releases the lock, if the session holds it.
+    /// Like `Set`, and also releases the lock. Fails unless the session holds it.
     Unlock,
     /// Removes the key with its lock.
     Delete,
-    /// Deletes unless the key exists with another index.
+    /// Like `Delete`, but fails if the key exists and its modify index differs from the operation's
+    /// index.
     DeleteCas,
     /// Deletes all keys with a prefix.
     DeleteTree,
@@ -33,7 +35,7 @@ pub enum Verb {
     GetOrEmpty,
     /// Reads all keys with a prefix.
     GetTree,
-    /// Requires that the key has the operation's index.
+    /// Requires that the key's modify index equals the operation's index.
     CheckIndex,
     /// Requires that the session holds the lock or, with no session, that the key is unlocked.
     CheckSession,

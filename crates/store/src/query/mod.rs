@@ -1,7 +1,7 @@
 //! Prepared queries, indexed by ID and by name or template prefix.
 //!
-//! The table only knows the fields that identify a query and tie it to a session. Only the API
-//! decodes the definitions.
+//! The table knows just the fields that identify a query and tie it to a session. The rest of the
+//! definition is opaque here, and the API crate decodes it.
 //!
 //! **Invariant**: names are unique regardless of case, and a query's session exists.
 
@@ -42,14 +42,14 @@ pub struct Query {
     pub id: Arc<str>,
     /// The name, or the prefix of a template. Optional for a query with a session.
     pub name: Arc<str>,
-    /// Whether the query matches all names that start with its own.
+    /// Whether the query is a template, which matches every name that starts with `name`.
     pub is_template: bool,
     /// The session whose invalidation deletes the query.
     pub session: Option<SessionId>,
     /// The full definition, in the agent RPC encoding.
     pub definition: Arc<[u8]>,
-    /// The address of the client that created the query and whose quota it counts against. Updates
-    /// preserve it.
+    /// The address of the client that created the query. The query counts against that client's
+    /// quota, even after an update.
     pub creator: Arc<str>,
 }
 
@@ -59,8 +59,8 @@ pub type QueryRow = Row<(Query, Index)>;
 /// A change to the prepared queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Adds a query unless the given limit is reached. The limit is in the log, so that releases
-    /// may use different values.
+    /// Adds a query unless there are already this many. The limit is part of the operation, so that
+    /// servers agree even if their releases have different limits.
     Create(Query, u64),
     /// Replaces the query that has the same id.
     Update(Query),
@@ -80,7 +80,7 @@ pub enum PreparedQueryError {
     /// The name is the id of a query.
     #[error("name '{0}' aliases an existing query ID")]
     NameIsId(Arc<str>),
-    /// Another template catches all names.
+    /// Another template already has an empty name, which matches all names.
     #[error("a query template with an empty name already exists")]
     SecondCatchAll,
     /// The session does not exist.
@@ -92,8 +92,8 @@ pub enum PreparedQueryError {
 }
 
 impl Query {
-    /// Returns whether the query can be looked up by name. An empty name only counts for a
-    /// template.
+    /// Returns whether the query can be looked up by name. A template always can, because an empty
+    /// name is a prefix of every name.
     pub fn is_named(&self) -> bool {
         self.is_template || !self.name.is_empty()
     }
@@ -127,7 +127,7 @@ impl Queries {
     /// Finds the query with this name, ignoring case, or else the template with the longest
     /// matching prefix.
     pub fn find_by_name(&self, name: &str) -> Option<&QueryRow> {
-        // Also bounds the number of lookups below.
+        // This limit also bounds the number of lookups below.
         if name.len() > MAX_NAME_BYTES {
             return None;
         }

@@ -50,10 +50,9 @@ pub struct Session {
     pub lock_delay: Duration,
     /// What happens to those keys on invalidation.
     pub behavior: Behavior,
-    /// The TTL, and the string that the caller gave for it. Zero means that the session never
-    /// expires.
+    /// The TTL, both parsed and as the caller wrote it. Zero means that the session never expires.
     pub ttl: (Duration, Box<str>),
-    /// The API's `Checks` list. The three lists are treated alike.
+    /// The API's `Checks` list. It has the same effect as `node_checks` and `service_checks`.
     pub checks: Vec<CheckId>,
     /// The API's `NodeChecks` list.
     pub node_checks: Vec<CheckId>,

@@ -57,7 +57,7 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
         self.write_record(section, |out| out.record(fill))
     }
 
-    /// Adds an entry, which `put` writes as one record.
+    /// Adds an entry, which `encode` writes as one record.
     pub(super) fn write_record(
         &mut self,
         section: Section,
@@ -138,8 +138,9 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         Ok(reader)
     }
 
-    /// Appends the next chunk's payload to `pending`, which is empty unless an entry of `section`
-    /// continues in that chunk. Returns the chunk's section.
+    /// Appends the next chunk's payload to `pending`, and returns the chunk's section. `section` is
+    /// the section of the previous chunk. `pending` must be empty, unless it holds the start of an
+    /// entry that continues in the next chunk.
     pub(super) fn read_chunk(
         &mut self,
         pending: &mut Vec<u8>,

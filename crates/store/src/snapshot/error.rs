@@ -25,7 +25,8 @@ pub enum SnapshotError {
     Newer {
         /// What this release does not know.
         what: &'static str,
-        /// Its number, or its length in bytes.
+        /// The unknown format, section or variant number, or the length of the unknown data in
+        /// bytes.
         number: u64,
     },
     /// The bytes differ from those that were written.

@@ -50,11 +50,12 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     chunks.finish()
 }
 
-/// Reads a snapshot written by [`write()`], streaming and stopping at its end. Readers do not see
-/// the state until [`Writer::install`](super::Writer::install).
+/// Reads a snapshot written by [`write()`]. The input is streamed, and nothing after the end of the
+/// snapshot is read. Readers do not see the state until
+/// [`Writer::install`](super::Writer::install).
 ///
-/// A second thread reads, verifies and decodes while this one builds the state. If no thread can be
-/// spawned, this one does both.
+/// A second thread reads, verifies and decodes the input while the calling thread builds the state.
+/// If no thread can be spawned, the calling thread does both.
 ///
 /// # Errors
 /// [`SnapshotError`].
@@ -73,7 +74,7 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
         // Dropping the queue stops the decoder after an error.
         drop(queue);
         let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
-        // A builder error comes first, because the decoder then only stopped early.
+        // An error of the builder takes precedence, because it makes the decoder stop early.
         let decoded = read.map_err(SnapshotError::from).and(decoded);
         Some(decoded.and_then(|generic| builder.finish(generic)))
     });
@@ -95,8 +96,8 @@ pub(super) fn read_single_threaded(input: &mut impl io::Read) -> Result<State, S
 /// Maximum number of decoded batches, one per chunk, that may wait for the builder.
 const MAX_QUEUED_BATCHES: usize = 4;
 
-/// Passes the catalog's entries to the callback until it returns false. Returns a state with the
-/// generic tables.
+/// Passes batches of the catalog's entries to `consume` until it returns false. Returns a state
+/// that holds all tables other than the catalog, which are called generic tables here.
 fn decode(
     input: &mut impl io::Read,
     mut consume: impl FnMut(Vec<Entry>) -> bool,

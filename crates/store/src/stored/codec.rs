@@ -7,7 +7,7 @@
 //!   default values are omitted, so a record written before a field existed decodes with that
 //!   field's default. Bytes after the last known field come from a later release.
 //!
-//! Long, since each decoder stands beside its encoder.
+//! Long, since it keeps the encoder and the decoder of each type together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,8 +32,9 @@ pub(crate) trait Stored: Sized {
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError>;
 }
 
-/// Encodes a struct as a record of these fields, in this order. Each is `required`, or a `field`
-/// with a default. The literal describes unknown trailing bytes in errors.
+/// Encodes a struct as a record of these fields, in this order. A field marked `required` is always
+/// written. A field marked `field` has a default and may be omitted. The string literal is the
+/// error text for unknown bytes after the last field.
 macro_rules! record {
     ($type:ty, $beyond:literal { $($name:ident: $kind:ident,)* }) => {
         impl Stored for $type {
@@ -64,7 +65,8 @@ macro_rules! stored_as {
     };
 }
 
-/// Encodes the variants of an enum as these numbers.
+/// Encodes an enum as the number of its variant, followed by the variant's fields if it has any.
+/// The string literal is the error text for an unknown number.
 macro_rules! numbered {
     ($type:ty, $what:literal: $($number:literal = $value:ident),*) => {
         impl Stored for $type {
@@ -153,6 +155,7 @@ fn to_u64(count: usize) -> u64 {
     u64::try_from(count).expect("a length fits in u64")
 }
 
+/// Returns a buffer that starts with the varint, and the varint's length in bytes.
 fn encode_varint(mut number: u64) -> ([u8; MAX_VARINT_BYTES], usize) {
     let mut bytes = [0; MAX_VARINT_BYTES];
     let mut count = 0;
@@ -186,7 +189,8 @@ impl Record<'_> {
 
     /// Writes a field that is omitted if it and all later fields have their defaults.
     pub(crate) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
-        // Always write it: the default is only dropped later, if no field after it is needed.
+        // Write the value even if it is the default, since a later field may follow it.
+        // `Encoder::record` cuts off the trailing defaults.
         value.put(self.out);
         if *value != T::default() {
             self.end = self.out.len();
@@ -243,8 +247,8 @@ impl<'a> Decoder<'a> {
         bytes.map_err(|_| self.malformed("unexpected end of input"))
     }
 
-    /// Reads a record whose fields `read` decodes. `beyond` describes unknown trailing bytes in the
-    /// error.
+    /// Reads a record whose fields `read` decodes. `what` is the error text for unknown bytes after
+    /// the last field.
     ///
     /// # Errors
     /// [`StoredError`].
@@ -318,8 +322,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Reads a length in bytes, or of a list whose elements take at least one byte each. It never
-    /// exceeds the remaining input.
+    /// Reads the length of a string or list. A length that exceeds the remaining input is rejected,
+    /// since every element takes at least one byte.
     pub(super) fn length(&mut self) -> Result<usize, StoredError> {
         let length = usize::try_from(u64::take(self)?).ok();
         let length = length.filter(|length| *length <= self.len());
@@ -362,6 +366,8 @@ impl Stored for u64 {
     }
 }
 
+/// Encodes narrower integers like `u64`. Each string literal is the error text for a value that is
+/// out of range.
 macro_rules! narrow {
     ($($type:ty: $beyond:literal),*) => { $(
         impl Stored for $type {

@@ -2,7 +2,8 @@
 //!
 //! A frame is `{format u16, kind u16, length u32, body, crc32c u32}`, little endian. The body holds
 //! the request ID and then the operations, each with its own kind and length. `codec` defines how
-//! values are encoded and `model` lists the fields of each type. Snapshots use the same two.
+//! values are encoded and `model` lists the fields of each type. Snapshots use these two modules as
+//! well.
 //!
 //! **Invariant**: equal commands encode to equal bytes on every server.
 //!
@@ -47,7 +48,8 @@ pub enum StoredError {
     Newer {
         /// What this release does not know: a format, a kind, further fields.
         what: &'static str,
-        /// Its number, or its length in bytes.
+        /// The unknown format, kind or variant number, or the length of the unknown fields in
+        /// bytes.
         number: u64,
     },
     /// The data is not valid in any release.
@@ -143,8 +145,8 @@ pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
     Ok(command)
 }
 
-/// Checks that the input is an intact frame, from this release or a later one. Skips the body, to
-/// avoid the time and allocations of [`decode`].
+/// Checks that the input is an intact frame, from this release or a later one. The body is not
+/// decoded, which avoids the time and allocations of [`decode`].
 ///
 /// # Errors
 /// [`StoredError`], but never [`StoredError::Newer`].

@@ -1,5 +1,5 @@
-//! The stored encoding of the model: the order of each type's fields and the numbers of its
-//! variants. These must never change: see the invariants of `stored`.
+//! The stored encoding of the data model in `herald_types`: the order of each type's fields and the
+//! numbers of its variants. These must never change: see the invariants of `stored`.
 //!
 //! Decoding accepts every value that a type can hold and validates nothing more, because every
 //! server must be able to read what any server has put in the log.

@@ -34,7 +34,8 @@ pub enum Step {
 pub struct CatalogStep {
     /// One of `get`, `set`, `cas`, `delete` and `delete-cas`.
     pub verb: Verb,
-    /// Identifies the entry.
+    /// Identifies the node, service or check. `Deregistration` only serves as a key here, whatever
+    /// the verb.
     pub entry: Deregistration,
     /// The index that `cas` and `delete-cas` require.
     pub index: Index,
@@ -47,7 +48,7 @@ pub struct CatalogStep {
 pub enum StepResult {
     /// A key. Its value is only included if the step reads it.
     Key(Arc<str>, Row<Entry>),
-    /// A prefix, and the entries as the step saw them.
+    /// A key prefix, and the whole key table as the step saw it.
     Tree(Arc<str>, Entries),
     /// A catalog entry, and its node as the step saw it.
     Catalog(Deregistration, Arc<NodeEntry>),
@@ -100,8 +101,8 @@ impl State {
     }
 }
 
-/// Applies every step, even after a failure, so that the caller learns of all failures. The writer
-/// then rolls the state back.
+/// Applies every step, even after a failure, so that the caller learns of all failures. If any step
+/// fails, the writer rolls the state back.
 pub(super) fn apply(
     state: &mut State,
     steps: Vec<Step>,
@@ -153,7 +154,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
         (Verb::DeleteCas, _) if index != Some(step.index) => {
             return Err(format!("failed to delete {}, index is stale", what()));
         }
-        // A registration would create the node, without an address.
+        // The step would otherwise create the missing node, without an address.
         (_, Some(it)) if it.skip_node_update && node.is_none() => {
             return Err(super::session::SessionError::MissingNode.to_string());
         }

@@ -1,8 +1,9 @@
-//! The zone that secondaries transfer: its serial, its settings, and a journal of recent changes.
+//! The DNS zone that secondary name servers transfer: its serial, its settings, and a journal of
+//! recent changes.
 //!
 //! The table is empty until a leader publishes the zone. After that, each command that changes a
-//! node or an eligible instance increments the serial and records their previous state in the
-//! journal.
+//! node, or an instance that appears in the zone, increments the serial. The journal records the
+//! previous state of the changed entries.
 //!
 //! **Invariant**: a serial has the same content on all servers, because it depends only on the log.
 //!
@@ -40,6 +41,7 @@ pub struct Zone {
     pub(super) version: Versions,
     /// The timestamp and changes of each command that led to the current serial, oldest first.
     journal: Vector<(Timestamp, Arc<[PreviousState]>)>,
+    /// The total number of nodes and instances in all journal entries.
     journal_len: usize,
 }
 
@@ -111,8 +113,8 @@ impl Zone {
 
     /// Returns the changes since `serial`, or `None` if the journal does not reach back that far.
     pub fn since(&self, serial: Serial) -> Option<Revision> {
-        // Each journal entry is one serial. A serial from the future wraps to a count that is too
-        // large.
+        // Each journal entry corresponds to one serial. If `serial` is ahead of the current one,
+        // the subtraction wraps and the count exceeds the journal's length.
         let steps = self.version()?.serial.0.wrapping_sub(serial.0);
         let first = self.journal.len().checked_sub(steps.try_into().ok()?)?;
         let commands = self.journal.skip(first);
@@ -121,7 +123,8 @@ impl Zone {
         ))
     }
 
-    /// Resets the zone to the serial of `version`, or to the next serial if that is later.
+    /// Resets the zone to `version`. If the serial of `version` is not later than the current one,
+    /// the current serial is incremented instead.
     ///
     /// Clears the journal to force a full transfer, because a secondary's serial may come from a
     /// different history, as after a restore.

@@ -100,7 +100,8 @@ impl Revision {
         self.services.keys()
     }
 
-    /// Returns the instances that a service had, given those that it has `now`.
+    /// Returns the instances that a service had at the earlier serial, given those that it has
+    /// `now`.
     pub fn undo(&self, service: &ServiceName, now: &[Arc<InstanceView>]) -> Vec<Arc<InstanceView>> {
         let Some(changed) = self.services.get(service) else {
             return now.to_vec();
@@ -108,8 +109,8 @@ impl Revision {
         let is_unchanged =
             |it: &&Arc<InstanceView>| !changed.contains_key(&(it.node.name.clone(), it.id.clone()));
         let unchanged = now.iter().filter(is_unchanged);
-        // Changed instances are replaced by their earlier views; `None` was not in the zone and
-        // drops out.
+        // Changed instances are replaced by their earlier views. Those that were not in the zone
+        // then have no view and are omitted.
         unchanged
             .chain(changed.values().flatten())
             .cloned()

@@ -2,8 +2,8 @@
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
-/// Returns the class from `first` to `last`. The bounds may be surrogates, which never occur in a
-/// string.
+/// Returns the class of the code points from `first` to `last`. A bound that is a surrogate is
+/// moved inward to the nearest character, since surrogates never occur in a string.
 pub(super) fn range(first: u32, last: u32) -> ClassUnicode {
     let first = char::from_u32(first).unwrap_or('\u{e000}');
     let last = char::from_u32(last).unwrap_or('\u{d7ff}');

@@ -1,8 +1,8 @@
 //! Regular expressions with the syntax and meaning of Go's `regexp`, which is what Consul's users write.
 //!
 //! The `regex` crate has a different dialect, in which `\w` covers Unicode, `[a&&b]` is an
-//! intersection and `[\w-.]` is an error. So `parser` parses the expression, and that crate's
-//! engine only does the matching.
+//! intersection and `[\w-.]` is an error. So herald's own `parser` module parses the expression,
+//! and the `regex` crate's engine only does the matching.
 //!
 //! Source: <https://pkg.go.dev/regexp/syntax>.
 
@@ -36,7 +36,7 @@ pub enum PatternError {
     /// Groups or repetitions nest too deeply.
     #[error("error parsing regexp: it nests more than {MAX_DEPTH} deep")]
     TooDeep,
-    /// It needs too much memory.
+    /// The compiled expression needs too much memory.
     #[error("the compiled expression needs more than {0} bytes")]
     TooLarge(usize),
 }

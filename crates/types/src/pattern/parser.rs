@@ -40,11 +40,14 @@ const DOT_ALL: u8 = 4;
 const UNGREEDY: u8 = 8;
 
 struct Parser<'a> {
+    /// The input that has not been consumed yet.
     rest: &'a str,
     /// The input from the start of the current token, for error messages.
     token: &'a str,
     flags: u8,
+    /// Number of capture groups so far.
     groups: u32,
+    /// Memory used by the character classes so far.
     class_bytes: usize,
     max_bytes: usize,
 }
@@ -123,7 +126,8 @@ impl<'a> Parser<'a> {
             } else if self.eat(r"\Q") {
                 let (quoted, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
                 self.rest = rest;
-                // One node each, since a repetition applies to the last character alone.
+                // Make one node per character, since a following repetition applies only to the
+                // last one.
                 for literal in quoted.chars() {
                     nodes.push(Node::leaf(self.literal(literal.into())?));
                 }
@@ -274,8 +278,8 @@ impl<'a> Parser<'a> {
         self.finish_class(self.fold_and_negate(class::range(code, code), false))
     }
 
-    /// Charges a class against the size limit: `\pL` is three bytes of input but thousands in
-    /// memory.
+    /// Counts a class's memory against the size limit. For example, `\pL` is three bytes of input
+    /// but takes thousands in memory.
     fn finish_class(&mut self, class: ClassUnicode) -> Result<Hir> {
         self.class_bytes += size_of::<Hir>() + size_of_val(class.ranges());
         if self.class_bytes > self.max_bytes {
@@ -310,7 +314,7 @@ impl<'a> Parser<'a> {
             return Ok(class);
         }
         let first = self.character()?;
-        // Anywhere else, `-` is a literal.
+        // A `-` forms a range unless it is the last character of the class.
         let is_range = !self.rest.starts_with("-]") && self.eat("-");
         let last = if is_range { self.character()? } else { first };
         if last < first {
@@ -374,12 +378,13 @@ impl<'a> Parser<'a> {
     /// Consumes one possibly escaped character and returns its code point.
     fn character(&mut self) -> Result<u32> {
         match self.next() {
-            // Outside a class, the caller has already checked for the end of input.
+            // The input can end here only inside brackets. Outside, the caller has already checked.
             None => return self.fail("missing closing ]"),
             Some('\\') => {}
             Some(plain) => return Ok(plain.into()),
         }
-        // `\1` alone would be a back reference.
+        // An octal escape starts with `0` or has at least two digits: `\1` alone would be a back
+        // reference.
         let octal = self.rest.bytes().take(3);
         let digits = octal.take_while(|it| matches!(it, b'0'..=b'7')).count();
         if digits > 1 || self.rest.starts_with('0') {

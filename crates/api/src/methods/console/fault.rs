@@ -18,11 +18,13 @@ const MAX_TEXT_BYTES: usize = 120;
 pub(super) struct Fault<'a> {
     pub(super) status: Status,
     pub(super) is_maintenance: bool,
-    /// When this fault began. `None` for an unreachable mark, which has no timestamp.
+    /// When this fault began. `None` if the fault is that the node is marked unreachable, because
+    /// that mark has no timestamp.
     pub(super) since: Option<Timestamp>,
-    /// The earliest time at which one of the instance's checks with this status entered it.
+    /// Since when the instance has had this status: the earliest time at which one of its checks
+    /// that now have the status entered it.
     pub(super) status_since: Option<Timestamp>,
-    /// The node, if the fault is the node's own.
+    /// The node's name, if the fault belongs to the node rather than to one instance.
     pub(super) node: Option<&'a NodeName>,
     pub(super) text: Rc<str>,
 }
@@ -61,8 +63,8 @@ impl<'a> Fault<'a> {
                 Some(worst) if worst.check.service_id.is_some() => {
                     Self::new(worst, &describe(&worst.check))
                 }
-                // Without a failing check of its own, the instance inherits the node's fault or is
-                // healthy.
+                // If the instance has no failing check of its own, it inherits the node's fault. If
+                // the node has no fault either, the instance is healthy.
                 _ => node_fault.clone()?,
             };
             let checks = node.node_checks().chain(&instance.checks);
@@ -97,7 +99,8 @@ impl<'a> Fault<'a> {
     }
 }
 
-/// Returns the first line of a check's reason, with addresses masked.
+/// Returns the first line of a check's output or maintenance reason. Addresses are masked, so that
+/// the same failure on different hosts has the same text.
 fn describe(check: &Check) -> String {
     let line = check.reason().lines().next().unwrap_or_default();
     // Mask addresses before the final truncation, so that no partial address remains.

@@ -1,4 +1,5 @@
-//! Summarizes each service and each node in one short row that counts instances rather than checks.
+//! Summarizes the health of each service and each node in one short row. The rows count instances,
+//! not checks.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -19,7 +20,8 @@ use crate::wire::{DatacenterRequest, Map, Text, meta_to_wire, record};
 use crate::{MethodError, Resource, TokenPermissions};
 
 record! {
-    /// The health of a service: `critical` if no instance is up, `warning` if any is not passing.
+    /// The health of a service. An instance is up unless it is critical. The service is `critical`
+    /// if no instance is up, and otherwise `warning` if any instance is not passing.
     ServiceHealth<'a> {
         "Name" name: Text<'a>,
         "Status" status: Text<'a>,
@@ -27,8 +29,8 @@ record! {
         "All" all: u64,
         "Maintenance" maintenance: u64 => omit_zero,
         "Since" since: u64 => time,
-        // The most common of the worst faults, the number of instances that have it, and the node
-        // that it names.
+        // These three fields describe the most common fault among those with the worst status: its
+        // text, how many instances have it, and its node if it is a node's fault.
         "Output" output: Text<'a> => omit_zero,
         "Count" count: u64 => omit_zero,
         "Node" node: Text<'a> => hidden,
@@ -62,8 +64,8 @@ record! {
 /// The faults of instances, grouped by service.
 pub(super) type FaultsByService<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
 
-/// Returns all scopes that health depends on. Unreachable marks are visible only through the
-/// history scope.
+/// Returns all scopes that health depends on. The history scope is included because it is the only
+/// one that changes when a node is marked unreachable.
 pub(super) fn health_scopes() -> Vec<Scope> {
     let catalog = all_catalog_keys().into_iter().map(Scope::from);
     catalog.chain([History::scope().into()]).collect()

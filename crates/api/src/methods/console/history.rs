@@ -34,7 +34,7 @@ record! {
 }
 
 record! {
-    /// One change; see [`Entry`].
+    /// One entry of the change history; see [`Entry`].
     Change<'a> {
         "ID" id: u64,
         "Index" index: u64,

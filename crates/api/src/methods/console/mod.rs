@@ -1,9 +1,10 @@
 //! The reads that serve the console, `herald status` and `herald history`. Only herald servers
 //! implement them.
 //!
-//! `fault` explains why an instance is unhealthy, `health` aggregates faults by service and by
-//! node, and `overview` for the whole datacenter. `quorum` adds the servers. `summaries` provides
-//! the formats of Consul's own UI.
+//! A fault is the main reason why an instance or a node is unhealthy. The `fault` module determines
+//! it, `health` aggregates the faults by service and by node, and `overview` aggregates them for
+//! the whole datacenter. `quorum` reports the state of the voting servers, and `history` lists
+//! recent changes. `summaries` provides the response formats of Consul's own UI.
 
 mod fault;
 mod health;

@@ -32,8 +32,8 @@ const MAX_RECENT_CHANGES: usize = 3;
 const MAX_RECENT_OUTPUT_BYTES: usize = 80;
 
 record! {
-    /// The health of a datacenter. The agent that receives the request fills in the first five
-    /// fields.
+    /// The health of a datacenter. A server computes it from the catalog, except for the first five
+    /// fields, which the agent that receives the HTTP request fills in.
     Overview<'a> {
         "Headline" headline: String,
         "Status" status: Text<'a>,
@@ -51,7 +51,7 @@ record! {
         // The services that other datacenters currently serve, because no local instance is up.
         "FailingOver" failing_over: Vec<FailoverRecord<'a>> => omit_zero,
         "Recent" recent: Vec<Change<'a>>,
-        // Number of rows in these lists that the token may not read.
+        // Number of rows removed from the lists above because the token may not read them.
         "Hidden" hidden: u64 => omit_zero,
     }
 }
@@ -92,7 +92,8 @@ record! {
 }
 
 record! {
-    /// A fault shared by instances: either their `node` or the `output` of their checks.
+    /// A fault that instances have in common. `Kind` is `node` if they are on the same unhealthy
+    /// node, and `output` if their checks have the same output.
     Cause<'a> {
         "Kind" kind: Text<'a>,
         "Node" node: Text<'a> => omit_zero,
@@ -165,8 +166,8 @@ impl<'a> Overview<'a> {
         let causes = group_causes(&node_faults, &instance_faults);
         let unhealthy = unhealthy_services(catalog, &instance_faults.into_iter().into_group_map());
         let down = count(unhealthy.iter().filter(|service| service.up == 0));
-        // A name fails over if it is not registered here or has no instance up. Services that are
-        // down sort first, so the search can stop early.
+        // A service fails over if it is not registered in this datacenter or has no instance up.
+        // Services that are down sort first in `unhealthy`, so the search can stop early.
         let failing_over = state.failovers.enabled().filter(|(name, _)| {
             let service = name.parse().ok().and_then(|name| catalog.service(&name));
             let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
@@ -237,7 +238,7 @@ impl<'a> Overview<'a> {
         };
         self.servers = servers;
         if self.leader.is_empty() {
-            // Only a leader writes failures to the catalog.
+            // Without a leader, failures are not written to the catalog, so use gossip's count.
             self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
         }
         let (status, headline) = self.summarize();
@@ -289,8 +290,8 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Returns the text that follows "down", such as ` here; dc2 answers for web`. Empty if no
-    /// service has failed over.
+    /// Returns the part of the headline that follows the word "down", such as
+    /// ` here; dc2 answers for web`. It is empty if no service has failed over.
     fn failover_clause(&self) -> String {
         let failed_over = self
             .failing_over
@@ -326,6 +327,7 @@ impl<'a> Overview<'a> {
     }
 }
 
+/// Formats a count with its noun and verb: `1 node is` or `2 nodes are`.
 fn count_with_verb(count: u64, noun: &str) -> String {
     match count {
         1 => format!("1 {noun} is"),
@@ -333,7 +335,7 @@ fn count_with_verb(count: u64, noun: &str) -> String {
     }
 }
 
-/// Lists the services that have a fault, worst first by the fraction of instances that are up.
+/// Lists the services that have a fault, starting with the smallest fraction of instances up.
 fn unhealthy_services<'a>(
     catalog: &'a Catalog,
     faults: &FaultsByService<'a>,

@@ -8,14 +8,14 @@ use crate::wire::record;
 use crate::{Api, MethodError};
 
 record! {
-    /// A voting server. Its name is its address if gossip does not know it.
+    /// A voting server. If it is not a known gossip member, its address is used as its name.
     Voter {
         "Name" name: String,
         "Address" address: String,
         "Leader" is_leader: bool,
         "Alive" is_alive: bool,
-        // Such a server is a live gossip member, but does not count as alive here because it cannot
-        // vote.
+        // Whether Raft has stopped on this server. Such a server is still a live gossip member, but
+        // does not count as alive here because it cannot vote.
         "RaftStopped" raft_stopped: bool => omit_zero,
     }
 }

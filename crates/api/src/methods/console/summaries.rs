@@ -1,6 +1,7 @@
 //! Aggregates catalog rows into the formats of Consul's UI, which other dashboards also read.
 //!
-//! The agent that receives the request does the aggregation, so the servers may run Consul.
+//! The agent that receives the request does the aggregation, so this also works with Consul
+//! servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,7 @@ record! {
 }
 
 record! {
-    /// Counts all nodes, the instances of each service, and the checks with each name.
+    /// Health counts for all nodes together, for each service's instances, and for each check name.
     CatalogSummary<'a> {
         "Nodes" nodes: Option<Vec<HealthSummary<'a>>>,
         "Services" services: Option<Vec<HealthSummary<'a>>>,

@@ -26,8 +26,8 @@ use crate::{Api, MethodError, ProposeError};
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// A coordinate that has moved less than this since its last report counts as settled.
 const SETTLED_THRESHOLD: Duration = Duration::from_micros(500);
-/// Maximum number of consecutive reports that a settled coordinate skips. It is then sent again, in
-/// case the catalog has lost it.
+/// Maximum number of consecutive reports that an agent skips while its coordinate is settled. It
+/// then reports the coordinate again, in case the catalog has lost it.
 const MAX_SKIPPED_REPORTS: u32 = 3;
 /// Target rate of reports from all agents of a datacenter together.
 const REPORTS_PER_SECOND: u64 = 64;
@@ -81,8 +81,8 @@ impl Api {
         });
     }
 
-    /// Periodically reports this node's coordinate. The callback returns the member count and the
-    /// current coordinate.
+    /// Periodically reports this node's coordinate. `sample` returns the number of LAN members and
+    /// the current coordinate.
     async fn report_coordinates(&self, node: NodeName, sample: impl Fn() -> (usize, Coordinate)) {
         let context = RequestContext::default();
         let mut warned = false;
@@ -124,7 +124,8 @@ fn report_interval(members: usize) -> Duration {
     REPORT_INTERVAL.max(Duration::from_secs(members / REPORTS_PER_SECOND))
 }
 
-/// Registers a gauge of the pending coordinates. It holds only a weak reference.
+/// Registers a gauge for the number of pending coordinates. The gauge holds only a weak reference
+/// to the queue.
 #[expect(clippy::cast_precision_loss, reason = "a metric value")]
 fn register_pending_gauge(queue: &Arc<PendingCoordinates>, metrics: &Metrics) {
     let queue = Arc::downgrade(queue);
@@ -156,7 +157,7 @@ const MAX_PENDING_NODES: usize = 16_384;
 /// Maximum number of coordinates per command, which bounds its size in the log.
 const MAX_BATCH_LEN: usize = 512;
 
-/// Coordinates waiting to be written: the latest of each node.
+/// Coordinates waiting to be written. Only the latest one is stored for each node.
 #[derive(Debug, Default)]
 pub(super) struct PendingCoordinates {
     newest: Mutex<BTreeMap<NodeName, Coordinate>>,
@@ -309,7 +310,7 @@ mod tests {
         }
         wait_for_coordinate(&api, node_coordinate_at("b", 49)).await;
         wait_for_coordinate(&api, node_coordinate_at("a", 49)).await;
-        // On a busy machine, further periods may have started in between.
+        // On a busy machine the updates may span several write periods, so allow a few batches.
         assert!(api.reader().applied().0 - first.0 < 10);
         assert!(tasks.stop(Duration::from_secs(10)).await);
     }
@@ -345,7 +346,8 @@ mod tests {
         let report = api.report_coordinates("a".parse().unwrap(), sample);
         drop(tokio::time::timeout(Duration::from_secs(300), report).await);
         assert_eq!(start.elapsed(), Duration::from_secs(300));
-        // Two samples per report, plus one before the report that never happened.
+        // Each report calls `sample` twice. The last call belongs to a report that the timeout
+        // cancelled.
         assert!((21..=41).contains(&samples.get()), "{}", samples.get());
         let queue = pending(api.server().unwrap()).take_batch();
         assert_eq!(queue, [node_coordinate_at("a", samples.get() - 1)]);
@@ -364,7 +366,7 @@ mod tests {
         };
         let report = api.report_coordinates("a".parse().unwrap(), sample);
         drop(tokio::time::timeout(Duration::from_secs(300), report).await);
-        // The first sample of each round sees the previous round's report.
+        // Each round calls `sample` twice. The first call sees the previous round's report.
         let rounds: Vec<_> = reports.take().into_iter().step_by(2).skip(1).collect();
         assert_eq!(rounds[..9], [1, 0, 0, 0, 1, 0, 0, 0, 1]);
     }

@@ -167,6 +167,8 @@ fn reject_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
     ))
 }
 
+/// Groups the coordinates of the WAN pool's `members` by datacenter, with one record for each
+/// `known` datacenter.
 fn by_datacenter(
     known: &[Datacenter],
     members: &[Member],
@@ -215,8 +217,8 @@ fn to_record(node_coordinate: &NodeCoordinate) -> LocationRecord {
     LocationRecord::new(node_coordinate.node.as_str(), &node_coordinate.coordinate)
 }
 
-/// The components of a coordinate. Input may have any length, but only as many components as there
-/// are dimensions are stored.
+/// The Euclidean components of a coordinate. The input may have any length, but only the first
+/// `Coordinate::DIMENSIONS` components are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Vector {
     components: [f64; Coordinate::DIMENSIONS],
@@ -225,7 +227,8 @@ pub struct Vector {
 }
 
 impl Vector {
-    /// Returns the components, or an empty slice if there were too many. That is invalid as well.
+    /// Returns the components. If there were too many, returns an empty slice, which validation
+    /// also rejects.
     pub(crate) fn as_slice(&self) -> &[f64] {
         self.components.get(..self.count).unwrap_or_default()
     }

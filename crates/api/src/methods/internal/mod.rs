@@ -226,13 +226,13 @@ impl Read for ServiceDump {
             !self.in_mesh && self.selection.matches_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
-            // Reuse the selection that client agents apply, so that both paths return the same
-            // rows.
+            // Apply the same conditions that a client agent applies to forwarded rows, so that both
+            // return the same rows.
             .filter(|row| self.retain_forwarded(row))
     }
 
-    /// Applies every selector except the filter, which is the only one that Consul and older herald
-    /// servers apply.
+    /// Applies the conditions on names, tags, node metadata and health. Consul servers and older
+    /// herald servers ignore these and apply only the filter expression.
     fn retain_forwarded(&self, row: &CheckServiceNode<'_>) -> bool {
         let (Some(node), Some(service)) = (&row.node, &row.service) else {
             return false;
@@ -261,6 +261,7 @@ pub(super) fn all_catalog_keys() -> Vec<WatchKey> {
     vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
 
+/// Returns the row for a node with its services and checks, if the node passes the filter.
 fn dump<'a>(
     entry: &'a NodeEntry,
     selection: &Selection,
@@ -273,14 +274,15 @@ fn dump<'a>(
 }
 
 /// Serves `Internal.KeyringOperation`: runs `list`, `install`, `use` or `remove` on the members of
-/// both pools.
+/// the LAN and WAN gossip pools.
 ///
 /// Results are ordered with the WAN pool first and remote datacenters last. A request forwarded by
 /// another server, or a local-only list, queries only the LAN pool. Failures are reported per pool;
 /// the call itself fails only if no member was queried.
 ///
-/// Anyone who holds the keys can read all gossip and join the pool. A server's own `keyring`
-/// command uses the HTTP API rather than this method, and client agents reject it.
+/// The caller needs a verified certificate, because anyone who holds the keys can read all gossip
+/// and join the pool. The `keyring` command on a server is not affected, because it uses the HTTP
+/// API rather than this method.
 ///
 /// # Errors
 /// Fails if the caller has no verified certificate, the operation is unknown, the key is invalid,

@@ -14,16 +14,17 @@ use crate::server::Server;
 use crate::wire::{Blob, QueryOptions, Text, encode, record};
 use crate::{Limits, MethodError, Permission, Resource, TokenPermissions};
 
-/// A lock request waits out a lock-delay up to this long. Clients set 1 ms when they want no delay,
-/// but ending a delay takes a Raft round trip.
+/// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
+/// failing. Clients set 1 ms when they want no delay, but ending a delay takes a Raft round trip.
 const SHORT_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time that a lock request waits for a short lock-delay to end.
 const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Length to which a session ID is truncated; longer than any valid ID.
 const MAX_SESSION_ID_CHARS: usize = 64;
-/// Number of value bytes that take as long to encode as one row.
+/// For cost estimates, this many bytes of a value count as one additional row.
 const VALUE_BYTES_PER_ROW: usize = 1_024;
-/// Maximum number of rows counted to distinguish a small response from a large one.
+/// A cost estimate stops counting after this many rows, which is enough to tell a small response
+/// from a large one.
 const MAX_COUNTED_ROWS: usize = 1_000;
 
 record! {
@@ -178,8 +179,8 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
         let (reader, key) = (&server.reader, &operation.key);
         let mut watcher = reader.watch(&LockDelays::name_scope(key).into());
         let delay = || reader.state().kv.delays.get(key).map(|row| row.value);
-        // The writer notifies after publishing, so the first wake-up may be for the start of the
-        // delay.
+        // Check again after each wake-up. The store notifies watchers after it publishes a change,
+        // so the first wake-up may be for the start of the delay rather than its end.
         let ended = async {
             while delay().is_some_and(|delay| delay <= SHORT_LOCK_DELAY) {
                 watcher.changed().await;
@@ -206,7 +207,7 @@ pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), Meth
     Err(MethodError::TooLarge(message))
 }
 
-/// Lists one key, if it exists.
+/// Reads one key. The response is a list, which is empty if the key does not exist.
 #[derive(Debug)]
 pub struct Get(String);
 
@@ -320,6 +321,7 @@ impl Read for ListKeys {
     }
 }
 
+/// Estimates the cost of encoding an entry, in rows.
 fn row_weight(row: &store::Row<Entry>) -> usize {
     1 + row.value.value.len() / VALUE_BYTES_PER_ROW
 }

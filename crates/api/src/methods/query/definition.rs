@@ -13,7 +13,8 @@ use crate::{MethodError, Resource, TokenPermissions};
 
 /// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
 const MAX_DEFINITION_BYTES: usize = 8 * 1024;
-/// Maximum size of a definition sent by another datacenter. A template grows when it is rendered.
+/// Maximum size of a definition sent by another datacenter. It is larger than the limit for stored
+/// definitions, because a template grows when it is rendered.
 const MAX_REMOTE_DEFINITION_BYTES: usize = 8 * MAX_DEFINITION_BYTES;
 /// The placeholder for a token that the caller may not see.
 const HIDDEN: &str = "<hidden>";
@@ -98,7 +99,8 @@ impl<'a> PreparedQuery<'a> {
     pub(super) fn from_query(query: &'a Query) -> Self {
         Self {
             id: (&*query.id).into(),
-            // Only `into_query` writes these bytes, and checksums protect them.
+            // Decoding does not fail: only `into_query` writes these bytes, and checksums protect
+            // them.
             ..decode(&query.definition).unwrap_or_default()
         }
     }
@@ -198,7 +200,8 @@ impl ServiceQuery<'_> {
         if has_targets && has_datacenters {
             return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
         }
-        // Users may not set keys with this prefix, but agents do, so queries may match on them.
+        // Users may not set metadata keys that start with `consul-`, but agents set them, so a
+        // query may match on them. Exclude such keys from validation.
         let pairs = self.node_meta.iter().flat_map(|map| &map.0);
         let pairs = pairs.filter(|(key, _)| !key.starts_with("consul-"));
         let meta = Meta::validated(pairs.map(|(key, value)| (key.to_string(), value.to_string())));
@@ -241,8 +244,8 @@ impl QueryDns<'_> {
     }
 }
 
-/// Hides the token. Each method decides who may see a query, since that depends on how it is
-/// requested.
+/// Hides the query's token from a caller that may not write the query. The query itself stays
+/// visible: each method checks that separately, because the rules differ between methods.
 impl Row for PreparedQuery<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         if !self.token.is_empty() && !permissions.allows(Resource::QUERY.write(&self.name)) {

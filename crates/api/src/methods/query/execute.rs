@@ -1,6 +1,7 @@
 //! Executes a prepared query. HTTP, the agent RPC and DNS all select its instances here.
 //!
-//! This is not a `Read`: it never blocks, and the query's own token may replace the caller's.
+//! Execution does not implement the `Read` trait, because it never blocks and because the query's
+//! own token may replace the caller's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,8 +74,8 @@ impl QueryInstances {
 }
 
 impl Api {
-    /// Executes a query and passes its result to `encoder`. A large result first waits for a permit
-    /// from the limiter.
+    /// Executes a query and passes its result to `encoder`. Encoding a large result first waits for
+    /// a permit from `limiter`.
     ///
     /// # Errors
     /// The query cannot be resolved, access is denied, the limiter refuses the work, or a read from
@@ -111,7 +112,7 @@ impl Api {
         let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
         let work = move |result: QueryResult<'_>| {
             if fails_over && result.nodes.is_empty() {
-                // Hand the encoder back, to be used on the failover result.
+                // Return the unused encoder, so that it can encode the result of the failover.
                 return Err(encoder);
             }
             Ok(encoder(result, meta))
@@ -127,14 +128,15 @@ impl Api {
         }
     }
 
-    /// Forwards the execution to a server, unless the caller accepts the cached result.
+    /// Returns a cached result if the caller's cache policy accepts it, and otherwise forwards the
+    /// execution to a server.
     async fn forward_execute(
         &self,
         context: &RequestContext,
         request: &[u8],
     ) -> Result<(Bytes, ReadMeta), MethodError> {
         let policy = context.cache.unwrap_or_default();
-        // An execution has no index to block on, so the cache polls it.
+        // An execution has no index to block on, so the cache refreshes its result by polling.
         let mut cached = self
             .caches
             .read(&self.config, context, EXECUTE, request, true)
@@ -268,6 +270,7 @@ struct Execution {
     definition: Vec<u8>,
     /// Number of instances of the service.
     rows: usize,
+    /// The node from which distances are measured, if the instances are sorted by distance.
     near: Option<NodeName>,
     limit: Option<usize>,
     /// Whether mesh proxies are requested, which herald does not have.
@@ -299,8 +302,8 @@ impl Execution {
         }
     }
 
-    /// Selects the instances and passes the result to `work`. A large result first waits for a
-    /// permit from the limiter.
+    /// Selects the instances and passes the result to `work`. For a large result, first waits for a
+    /// permit from `limiter`.
     async fn run<T: Send + 'static>(
         self,
         limiter: &EncodeLimiter,

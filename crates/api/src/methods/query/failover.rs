@@ -29,7 +29,8 @@ record! {
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Destination<'a> {
     Datacenter(Datacenter),
-    /// A peered cluster. herald has no peering, so it counts as tried and empty.
+    /// A peered cluster. herald has no peering, so a peer counts as a target that was tried and had
+    /// no instances.
     Peer(Text<'a>),
 }
 

@@ -33,12 +33,13 @@ record! {
 }
 
 record! {
-    /// A request to execute the query of another datacenter that has no eligible instance.
+    /// A request from another datacenter to execute its query here, because it has no eligible
+    /// instance itself.
     ExecuteRemoteRequest<'a> {
         "Query" query: PreparedQuery<'a>,
         "Limit" limit: i64,
         "Connect" connect: bool,
-        // Only herald servers sort by it.
+        // The node to sort by distance from. Only herald servers use it.
         "Source" source: QuerySource<'a> [later],
         flatten { options: QueryOptions<'a> }
     }

@@ -1,8 +1,8 @@
 //! `PreparedQuery.*` methods: stored service queries that clients execute by name or ID.
 //!
-//! `definition` has a query's fields, `template` renders a template for a name, and `execute`
-//! selects the instances. `failover` tries other datacenters. `messages` has the requests and the
-//! result of an execution.
+//! The `definition` module has a query's fields, `template` renders a template for a name, and
+//! `execute` selects the instances. `failover` tries other datacenters. `messages` has the requests
+//! and the result of an execution.
 
 mod definition;
 mod execute;
@@ -81,6 +81,7 @@ impl Apply {
         }
     }
 
+    /// Returns the query that is created or updated, or `None` for a delete.
     fn new_query(&self) -> Option<&Query> {
         match &self.0 {
             Operation::Create(query, _) | Operation::Update(query) => Some(query),
@@ -122,8 +123,8 @@ impl Write for Apply {
         })
     }
 
-    /// Requires write permission on both the old and the new name. An unnamed query belongs to its
-    /// session's node.
+    /// Requires write permission on both the old and the new name. For an unnamed query with a
+    /// session, requires `session` write permission on that session's node instead.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         let old = state.queries.find(self.id()).map(|row| &row.value.0);
         let permission =
@@ -140,7 +141,7 @@ impl Write for Apply {
             .collect();
         if old.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
-            // yet.
+            // yet. So require write permission on all queries.
             required.push(Resource::QUERY.write(""));
         }
         required
@@ -185,8 +186,10 @@ impl Write for Apply {
     }
 }
 
-/// Lists the queries, ordered by ID. Unnamed queries require permission to read all queries,
-/// because their IDs are secrets.
+/// Lists the queries, ordered by ID. Listing unnamed queries requires permission to read all
+/// queries, because their IDs are secrets.
+///
+/// Holds the IDs of the queries that the caller may read.
 #[derive(Debug)]
 pub struct List(Vec<Arc<str>>);
 
@@ -230,7 +233,7 @@ impl Read for List {
     }
 }
 
-/// Lists the query with a given ID.
+/// Reads the query with a given ID. The response is a list of one row.
 #[derive(Debug)]
 pub struct Get(String);
 

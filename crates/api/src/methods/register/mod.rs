@@ -16,7 +16,8 @@ use crate::wire::{
 };
 use crate::{MethodError, Permission, Resource};
 
-/// Maximum wait for gossip to determine whether a node has replaced another one.
+/// How long a registration waits for gossip to determine whether the agent that owns the node name
+/// has gone.
 const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Polling interval during that wait.
 const NAME_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,6 +28,7 @@ pub struct Register {
     registration: Box<Registration>,
     /// Whether the request came from an agent, which must not write to another agent's node.
     by_agent: bool,
+    /// Whether the service has service mesh fields, which herald stores but does not act on.
     in_mesh: bool,
 }
 
@@ -100,6 +102,7 @@ pub struct Deregister {
     target: Deregistration,
     /// The node ID of the agent that is removing its own entry. Consul agents do not send it.
     node_id: Option<NodeId>,
+    /// Whether the request came from an agent, which must not write to another agent's node.
     by_agent: bool,
 }
 
@@ -219,18 +222,19 @@ fn write_permission<'a>(node_entry: &'a NodeEntry, instance: Option<&ServiceId>)
 }
 
 /// Builds the operation that asserts that `node` belongs to the calling agent, whose node ID is
-/// `id`.
+/// `id`. Returns `None` if the agent sent no ID.
 ///
 /// # Errors
-/// Fails if gossip has rejected the name for an agent at the caller's address, because another live
-/// agent has it.
+/// Fails if gossip has refused this node name to an agent at the caller's address, because another
+/// live agent has the name.
 async fn claim_node(
     server: &Server,
     context: &RequestContext,
     node: &NodeName,
     id: Option<NodeId>,
 ) -> Result<Option<Operation>, MethodError> {
-    // The agent may have just replaced another one, so give gossip time to find out.
+    // The caller may have just replaced another agent of the same name. Give gossip time to detect
+    // that the old agent is gone.
     let deadline = clock::now() + NAME_CONFLICT_TIMEOUT;
     while server.reader.catalog().is_name_taken(node, id) && clock::now() < deadline {
         tokio::time::sleep(NAME_CONFLICT_POLL_INTERVAL).await;
@@ -253,8 +257,9 @@ async fn claim_node(
     Ok(id.map(|id| Operation::CheckOwnership(node.clone(), id)))
 }
 
-/// Warns about names in a registration that will cause trouble for clients. Only names missing from
-/// the `catalog` catalog are logged, so that each is reported once rather than on every write.
+/// Warns about names and failover settings in a registration that will cause trouble for clients.
+/// Only entries that are not yet in `catalog` are logged, so that each is reported once rather than
+/// on every write.
 fn warn_about_names(registration: &Registration, catalog: &Catalog) {
     let node = &registration.node.name;
     if catalog.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {

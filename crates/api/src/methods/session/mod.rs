@@ -1,5 +1,5 @@
-//! `Session.*` methods. Sessions hold locks; `record` has their wire form, and `timers` expires
-//! them.
+//! `Session.*` methods. Sessions hold locks on keys. The `record` module has their wire form, and
+//! `timers` expires them.
 
 mod record;
 mod timers;
@@ -19,7 +19,7 @@ use herald_store::session::{Operation, Session, SessionId, Sessions};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, RequestContext, duration};
 
-/// A longer lock-delay logs a warning.
+/// Creating a session with a lock-delay longer than this logs a warning.
 const LOCK_DELAY_WARN_THRESHOLD: Duration = Duration::from_secs(60);
 /// Timeout for fetching the leader's timers, which are only informational.
 const TIME_LEFT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,6 +37,7 @@ impl Row for SessionRecord<'_> {
 pub struct Apply {
     /// `None` for a destroy whose ID is not a UUID, which does nothing.
     operation: Option<Operation>,
+    /// The encoded request, for forwarding.
     request: Vec<u8>,
 }
 
@@ -67,7 +68,8 @@ impl Write for Apply {
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match &self.operation {
             Some(Operation::Create(new)) => vec![Resource::SESSION.write(new.node.as_str())],
-            // The leader may have a session that this server has not seen yet, on any node.
+            // This server may not have seen the session yet, and then cannot know its node. In that
+            // case, require permission on all nodes.
             Some(Operation::Invalidate(id)) => {
                 vec![write_permission(*id, state).unwrap_or(Resource::SESSION.write(""))]
             }
@@ -230,8 +232,9 @@ impl Write for TimeLeft {
 }
 
 impl Api {
-    /// Returns the reply of `TimeLeft`, rounded up to tenths of a second. Returns an empty map if
-    /// the call fails or is slow.
+    /// Returns the remaining lock-delay of `key` or, if `key` is empty, the remaining time of each
+    /// session by ID. Times are rounded up to tenths of a second. Returns an empty map if the
+    /// leader fails or is slow to respond.
     pub async fn remaining_lock_delay_or_session_ttls(
         &self,
         context: &RequestContext,
@@ -256,7 +259,7 @@ impl Api {
     }
 }
 
-/// Lists one session, if it exists.
+/// Reads one session. The response is a list, which is empty if the session does not exist.
 #[derive(Debug)]
 pub struct Get(Option<SessionId>);
 

@@ -128,7 +128,8 @@ impl<'a> SessionRecord<'a> {
                 "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} bytes"
             )));
         }
-        // No request can end a lock-delay, so a typo must not block a key for years.
+        // No request can end a lock-delay early, so limit its length. Otherwise a typo could block
+        // a key for years.
         let lock_delay = u64::try_from(self.lock_delay)
             .ok()
             .map(Duration::from_nanos);

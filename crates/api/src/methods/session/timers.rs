@@ -75,8 +75,8 @@ impl Timers {
         deadline.map_or(timer.1, |it| it.saturating_duration_since(clock::now()))
     }
 
-    /// Restarts a timer and returns `true`, unless it has expired: its expiry may already be on its
-    /// way into the log.
+    /// Restarts a timer and returns `true`. Returns `false` if the timer has already expired,
+    /// because the command that ends its session may already have been proposed.
     pub(super) fn renew(&mut self, timer: Timer) -> bool {
         let is_running = !self.remaining(timer).is_zero();
         if is_running {
@@ -128,13 +128,14 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
                 Ok(status) => status.term,
                 Err(_) => return,
             };
-            // Cancel the loop as soon as this leadership ends, including a new term on the same
-            // server.
+            // Cancel the loop as soon as this term of leadership ends, even if this server is
+            // elected again.
             tokio::select! {
                 () = run_expiry_loop(&server, &expired) => {}
                 _ = status.wait_for(|status| !status.is_leader() || status.term != term) => {}
             }
-            // No client could renew while this server had no quorum, so all timers start over.
+            // Clients could not renew their sessions while this server had no quorum, so restart
+            // all timers.
             with_timers(&server, |timers| timers.deadlines = HashMap::new());
         }
     });
@@ -171,6 +172,7 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
     }
 }
 
+/// Commits the expiry commands in order, and counts the invalidated sessions in `expired`.
 async fn commit(
     server: &Server,
     commands: Vec<Vec<Operation>>,
@@ -181,8 +183,8 @@ async fn commit(
             .iter()
             .filter(|operation| matches!(operation, Operation::Session(_)));
         let count = sessions.count() as u64;
-        // A leader that was paused has missed renewals, so its successor must not accept this
-        // command.
+        // Never forward this command to a new leader. If this server has lost leadership, for
+        // example during a pause, it may have missed renewals.
         server
             .commit_as_leader(&RequestContext::default(), expiries)
             .await?;

@@ -141,8 +141,8 @@ impl Lookup for Stats {
 }
 
 /// Serves `Status.Heartbeat`: a stale blocking query on the `consul` service that returns no rows.
-/// It also returns when this server knows no leader, so an agent may consider itself up to date
-/// while the call is pending.
+/// The call returns early if this server knows no leader. So while it is pending, the calling agent
+/// may assume that its cached data is up to date.
 pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
     let scopes =

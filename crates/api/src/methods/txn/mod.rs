@@ -1,7 +1,8 @@
 //! `Txn.*` methods: transactions over keys and the catalog. `record` has their wire form.
 //!
-//! A transaction that writes is executed by the leader, because results are not forwarded with Raft
-//! outcomes. A read-only transaction needs no log entry.
+//! A transaction that writes is forwarded to the leader as a whole request, because the outcome of
+//! a forwarded Raft proposal does not include the results of the operations. A read-only
+//! transaction needs no log entry.
 
 mod record;
 
@@ -34,9 +35,10 @@ pub type ReadOnly = Transaction<false>;
 /// A validated transaction.
 #[derive(Debug)]
 pub struct Transaction<const WRITES: bool> {
-    /// The steps, or the invalid operations. Those are reported in the reply rather than as a call
-    /// error.
+    /// The validated steps or, if any operation is invalid, the errors. These errors are reported
+    /// in the reply; the call itself succeeds.
     steps: Result<Vec<Step>, TxnFailures>,
+    /// The encoded request, for forwarding to the leader.
     request: Vec<u8>,
 }
 
@@ -137,8 +139,8 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             server.config.datacenter.clone(),
             estimate_bytes(&step_results),
         );
-        // A few `get-tree` operations can repeat the whole store, so check before encoding
-        // anything.
+        // Each `get-tree` operation can return the whole KV store, so check the size before
+        // encoding anything.
         if bytes > MAX_RESULTS_BYTES {
             let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
             return Err(results_unavailable(WRITES, &reason));
@@ -152,6 +154,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
     }
 }
 
+/// Commits a transaction on the leader. The inner error means that it was rolled back.
 async fn commit(
     steps: Vec<Step>,
     server: &Server,

@@ -95,7 +95,7 @@ record! {
 
 from_field! {
     TxnOperation<'_> => |field| match field.node.value {
-        // Skipping it would shift the operation indexes in errors.
+        // Reject a null operation. Skipping it would shift the operation indexes in errors.
         Value::Null => field.reject("expected an object, got null"),
         _ => field.object(parse_operation),
     },
@@ -150,8 +150,8 @@ impl TxnOperation<'_> {
 
     /// Converts the operation to a step, or returns why it is invalid.
     pub(super) fn validate(self) -> Result<Step, String> {
-        // Reuse the catalog's validation: one request carries the entry to write, the other
-        // identifies it.
+        // Reuse the validation of catalog requests. `register` carries the entry to write, and
+        // `identity` names the entry that the operation targets.
         let (mut register, mut identity) =
             (RegisterRequest::default(), DeregisterRequest::default());
         let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
@@ -215,8 +215,8 @@ impl TxnOperation<'_> {
     }
 }
 
-/// Returns the ID of a service or check, defaulting to its name. Without either, the operation
-/// would target the node.
+/// Returns the ID of a service or check, defaulting to its name. Fails if both are empty, because
+/// the operation would then target the node.
 fn id_or_name<'a>(id: &Text<'a>, identity: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
     let text = [id, identity].into_iter().find(|text| !text.is_empty());
     text.cloned()

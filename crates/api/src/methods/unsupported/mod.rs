@@ -8,12 +8,13 @@
 //! | the other methods of `ACL` | `ACL support disabled` |
 //! | `ConnectCA.Roots`, `Sign`, `ConfigurationGet`, `ConfigurationSet`, `SignIntermediate` | `Connect must be enabled in order to use this endpoint` |
 //! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
-//! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
+//! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and any other group | `rpc: can't find service X.Y` |
 //!
 //! A disabled feature returns the same error as in Consul and leaves the stream open; agents then
 //! work without it. An unknown method closes its stream, as agents expect.
 //!
-//! These responses never block. `secondary` intercepts some of the methods first.
+//! These responses never block. The `secondary` module handles some of these methods first, if they
+//! are replication calls from a Consul secondary datacenter.
 
 use herald_base::msgpack::Reader;
 use herald_rpc::{CallResult, ServiceError};

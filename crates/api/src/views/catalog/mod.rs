@@ -3,11 +3,12 @@
 //! An update is a server's response about one name. Each is applied as one command, so that no
 //! reader sees half of it.
 //!
-//! Views that share a node may differ in age. For data that both cover (the node, its checks, an
-//! instance or check that moved between services), the update with the higher index wins: an update
-//! is as new as its index, and nothing in it changed later than that.
+//! Views that share a node may differ in age. Two views can cover the same data: the node, its
+//! checks, or an instance or check that has moved from one service to another. For such data, the
+//! update with the higher index wins, because nothing in an update changed later than its index.
 //!
-//! **Invariant**: a service is cached whole or not at all, and a node only while a view needs it.
+//! **Invariant**: a service is cached completely or not at all. A node is cached only while a view
+//! needs it.
 //!
 //! **Invariant**: nodes are stored without their IDs. DNS does not need them, and two views that
 //! see a renamed node under different names must not conflict.
@@ -202,7 +203,7 @@ impl ServiceDiff<'_> {
             rows.entry(&instance.node).or_default().push(instance);
         }
         for (name, instances) in &rows {
-            // An instance of a fragment always has its node.
+            // An update always contains the node of each of its instances.
             let Some(entry) = update.node(name) else {
                 continue;
             };
@@ -232,7 +233,8 @@ impl ServiceDiff<'_> {
                 }
             }
             let mut registration = register_node(&entry.node, checks);
-            // A node view may have a newer node even though these checks are the newest.
+            // The node's own view may have stored a newer version of the node, even though these
+            // checks are the newest.
             registration.skip_node_update = indexes.node > self.index;
             self.register(registration);
             if current.is_some_and(|it| it.unreachable) != entry.unreachable {
@@ -279,7 +281,8 @@ impl ServiceDiff<'_> {
         });
     }
 
-    /// Returns whether a newer update has assigned this check to something other than `owner`.
+    /// Returns whether a newer update has assigned this check to an owner other than `owner`. The
+    /// owner of a check is a service instance, or the node itself (`None`).
     fn has_newer_owner(
         &self,
         current: Option<&Arc<NodeEntry>>,

@@ -29,14 +29,14 @@ keys! {
     /// The TLS settings of port 8300.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TlsConfig {
-        /// PEM file of the agent's certificate and its chain. A server without one accepts no TLS
-        /// connections.
+        /// PEM file of the agent's certificate and its chain. A server without a certificate
+        /// accepts no TLS connections.
         cert_file: Option<PathBuf> => setting("cert_file").shown_as("CertFile", path),
         /// PEM file of the private key for `cert_file`.
         key_file: Option<PathBuf> => setting("key_file").shown_as("KeyFile", |_| "hidden".into()),
         /// PEM file of the CAs that peer certificates are verified against.
         ca_file: Option<PathBuf> => setting("ca_file").shown_as("CAFile", path),
-        /// Directory of PEM files of CAs. `ca_file` takes precedence.
+        /// Directory of PEM files of CAs. It is ignored if `ca_file` is set.
         ca_path: Option<PathBuf> => setting("ca_path").shown_as("CAPath", path),
         /// Makes a server require TLS and a client certificate on the server port.
         verify_incoming: bool => verify_incoming().shown("VerifyIncoming"),
@@ -70,7 +70,8 @@ impl TlsConfig {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
 
-    /// Returns the first setting whose requirements are missing, and a description of them.
+    /// Finds the first setting that requires another setting which is missing. Returns its name,
+    /// and a description of what it requires.
     pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
         let authorities = "ca_file or ca_path: peers are verified against these CAs";
         match (&self.cert_file, &self.key_file) {
@@ -140,7 +141,8 @@ impl Tls {
         let local_name = self.server_name.to_str();
         // The name has the form `server.<datacenter>.<domain>`, and the domain may contain dots.
         let domain = local_name.splitn(3, '.').nth(2).unwrap_or_default();
-        // If that is not a valid DNS name, only a certificate of the local datacenter is accepted.
+        // If the new name is not a valid DNS name, keep the local one. Only a certificate of the
+        // local datacenter is then accepted.
         let name = ServerName::try_from(format!("server.{datacenter}.{domain}"));
         Self {
             server_name: name.unwrap_or_else(|_| self.server_name.clone()),
@@ -168,7 +170,7 @@ impl Tls {
     }
 
     /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are
-    /// set. Otherwise any client certificate would grant access to server-only protocols.
+    /// set. Without this check, any client certificate would grant access to server-only protocols.
     ///
     /// # Errors
     /// The peer presented no certificate, or one without the server name.

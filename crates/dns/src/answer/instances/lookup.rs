@@ -1,7 +1,8 @@
 //! Finds the instances that a service query name refers to.
 //!
-//! An exact match with a registration wins. Failing that, the lookup tries the names that clients
-//! derive from a service name on their own.
+//! A name that exactly matches a registration takes precedence. Otherwise the lookup tries the
+//! forms that client libraries derive from a service name, such as `_mongodb._tcp.<service>`, and
+//! the spelling with `_` in place of `-`.
 //!
 //! Long, since the fallbacks are only correct in this order.
 
@@ -85,7 +86,8 @@ pub(crate) enum NoMatch {
     TooExpensive,
 }
 
-/// The instances that a name matches: a whole subset, or its members that have several tags.
+/// The instances that a name matches: a whole subset of a service (all its instances, or those with
+/// one tag), or the members of that subset that have all of several tags.
 #[derive(Clone, Copy)]
 pub(crate) struct Candidates<'v> {
     subset: &'v Subset,
@@ -179,8 +181,9 @@ impl<'v> Candidates<'v> {
         }
     }
 
-    /// Checks whether an eligible instance has this address. Other addresses are reported as
-    /// missing, because a removed tag, such as a commit hash prefix, can look like an address.
+    /// Checks whether an eligible instance has this address. Any other address is reported as
+    /// missing, because the label may really be a tag that no longer exists. For example, the
+    /// prefix of a commit hash looks like a hex-encoded address.
     fn find_address(&self, ip: IpAddr, max_scan: usize) -> NoMatch {
         if self.subset.registered() - self.subset.excluded() > max_scan {
             return NoMatch::TooExpensive;
@@ -280,8 +283,8 @@ pub(crate) fn resolve<R>(
     }
     match resolve_any_spelling(context, state, name, &(0..labels), on_match) {
         Ok(result) => Ok(result),
-        // A prefix is stripped only after the exact name failed, so it never shadows a registered
-        // tag.
+        // Leading labels such as `_mongodb._tcp` are stripped only after the exact name has failed
+        // to match, so that they never shadow a registered tag.
         Err((NoMatch::Missing, on_match)) if labels > 1 => {
             resolve_prefixed(context, state, name, labels, on_match)
         }
@@ -376,8 +379,8 @@ fn resolve_prefixed<R>(
             Err(_) => {}
         }
     }
-    // What remains is `<hex>.<service>`, an SRV target, or `_tcp.<service>`, the parent of the form
-    // above.
+    // Two forms remain: `<hex>.<service>`, which is an SRV target, and `_tcp.<service>`, which is
+    // the parent of `_mongodb._tcp.<service>`.
     let ip = query_name::parse_hex_address(first);
     if ip.is_none() && !is_protocol(first) {
         return Err(NoMatch::Missing);
@@ -463,8 +466,8 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     Ok(on_match(state, found))
 }
 
-/// Returns whether `label` is the `_tag` parent of a `_service._tag` name (RFC 2782): a tag in use,
-/// or one that means "no tag".
+/// Returns whether `label` can be the `_tag` in a `_service._tag` name (RFC 2782). That is the case
+/// for a tag that is in use, and for `_` and `_tcp`, which both mean "no tag".
 fn is_tag_label(state: &WorkerState, label: &[u8]) -> bool {
     match label.split_first() {
         Some((b'_', b"" | b"tcp")) => true,
@@ -498,7 +501,7 @@ pub(crate) struct NameMeaning {
     pub(crate) service: ServiceName,
     /// The tags that an instance must all have, in ASCII lower case. Empty means all instances.
     pub(crate) tags: Vec<Box<[u8]>>,
-    /// Whether the form is `_service._tag`, or `_any._tcp` before the name of a service.
+    /// Whether the name has the form `_<service>._<tag>`, or a form like `_mongodb._tcp.<service>`.
     pub(crate) is_rfc2782: bool,
 }
 
@@ -519,7 +522,8 @@ pub(crate) fn describe(
     })
 }
 
-/// Splits a name of either form into its service label and a closure that returns its tags.
+/// Splits `[<tag>.]<service>` or `_<service>._<tag>` into the service label and a closure that
+/// returns the tags.
 pub(crate) fn split_service_name<'n>(
     name: &'n Name,
     labels: usize,

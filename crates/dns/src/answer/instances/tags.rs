@@ -44,8 +44,8 @@ impl Tags<'_> {
     }
 }
 
-/// Finds the instances that have `tag`, dots included, or else those that have each of its `labels`
-/// as a tag.
+/// Finds the instances that have `tag`, which is `labels` joined with dots. If there are none,
+/// treats each of the `labels` as a separate tag and finds the instances that have all of them.
 ///
 /// Matching several tags requires a scan of the rarest tag's instances, or of the whole service.
 /// The scan is not started if it would exceed `max_scan`. If no match is eligible, `is_registered`
@@ -71,7 +71,8 @@ pub(crate) fn find_tagged<'v>(
     }
 }
 
-/// Returns the subset of the rarest tag, if there are several tags and each is in use.
+/// Returns the instances of the least common tag in `wire`. Returns `None` unless there are several
+/// tags and each is in use.
 fn rarest_subset<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
     if !(2..=MAX_TAGS).contains(&labels(wire).count()) {
         return None;

@@ -6,8 +6,8 @@ use super::tags::Tags;
 use crate::answer::state::Context;
 use crate::wire::encode::rtype;
 
-/// Chooses the group to answer from. Instances on unreachable nodes are used only if no other
-/// instance has a record of the queried type.
+/// Chooses whether to answer from the instances on reachable nodes or from those on unreachable
+/// nodes. The latter are used only if no reachable instance has a record of the queried type.
 #[cold]
 #[inline(never)]
 pub(crate) fn prefer_reachable<'v>(

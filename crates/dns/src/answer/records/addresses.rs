@@ -184,7 +184,7 @@ fn write_cname(
     ) {
         Ok(span) => AddressOutcome::Alias(span),
         Err(WriteError::Full) => AddressOutcome::Done { truncated: true },
-        // A smaller answer or TCP would not help, so TC stays clear.
+        // A retry over TCP would not help, so TC is not set.
         Err(WriteError::Unencodable) => {
             state.count_unencodable();
             AddressOutcome::Done { truncated: false }

@@ -104,9 +104,9 @@ pub(crate) fn follow(
     truncated
 }
 
-/// Writes the records of `name`, and also returns the label at which the owner of its SOA record
-/// starts. Returns `None`, having written nothing, unless this catalog is certain to answer the
-/// name.
+/// Writes the address records of `name`. Also returns the index of the label at which the owner
+/// name of the SOA record starts, for a negative answer. Returns `None`, having written nothing, if
+/// the name must be resolved on the slow path.
 fn resolve(
     context: &Context<'_>,
     state: &mut WorkerState,

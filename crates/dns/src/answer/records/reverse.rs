@@ -26,15 +26,15 @@ pub(crate) enum ReverseName {
     Address(IpAddr),
     /// An address prefix or an apex. It exists, because longer names may.
     Prefix,
-    /// Neither.
+    /// Neither an address nor a prefix of one.
     Other,
 }
 
 /// Returns whether `name` goes to the recursors, if there are any, regardless of what the catalog
 /// holds.
 ///
-/// The catalog has only complete addresses. A validating resolver needs the SOA, NS, DS and DNSKEY
-/// records above them, or it rejects every signed PTR record.
+/// The catalog has only complete addresses. A validating resolver also needs the SOA, NS, DS and
+/// DNSKEY records of the zones above an address, or it rejects every signed PTR record.
 pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     // The label count is enough here: `answer` parses the address, and forwards what it does not
     // find.
@@ -42,8 +42,8 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     if name.label_count() == V6_LABELS || (name.label_count() == V4_LABELS && is_v4()) {
         return false;
     }
-    // In a `reverse_zones` zone, the parents of the catalog's addresses must continue to exist. A
-    // recursor would deny those in private ranges (RFC 6303).
+    // In a zone that is listed in `reverse_zones`, the names above the catalog's addresses must
+    // exist. A recursor would answer NXDOMAIN for such names in private ranges (RFC 6303).
     let is_local_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
     // DS and DNSKEY records can only come from the recursors.
     !is_local_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)

@@ -12,9 +12,12 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section};
 use crate::wire::name::Name;
 
-/// Answers a query for the service named by the `labels` labels before the keyword. If the keyword
-/// is `implied`, only SRV records exist. Returns `None`, having written nothing, if the lookup is
-/// too expensive for this thread or another datacenter should answer.
+/// Answers a query for the service named by the first `labels` labels of `name`. `implied` means
+/// that the name has no `service` label, as in `_web._tcp.consul`; such a name has only SRV
+/// records.
+///
+/// Returns `None`, having written nothing, if the lookup is too expensive for this thread or
+/// another datacenter should answer.
 pub(crate) fn answer(
     context: &Context<'_>,
     state: &mut WorkerState,

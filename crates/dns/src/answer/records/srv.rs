@@ -180,9 +180,12 @@ fn target_below<'v>(
     Some((Some(UncompressedName::Below(ip, parent)), [Some(ip), None]))
 }
 
-/// Writes the addresses of all targets. Each SRV record gets one, even if records share a target,
-/// because HAProxy assigns each address to the next record that has none. Addresses of the second
-/// family come last, so that HAProxy never assigns them to other records.
+/// Writes the addresses of all targets.
+///
+/// Each SRV record gets its own address record, even if several share a target, because HAProxy
+/// assigns each address to the next SRV record that has none. If a target has both an IPv4 and an
+/// IPv6 address, the IPv6 address is written after all the others, so that HAProxy never assigns it
+/// to a different SRV record.
 fn write_glue(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), WriteError> {
     let mut has_both = false;
     for glue in glue {
@@ -248,8 +251,8 @@ fn write_metadata(
     ttl: u32,
     glue: &mut [Glue],
 ) -> Result<(), WriteError> {
-    // Group by node. Records that target the node's name come first, so that TXT owners can point
-    // to it.
+    // Group the records by node. Within a group, a record whose target is the node's name comes
+    // first, so that the TXT records can use a compression pointer to that name.
     glue.sort_unstable_by_key(|glue| (glue.node, !glue.is_node));
     let mut last = None;
     for glue in glue {

@@ -24,8 +24,9 @@ const MAX_NAME_SERVERS: usize = 3;
 /// Writes a NODATA or NXDOMAIN answer. The authority section gets an SOA (RFC 2308 §2.1, §2.2),
 /// which sets how long resolvers cache it (§5).
 ///
-/// `owner` is the lowest name that a resolver may forward to herald, such as `service.<zone>`. BIND
-/// turns NODATA into SERVFAIL if the SOA is from above the zone that it forwards.
+/// `owner` is the owner name of the SOA record. It should be the most specific name that a resolver
+/// may have configured as a forward zone, such as `service.<zone>`. BIND turns NODATA into SERVFAIL
+/// if the SOA's owner is above the zone that it forwards.
 pub(crate) fn write_negative(
     message: &mut Message<'_>,
     rcode: Rcode,
@@ -216,7 +217,8 @@ pub(crate) fn answer_address(
 ) -> Outcome {
     let ttl = context.settings.node_ttl;
     if !matches_qtype(context.qtype, ip) {
-        // Any labels may follow `addr`, but the owner of an SOA record must exist.
+        // Any labels may follow `addr`, but the owner name of an SOA record must exist. So use the
+        // apex if those labels are not the zone or `<datacenter>.<zone>`.
         let zone = message.zone;
         let is_known = [&*zone.wire, &*zone.name_suffix].contains(&name.suffix(2));
         let owner = if is_known || name.label(1) != b"addr" {
@@ -230,8 +232,9 @@ pub(crate) fn answer_address(
     Outcome::answered(written == Err(WriteError::Full))
 }
 
-/// Determines the outcome of an answer: NODATA if nothing was written, unless records were omitted
-/// for lack of space. The keyword is the label of `name` after the first `labels`.
+/// Determines the outcome of an answer. If no record was written and none was omitted for lack of
+/// space, writes a NODATA answer. The owner of its SOA record is `name` without its first `labels`
+/// labels.
 pub(crate) fn finish_answer(
     context: &Context<'_>,
     message: &mut Message<'_>,

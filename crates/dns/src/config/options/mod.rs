@@ -25,8 +25,8 @@ keys! {
         /// Seconds after which a secondary name server retries a failed refresh. Default: 600, or 5
         /// with zone transfer.
         retry: Option<Duration> => key_with("dns_config.soa.retry", |it| Some(seconds(it))).reloads(),
-        /// Seconds after which a secondary name server stops answering. Default: 86400, or 2419200
-        /// (four weeks) with zone transfer.
+        /// Seconds after which a secondary name server that cannot refresh the zone stops answering
+        /// for it. Default: 86400, or 2419200 (four weeks) with zone transfer.
         expire: Option<Duration> => key_with("dns_config.soa.expire", |it| Some(seconds(it))).reloads(),
         /// TTL in seconds of negative answers (RFC 2308 §4), and of the SOA record itself.
         min_ttl: Duration => key_with("dns_config.soa.min_ttl", seconds).reloads(),
@@ -79,19 +79,20 @@ keys! {
         soa: Soa => nested(),
         /// Lets DNS answer from the agent's memory without consulting the leader.
         allow_stale: bool = true => key("dns_config.allow_stale").reloads().shown("DNSAllowStale"),
-        /// Maximum age of the agent's data. Beyond it, DNS consults the leader before answering.
+        /// Maximum time since the agent last heard from the leader. Once it is exceeded, DNS
+        /// consults the leader before answering.
         max_stale: Duration = Duration::from_secs(87_600 * 3_600)
             => key("dns_config.max_stale").reloads(),
-        /// Maximum size of a UDP answer in bytes, whatever the client accepts. It limits
-        /// amplification by queries with a forged source address. Default: 65000 for this machine
-        /// and its networks, 1232 for others.
+        /// Maximum size of a UDP answer in bytes, even if the client accepts more. It limits
+        /// amplification attacks, which use queries with a forged source address. Default: 65000
+        /// for clients on this machine or on a directly connected network, 1232 for other clients.
         max_udp_size: Option<u16>
             => key_with("dns_config.max_udp_size", |it| Some(it.integer(512..=65_000)))
                 .reloads(),
         /// The networks of this machine's interfaces.
         local_networks: Vec<Network> => derived().reloads(),
-        /// Zones below `in-addr.arpa.` or `ip6.arpa.` that are used as the owner of the SOA record
-        /// for the reverse names in them.
+        /// Reverse zones, below `in-addr.arpa.` or `ip6.arpa.`. Answers for names in such a zone
+        /// use the zone's name in the SOA record.
         reverse_zones: Vec<String>
             => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
         /// The EDNS size that herald advertises, 512 to 65,535 bytes. It applies only to what

@@ -10,10 +10,10 @@ keys! {
     /// The name servers that answer for names outside herald's zones.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RecursorOptions {
-        /// Name servers to which names outside herald's zones and unknown reverse names are
-        /// forwarded: IP addresses, host names or address templates, each with an optional port
-        /// (53). Host names are resolved at startup and on reload. Default: none, and such names
-        /// are refused.
+        /// Upstream name servers. The agent forwards queries for names outside its zones, and
+        /// reverse lookups of unknown addresses, to them. Each is an IP address, a host name or an
+        /// address template, with an optional port (53). Host names are resolved at startup and on
+        /// reload. Default: none, and queries for names outside the agent's zones are refused.
         entries: Vec<String> => key("recursors").reloads(),
         /// The addresses that `entries` resolve to.
         addresses: Vec<SocketAddr> => derived().reloads().shown("DNSRecursors"),
@@ -45,8 +45,8 @@ keys! {
 }
 
 impl RecursorOptions {
-    /// Returns whether `client` may use the recursors. An open resolver would amplify floods
-    /// (RFC 5358).
+    /// Returns whether `client` may use the recursors. Access is restricted because an open
+    /// resolver can be abused for amplification attacks (RFC 5358).
     #[inline]
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
         // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.

@@ -16,22 +16,23 @@ keys! {
         /// IP addresses, each with an optional port (53). Use the same list on all servers.
         /// Default: none.
         notify: Vec<SocketAddr> => key_with("dns_config.transfer.notify", name_servers).reloads(),
-        /// Additional networks that may transfer the zone, but receive no NOTIFY. Default: none.
+        /// Networks that may transfer the zone, in addition to the servers in
+        /// `dns_config.transfer.notify`. They receive no NOTIFY. Default: none.
         allow: Vec<Network> => key("dns_config.transfer.allow").reloads(),
         /// Minimum time between two NOTIFY messages from this server to one secondary.
         notify_interval: Duration = Duration::from_secs(1)
             => duration_within("dns_config.transfer.notify_interval", Duration::ZERO..=Duration::from_secs(60))
                 .reloads(),
-        /// Maximum number of records per name and type in a transfer. BIND rejects a zone with more
-        /// than 100, unless its `max-records-per-type` allows them.
+        /// Maximum number of records per name and type in a transfer. BIND rejects a zone that has
+        /// more than 100 records of one name and type, unless its `max-records-per-type` is raised.
         max_records_per_type: u16 = 100 => integer("dns_config.transfer.max_records_per_type", 1..=1_000).reloads(),
         /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. It also signs
         /// each NOTIFY. Default: none, and access is decided by address alone.
         key_name: Option<String>
             => key_with("dns_config.transfer.key_name", |it| Some(domain(it.non_empty()?)))
                 .reloads().shown("DNSTransferKeyName"),
-        /// Secret of that key in base64, at least 16 bytes; `herald keygen` generates one. Default:
-        /// none.
+        /// Base64-encoded secret of the TSIG key named by `dns_config.transfer.key_name`. It must
+        /// have at least 16 bytes; `herald keygen` generates one. Default: none.
         key_secret: Option<Secret>
             => key_with("dns_config.transfer.key_secret", |it| Some(Secret::read(it.non_empty()?)))
                 .reloads(),

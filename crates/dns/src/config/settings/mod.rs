@@ -215,7 +215,8 @@ impl Settings {
         })
     }
 
-    /// Returns the zone with the same name as `zone`, which belongs to other settings.
+    /// Returns the catalog zone of these settings that has the same name as `zone`, which comes
+    /// from the settings of another datacenter.
     pub(crate) fn matching_zone(&self, zone: &Zone) -> &Zone {
         match &*self.catalog_zones {
             [_, alternative] if alternative.wire == zone.wire => alternative,
@@ -240,7 +241,8 @@ impl Settings {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
         let edns_size = edns_size.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
         let (max, external) = self.max_udp_size;
-        // Most clients accept no more than the external limit, which saves the network check.
+        // Most clients advertise no more than the limit for external clients, so the lookup of
+        // their network can be skipped.
         if edns_size <= external || !self.is_local_client(client) {
             edns_size.min(external)
         } else {
@@ -269,7 +271,8 @@ impl Settings {
                 None => (ZoneMatch::External, 0),
             },
         };
-        // Without static zones this is `None`, which skips the hash lookups.
+        // Without static zones, `max_static_zone_labels` is `None` and the hash lookups are
+        // skipped.
         let longer = self
             .max_static_zone_labels
             .filter(|_| self.in_static_zone(name, depth, &zone_match));
@@ -418,7 +421,8 @@ fn parse_static_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsEr
     texts.iter().map(wire).collect()
 }
 
-/// Validates the durations and limits that this agent's answers share with a transferred zone.
+/// Validates the durations and limits that apply both to this agent's answers and to the
+/// transferred zone.
 fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
     // Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
     let [refresh, retry, expire] = if options.transfer.is_enabled() {

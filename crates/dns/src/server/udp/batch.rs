@@ -12,8 +12,8 @@ use crate::server::socket::LocalAddress;
 /// Maximum number of datagrams per system call.
 pub(crate) const BATCH_SIZE: usize = 32;
 
-/// Distance between slots. It is a few cache lines more than a power of two, so that the starts of
-/// the slots do not compete for the same cache sets.
+/// Distance in bytes between the buffers of two slots. It is a few cache lines more than a power of
+/// two, so that the starts of the buffers do not compete for the same CPU cache sets.
 const STRIDE: usize = 65_536 + 3 * 64;
 
 /// Whether to wait for the first datagram.

@@ -1,23 +1,27 @@
 //! Load shedding: decides which queries to drop under overload, so that the rest are answered
 //! promptly.
 //!
-//! A queue absorbs bursts, but one that never empties delays every query. A single late query does
-//! not prove overload, because the process may just have been waiting for a CPU. Its client is
-//! still waiting, so it is answered. The queue is *standing* if, for a whole deadline, it was never
-//! empty and the shortest wait exceeded the target. From then on, queries older than the target are
-//! shed, and the kernel's receive buffer is shrunk to what can be answered in half the target: a
-//! query that the kernel drops costs this thread nothing, while a queued one costs a receive. Once
-//! the queue is seen empty, shedding stops and the buffer grows back step by step.
+//! A queue absorbs bursts, but a queue that never empties delays every query. A single late query
+//! does not prove overload, because the process may just have been waiting for a CPU. Its client is
+//! still waiting, so it is answered.
 //!
-//! This module is pure: the time is passed in with each batch. It is wall-clock time, the only kind
-//! that the kernel stamps datagrams with. A clock jump costs at most one wrong window.
+//! Two durations control shedding: `deadline` (100 ms by default) and `target` (5 ms). The queue is
+//! *standing* if it was never empty during a whole `deadline`, and even the shortest wait in that
+//! time exceeded `target`. From then on, queries that have waited longer than `target` are shed.
+//! The kernel's receive buffer is also shrunk to what the worker can answer in half of `target`,
+//! because a query that the kernel drops costs this thread nothing, whereas a queued one must be
+//! read. Once the queue is seen empty, shedding stops and the buffer grows back step by step.
+//!
+//! This module does no I/O and reads no clock: the time is passed in with each batch. It is
+//! wall-clock time, because the kernel timestamps datagrams with that clock. A clock jump spoils at
+//! most one measurement window.
 
 use std::time::Duration;
 
 /// Minimum size of the receive buffer, as the kernel accounts for it: about 300 small queries.
 const MIN_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Measurement windows per deadline while the buffer is shrunk.
+/// While the buffer is shrunk, a measurement window lasts `deadline` divided by this number.
 const WINDOWS_PER_DEADLINE: u32 = 4;
 
 /// The load shedding state of one socket.
@@ -98,7 +102,8 @@ impl LoadShedder {
         self.buffer_bytes < self.max_buffer_bytes
     }
 
-    /// Closes the window if its time is up, and returns the buffer size that follows from it.
+    /// Ends the measurement window if its time is up, and returns the buffer size that its
+    /// measurements call for.
     fn roll_window(&mut self, now: Duration) -> Option<usize> {
         // Measure more often while shrunk, so that the size adapts and recovers quickly.
         let length = if self.is_shrunk() {

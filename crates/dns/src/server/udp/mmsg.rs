@@ -35,8 +35,8 @@ pub(crate) enum MmsgSocket {
 #[derive(Debug)]
 pub(crate) struct Headers<A> {
     socket: Arc<DnsSocket>,
-    // One set per direction: sending leaves pointers in the headers that receiving would write
-    // through.
+    // Each direction has its own headers, because sending leaves pointers in the headers, and a
+    // later receive would write through those pointers.
     incoming: MultiHeaders<A>,
     outgoing: MultiHeaders<A>,
 }

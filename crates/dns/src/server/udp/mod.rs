@@ -5,8 +5,8 @@
 //! datagrams, `load_shed` decides how long they may wait, and the [`Handler`] produces the answers.
 //!
 //! **Invariants**: in the steady state a query involves no allocation and no lock, and the worker
-//! blocks only to wait for datagrams. Queries are shed only while the queue is standing; an
-//! isolated late query is answered.
+//! blocks only to wait for datagrams. Queries are shed only while the socket's queue is
+//! persistently backed up; an isolated late query is answered.
 
 pub(crate) mod batch;
 pub(crate) mod load_shed;
@@ -38,7 +38,8 @@ use crate::wire::question::HEADER_BYTES;
 /// signal.
 const MAX_BATCHES_PER_POLL: usize = 16;
 
-/// Longest plausible wait. A query that seems older was stamped before a clock change.
+/// Longest plausible time in the queue. A query that seems older was timestamped before the system
+/// clock was changed.
 const MAX_PLAUSIBLE_WAIT: Duration = Duration::from_secs(600);
 
 /// A UDP worker before its thread starts.
@@ -143,7 +144,8 @@ impl<H: Handler> Worker<H> {
 }
 
 impl<H: Handler> WorkerLoop<'_, H> {
-    /// Serves one socket until it is empty or has had its share, and returns the number of batches.
+    /// Serves one socket until it is empty or [`MAX_BATCHES_PER_POLL`] is reached. Returns the
+    /// number of batches served.
     fn poll_socket<L: BatchIo>(
         &mut self,
         entry: &mut WorkerSocket<L>,

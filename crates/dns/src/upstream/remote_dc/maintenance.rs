@@ -21,10 +21,10 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a datacenter without views is no longer watched.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of views per datacenter that are prefetched for failovers. The rest of its 1,000
-/// are for its own names.
+/// Maximum number of views per datacenter that are prefetched for failovers. A datacenter has at
+/// most 1,000 views; the rest are left for names that carry its label.
 const MAX_PREFETCHED: usize = 800;
-/// Maximum number of those views that are read concurrently.
+/// Maximum number of views per datacenter that are prefetched concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
 
 /// Runs until it is dropped, and sleeps while there is no remote datacenter.
@@ -36,7 +36,8 @@ pub(super) async fn run(datacenters: Datacenters) {
         let (failovers, list) = (backend.failovers.all(), datacenters.0.list.load_full());
         let is_used = list.watched().next().is_some() || !failovers.is_empty();
         let has_work = if datacenters.is_partial() {
-            // A client agent may hold a service before it learns that the name fails over.
+            // A client agent may cache a service before it learns that the service has a failover
+            // list. The count is above 1 once it caches any service besides `consul`.
             is_used || datacenters.listing_failed() || backend.catalog.catalog().service_count() > 1
         } else {
             list.known.iter().flatten().next().is_some()
@@ -91,8 +92,8 @@ fn services_to_prefetch(
         if !name.parse().is_ok_and(|it| catalog.service(&it).is_some()) {
             continue;
         }
-        // A client may query with `-` for `_`, and a service with that exact name would take
-        // precedence.
+        // A client may spell `_` as `-`. That spelling is prefetched too, because a service that is
+        // registered under it would take precedence.
         let spellings = [name.replace('_', "-"), name].into_iter().dedup();
         let services: Vec<ServiceName> = spellings.filter_map(|it| it.parse().ok()).collect();
         for datacenter in failover.iter() {
@@ -106,7 +107,7 @@ fn services_to_prefetch(
 }
 
 fn stop_unused(datacenters: &Datacenters) {
-    // The view of `consul` always exists.
+    // The view of the `consul` service always exists, so it does not count as use.
     let is_unused = |it: &WatchedDatacenter| {
         let last_used = it.last_used.load();
         it.views.count() <= 1

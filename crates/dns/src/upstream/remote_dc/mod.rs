@@ -40,7 +40,8 @@ const MAX_WATCHED: usize = 64;
 /// Maximum number of queries waiting for remote datacenters, so that local names still get slow
 /// path capacity.
 const MAX_WAITING: usize = 384;
-/// The same limit per datacenter, so that an unresponsive one does not starve the others.
+/// Maximum number of queries waiting for any one datacenter, so that an unresponsive datacenter
+/// does not starve the others.
 const MAX_WAITING_PER_DATACENTER: usize = 128;
 /// How long a client agent trusts its list of datacenters when a query suggests that it is
 /// outdated.
@@ -91,7 +92,7 @@ pub(crate) struct WatchedDatacenter {
     pub(crate) freshness: Arc<Freshness>,
     views: Views,
     permits: Semaphore,
-    /// Whether a read has failed since a server there last responded.
+    /// Whether a read has failed since a server of this datacenter last responded.
     is_unreachable: Arc<AtomicBool>,
     last_used: ArcSwapOption<Instant>,
     tasks: Tasks,
@@ -167,7 +168,8 @@ impl Datacenters {
         self.0.list.load().find(label)?.1.clone()
     }
 
-    /// Returns the failover of a service by lowercased name, also trying `_` for each `-`.
+    /// Returns the failover list of a service, given its lowercased name. If there is none, also
+    /// tries the name with each `-` replaced by `_`.
     pub(crate) fn failover(&self, service: &[u8]) -> Option<Failover> {
         let (failovers, service) = (
             &self.0.backend.get()?.failovers,
@@ -263,7 +265,8 @@ impl Datacenters {
         response.ok()?.ok()
     }
 
-    /// Looks up a name in `views`. A name with a failover stays watched even while it is missing.
+    /// Looks up a name in `views`. A service with a failover list stays watched even while it is
+    /// not registered.
     ///
     /// # Errors
     /// [`ViewError`] if it cannot be determined whether the name exists. A retry may succeed.
@@ -351,7 +354,7 @@ impl DatacenterList {
 impl WatchedDatacenter {
     fn start(datacenter: &Datacenter, backend: &Backend) -> Option<Self> {
         let ((writer, catalog), tasks) = (open_client(), backend.tasks.child());
-        // An empty partial catalog asserts nothing, so it needs no initial state.
+        // A partial catalog fetches each name on demand, so there is no initial state to wait for.
         let freshness = Arc::new(Freshness::fresh());
         // A new tracker counts as a leader and would never age, so start its clock.
         freshness.set_last_contact(Duration::ZERO);
@@ -379,7 +382,7 @@ impl WatchedDatacenter {
         })
     }
 
-    /// Returns whether a read has failed since a server there last responded.
+    /// Returns whether a read has failed since a server of this datacenter last responded.
     pub(crate) fn is_unreachable(&self) -> bool {
         self.is_unreachable.load(Ordering::Relaxed)
     }

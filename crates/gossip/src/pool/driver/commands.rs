@@ -50,8 +50,8 @@ impl Driver {
         merged.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Responds to a peer's push/pull and merges its state. A peer that may not join gets the
-    /// reason instead of the members, which it would otherwise add to its own pool.
+    /// Responds to a peer's push/pull and merges its state. A peer that may not join receives the
+    /// reason instead of the member list, because it would add those members to its own pool.
     fn respond(&mut self, protocol: &mut Serf, remote_state: &RemoteState, reply: Sender<Vec<u8>>) {
         let Ok(remote) = remote_state.decode() else {
             // Dropping `reply` makes the stream's task close the connection.
@@ -62,7 +62,8 @@ impl Driver {
                 self.shared.metrics.record_rejected();
                 StreamMessage::Error(&rejection.to_string()).to_bytes()
             }
-            // A version mismatch needs no error: the peer sees it in the state.
+            // A version mismatch needs no error message: the peer detects it from the versions in
+            // this node's state.
             Ok(()) | Err(_) => encode_local_state(protocol, remote.join, true),
         };
         // Respond before merging, so that the peer's own state is not echoed back to it.

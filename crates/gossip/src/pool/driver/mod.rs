@@ -59,17 +59,18 @@ const MAX_EVENTS: usize = 1_024;
 /// Maximum concurrent calls of `join`.
 const MAX_JOINS: usize = 8;
 
-/// Maximum concurrent streams opened by the protocol. A busy fast prober uses about 75.
+/// Maximum number of concurrent streams opened by the protocol. The fast prober alone uses about 75
+/// when it is busy.
 const MAX_OUTBOUND_STREAMS: usize = 96;
 
-/// Maximum number of fast probers, however many members claim to be servers.
+/// Maximum number of servers that act as fast probers, however many members claim to be servers.
 const MAX_PROBERS: usize = 9;
 
 /// Maximum number of local queries in flight.
 const MAX_QUERIES: usize = 64;
 
-/// Minimum interval between publications of the member list, per member. This is about twenty times
-/// the cost of publishing.
+/// The minimum interval between two publications of the member list is this time multiplied by the
+/// number of members. That is about twenty times as long as a publication takes.
 const PUBLISH_DELAY_PER_MEMBER: Duration = Duration::from_micros(40);
 
 /// Interval at which the protocol's statistics are copied to the metrics.
@@ -89,9 +90,9 @@ pub(super) struct Driver {
     codec: PacketCodec,
     backlog: Backlog,
     actions: Actions,
-    /// The receive buffer.
+    /// Holds the datagram being decoded.
     receive_buffer: Vec<u8>,
-    /// The send buffer.
+    /// Holds the datagram being sent.
     send_buffer: Vec<u8>,
     /// Queues operations for the task that owns the keyring.
     keys: mpsc::Sender<keys::Operation>,
@@ -214,9 +215,9 @@ impl Driver {
         }
     }
 
-    /// Waits until there is work to do. Returns the command, if that is what arrived.
+    /// Waits until there is work to do. Returns the command if a command ended the wait.
     async fn wait(&mut self) -> Option<Command> {
-        // A non-empty backlog is work already, so do not sleep.
+        // Do not sleep while the backlog still has messages to handle.
         if self.backlog.len() > 0 {
             return self.commands.try_recv().ok();
         }
@@ -310,7 +311,7 @@ impl Driver {
         }
     }
 
-    /// Handles the packet at the start of the receive buffer.
+    /// Handles the packet in the first `bytes` bytes of the receive buffer.
     fn handle_packet(&mut self, protocol: &mut Serf, bytes: usize, from: SocketAddr) {
         let (shared, pool_metrics) = (&self.shared, &self.shared.metrics);
         pool_metrics.record_received(bytes);
@@ -334,7 +335,8 @@ impl Driver {
             pool_metrics.record_dropped(dropped);
             self.log_dropped(dropped, from, now);
         }
-        // Send acks now rather than after the whole batch, because the peer is timing them.
+        // Send acks now rather than after all ready datagrams, because the peer measures the
+        // round-trip time.
         self.execute_actions(protocol);
     }
 

@@ -92,8 +92,8 @@ fn log_member_change(pool: &str, change: MemberChange, member: &Member) {
     tracing::info!(pool, "member {change}: {name} {address}:{port}");
 }
 
-/// Logs a keyring request. Lists are logged at debug level, because they change nothing and
-/// monitoring repeats them.
+/// Logs a keyring request from the member `by`. Requests to list the keys are logged at debug
+/// level, because they change nothing and monitoring tools send them repeatedly.
 fn log_key_operation(pool: &str, by: &str, operation: &KeyOperation) {
     let action = match operation {
         KeyOperation::Install(_) => "install a key",

@@ -1,8 +1,8 @@
 //! Persists the members of the WAN pool across restarts, including failed ones.
 //!
-//! A datacenter is known only through its servers in this pool. If a restart forgot them while they
-//! are down, its names would return NXDOMAIN, and after restarts on both sides nobody would
-//! reconnect.
+//! A remote datacenter is known only through its servers in this pool. If a restart forgot those
+//! servers while they are down, DNS queries for that datacenter would return NXDOMAIN. If the
+//! servers of both datacenters restarted, neither side would ever reconnect.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -46,7 +46,8 @@ pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Sn
 impl Driver {
     /// Writes a change of a member of the WAN pool to the snapshot.
     pub(super) fn save_wan_member(&self, change: MemberChange, member: &Member) {
-        // A leave clears the file, and nothing may follow it.
+        // Save nothing while this node is leaving: the `leave` record clears the saved state, and a
+        // later record would add a member again.
         let should_save = self.shared.scope == Scope::Wan
             && self.leave_waiters.is_empty()
             && *member.name != *self.shared.name;

@@ -55,8 +55,8 @@ impl<'a> ServiceHealth<'a> {
 /// `GET /v1/agent/health/service/id/:id`: Reports the health of one local instance through the HTTP
 /// status.
 ///
-/// - `format`: `as_text` returns only the health status, as one word.
-/// - `X-Consul-Reason`: The health status, or the reason there is none.
+/// - `format`: `text` returns only the health status, as one word.
+/// - `X-Consul-Reason`: The health status, or a message that the service was not found.
 ///
 /// Answer: object.
 ///
@@ -104,8 +104,8 @@ async fn by_id(
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
 /// instances through the HTTP status.
 ///
-/// - `format`: `as_text` returns only the health status, as one word.
-/// - `X-Consul-Reason`: The health status, or the reason there is none.
+/// - `format`: `text` returns only the health status, as one word.
+/// - `X-Consul-Reason`: The health status, or a message that the service was not found.
 ///
 /// Answer: list of object.
 ///

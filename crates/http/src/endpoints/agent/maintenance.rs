@@ -1,5 +1,6 @@
 //! Maintenance mode and drains: the `/v1/agent` endpoints that take this node or a service out of
-//! query results.
+//! query results. A drain is a maintenance mode that also ends when the service is registered
+//! again.
 
 use std::time::Duration;
 
@@ -77,7 +78,8 @@ async fn service_maintenance(
 /// `PUT /v1/agent/service/drain/:id`: Starts or stops draining a service, and waits for the servers
 /// to confirm.
 ///
-/// The change stays in effect even if some servers do not confirm it in time.
+/// A drain is a maintenance mode that also ends when the service is registered again. The change
+/// stays in effect even if some servers do not confirm it in time.
 ///
 /// - `enable` (required): `true` starts the drain, `false` stops it.
 /// - `wait`: Maximum time to wait for the servers, such as `30s`.

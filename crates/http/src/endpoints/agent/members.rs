@@ -29,7 +29,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `GET /v1/agent/members?wan&filter`: Lists the members of a gossip pool.
 ///
-/// An agent that is not in the WAN pool returns `null` for it.
+/// With `wan`, an agent that is not in the WAN pool returns `null`.
 ///
 /// - `segment`: Network segment; only `_all` is accepted.
 ///
@@ -54,7 +54,8 @@ async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response,
             .iter()
             .filter(|member| filter.is_none_or(|filter| filter.matches(&MemberRow(member))));
         let view: Vec<_> = matching.map(AgentMember::new).collect();
-        // A pool always contains this agent, so an empty list means it is not in that pool: `null`.
+        // A pool always contains this agent, so an empty list means that the agent is not in the
+        // requested pool. The response is then `null`.
         Json((!members.is_empty()).then_some(view)).into_response()
     })
     .await
@@ -112,8 +113,9 @@ async fn leave(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
 
 /// `PUT /v1/agent/force-leave/:node?wan`: Marks a failed member as left.
 ///
-/// A server also marks the member in the WAN pool. With `wan` it marks it only there, under a name
-/// such as `s1.dc2`. A datacenter is forgotten once all its servers have left.
+/// If the agent is a server, it also marks the member in the WAN pool. With `wan`, the agent marks
+/// the member only in the WAN pool, and the name must include the datacenter, as in `s1.dc2`. A
+/// datacenter is forgotten once all its servers have left.
 ///
 /// - `prune`: Also removes the member from the member list.
 ///

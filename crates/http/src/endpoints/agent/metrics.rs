@@ -182,11 +182,11 @@ impl Summary {
 }
 
 impl SampleSum {
-    /// Summarises a counter. Each event counts as 1, except in counters of seconds, where the
-    /// number of events is unknown.
+    /// Summarises a counter. Each increment is treated as one observation with the value 1. For a
+    /// counter of seconds, the number of observations is unknown.
     fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
-        // Every event has the value 1, so that is the minimum, maximum and mean once there is one.
+        // Once there is an observation, the minimum, maximum and mean are all 1.
         let event_value = f64::from(counts_events && sample.value > 0.0);
         Self {
             name: family.name.clone(),
@@ -243,7 +243,7 @@ fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
 /// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets
 /// are cumulative.
 fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> (f64, f64) {
-    // With at most one value, the sum is exact.
+    // With at most one value, the sum is both the minimum and the maximum.
     if count <= 1.0 {
         return (sum, sum);
     }

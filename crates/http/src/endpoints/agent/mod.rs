@@ -85,8 +85,8 @@ struct SelfConfig<'a> {
     node_id: String,
     revision: &'a str,
     server: bool,
-    /// The Consul release that herald is compatible with, because schedulers place jobs by it.
-    /// herald's own version is in `Stats`.
+    /// The Consul release that herald is compatible with, because schedulers use this field to
+    /// decide where jobs can run. herald's own version is in `Stats`.
     version: &'static str,
 }
 

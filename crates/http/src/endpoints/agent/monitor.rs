@@ -33,8 +33,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `GET /v1/agent/monitor`: Streams the agent's log.
 ///
-/// The stream ends when the client disconnects or the agent stops. A client that reads too slowly
-/// misses lines and is told how many.
+/// The stream ends when the client disconnects or the agent stops. If a client reads too slowly,
+/// lines are dropped, and the stream reports how many.
 ///
 /// - `loglevel`: Minimum log level: `trace`, `debug`, `info` (default), `warn` or `error`.
 /// - `logjson`: Formats each line as JSON.

@@ -1,5 +1,5 @@
-//! Logs rejected registrations and check updates, and ignored fields. Many clients discard the
-//! response, so the log may be the only hint of why a service is missing.
+//! Logs rejected registrations, rejected check updates, and unknown fields that were ignored. Many
+//! clients discard the response, so the log may be the only hint of why a service is missing.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -45,8 +45,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 pub(crate) struct RejectionLog {
     created_at: Instant,
     rejections: Mutex<OncePerMinute>,
-    /// Throttles warnings about ignored fields more strictly, since a client sends the field every
-    /// time.
+    /// Warnings about unknown fields are throttled more strictly than rejections, because a client
+    /// sends the same field in every request.
     unknown_fields: Mutex<OncePerHour>,
 }
 
@@ -60,8 +60,9 @@ impl RejectionLog {
         }
     }
 
-    /// Logs `result` if it is an error, and returns it unchanged. `what` describes the request and
-    /// `id` its subject.
+    /// Logs `result` if it is an error, and returns it unchanged. `what` describes the request,
+    /// such as `update of check`, and `id` names the node, service or check that the request is
+    /// about.
     pub(crate) fn log_if_rejected<T>(
         &self,
         what: &str,
@@ -131,8 +132,8 @@ impl RejectionLog {
     }
 }
 
-/// Extracts the node, ID or name (in that order) from a registration body, as far as it can be
-/// parsed.
+/// Returns the first non-empty one of the fields `Node`, `ID` and `Name` of a registration body.
+/// Returns an empty string if there is none, or if the body is not valid JSON.
 fn registration_id(body: &[u8]) -> String {
     let body = json::parse_body(body).unwrap_or_default();
     let text = |name| match &body.find(name)?.value {

@@ -68,7 +68,7 @@ enum ZeroDuration {
 }
 
 impl<'a> AgentCheck<'a> {
-    /// Builds the view of `local` on the node named `node`.
+    /// Builds the response for the check `local`, which is registered on the node named `node`.
     pub(crate) fn new(node: &'a str, local: &'a LocalCheck) -> Self {
         let check = &local.check;
         Self {
@@ -119,7 +119,7 @@ pub(crate) struct AgentMember<'a> {
 }
 
 impl<'a> AgentMember<'a> {
-    /// Builds the view of `member`.
+    /// Builds the response for `member`.
     pub(crate) fn new(member: &'a Member) -> Self {
         let [
             protocol_min,

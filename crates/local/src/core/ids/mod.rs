@@ -1,9 +1,11 @@
 //! Gives each check a unique ID when several services request the same one.
 //!
-//! Over HTTP, the latest registration gets the ID, since its service sends TTL updates under it.
-//! The check that had the ID moves to `service:<id>:<n>`. Among files, an existing check keeps the
-//! ID, or else the check of the service whose ID sorts first; the others are renamed in the same
-//! way.
+//! Over HTTP, the latest registration gets the ID, since its service sends TTL updates under that
+//! ID. The check that had the ID moves to `service:<id>:<n>`.
+//!
+//! Among checks from configuration files, an existing check keeps the ID. If there is none, the ID
+//! goes to the check of the service whose ID sorts first. The other checks also move to
+//! `service:<id>:<n>`.
 //!
 //! **Invariant**: no service loses a check because another service registers one.
 
@@ -51,7 +53,7 @@ impl Core {
             if existing.is_some() && owner == service {
                 continue;
             }
-            // Only service checks move aside; a node check is simply replaced.
+            // Only a service's check moves to another ID; a node check is simply replaced.
             if let Some(owner) = owner {
                 let to = first_free_id(owner, |id| {
                     self.state.check(id).is_some()
@@ -69,13 +71,13 @@ impl Core {
                 returning.push(CheckMove { from, to });
             }
         }
-        // Last, because the IDs that they return to must be vacated first.
+        // Checks that get their ID back move last, because that ID must be vacated first.
         moves.extend(returning);
         Ok(moves)
     }
 
-    /// Returns the current IDs of the moved checks of the services in `checks`, keyed by service
-    /// and requested ID.
+    /// Returns the current IDs of checks that were moved earlier, keyed by service and requested
+    /// ID. Only the services that `checks` belong to are included.
     fn moved_checks<'a>(
         &'a self,
         checks: &'a Checks,
@@ -113,8 +115,8 @@ impl Core {
     ) -> impl Iterator<Item = Record> + 'a {
         moves.iter().filter_map(|CheckMove { from, to }| {
             let local = self.state.check(from)?;
-            // A returning check is written by the new registration, so only its temporary ID is
-            // removed.
+            // A check that gets its requested ID back is written by the new registration, so only
+            // its temporary ID is removed here.
             if local.definition.id.as_ref() == Some(to) {
                 return Some(Record::RemoveCheck(from.clone()));
             }

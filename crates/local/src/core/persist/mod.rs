@@ -1,8 +1,9 @@
 //! Decides what to persist for each change, and restores it at startup.
 //!
 //! A registration is first planned as the records that must be on disk before it is applied. All
-//! other changes are tracked by ID and written shortly afterwards: check results, adopted tags,
-//! services removed for being critical too long, and entries that files took over.
+//! other changes are tracked by ID and written shortly afterwards: check results, tags adopted from
+//! the catalog, services removed for being critical too long, and HTTP registrations that a
+//! configuration file has replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::journal::{JournalContent, Record, SavedHealth};
 use super::{Core, ServiceMaintenance, is_removed_by_registration};
 
-/// The name under which an expiring drain is stored. Unlike a new record type, this is readable by
-/// earlier builds.
+/// The check name under which the journal stores a drain that ends when its hold time is over.
+/// Earlier builds can read this, which they could not if it were a new record type.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
 /// The IDs whose journal records may be out of date, and the data still to be restored after
@@ -35,7 +36,7 @@ pub(super) struct UnsavedChanges {
     state_changes: u64,
     /// The saved results of checks that have not been registered again yet.
     saved_reports: BTreeMap<CheckId, SavedReport>,
-    /// Checks that are waiting for a service that only the files define.
+    /// Persisted checks whose service is missing until the configuration files are loaded.
     waiting: BTreeMap<CheckId, Arc<CheckDefinition>>,
 }
 
@@ -86,8 +87,8 @@ impl UnsavedChanges {
 }
 
 impl Core {
-    /// Restores the journal's contents and starts tracking changes. The `Duration` is the
-    /// wall-clock time since the epoch. Entries that are no longer allowed are logged and skipped.
+    /// Restores the journal's contents and starts tracking changes. `wall_time` is the current time
+    /// since the Unix epoch. Entries that are no longer allowed are logged and skipped.
     pub(crate) fn restore(&mut self, now: Instant, wall_time: Duration, content: JournalContent) {
         let saved = content
             .states
@@ -115,8 +116,8 @@ impl Core {
         self.unsaved.enabled = true;
     }
 
-    /// Completes the restore once the files are loaded: each waiting check now has its service, or
-    /// is dropped.
+    /// Completes the restore once the files are loaded. Each check that was waiting for its service
+    /// is restored if the service now exists, and dropped otherwise.
     pub(super) fn finish_restore(&mut self, now: Instant) {
         for (id, check) in std::mem::take(&mut self.unsaved.waiting) {
             // A check with this ID from the files takes precedence.
@@ -149,10 +150,12 @@ impl Core {
                 return;
             }
         }
-        // Restart the hold time, because registrars resync after an agent restart.
+        // Restart the hold time of a drain, because registration tools resync after an agent
+        // restart.
         self.restart_drain_hold(now, &id);
         if definition.kind == CheckKind::Maintenance && *definition.name == *EXPIRING_DRAIN {
-            // The hold time is now zero, so the drain ends here and leaves the journal.
+            // If `drain_hold_time` is now configured as zero, the drain ends here and is removed
+            // from the journal.
             if !self.is_drain_held(&id) {
                 self.unsaved.mark_check(&id);
                 return;
@@ -224,8 +227,8 @@ impl Core {
         }
     }
 
-    /// Compares written records with the state after applying them. Those that match, as most do,
-    /// need not be written again.
+    /// Compares records that were just written with the state after their changes were applied.
+    /// Most match and need not be written again; the others are marked as unsaved.
     pub(crate) fn reconcile_written(&mut self, records: &[Record]) {
         for record in records {
             match record {

@@ -1,9 +1,10 @@
 //! The consumer of the proposal queue: collects commands into batches and passes them to the
 //! leader.
 //!
-//! The cost of a batch (syncs on three disks, and about twenty hand-offs between threads on three
-//! servers) does not depend on its length. So few batches are in flight at once, and whatever
-//! arrives meanwhile forms the next. A lone command never waits.
+//! Each batch has a fixed cost, whatever its length: a sync on each server's disk and, with three
+//! servers, about twenty hand-offs between threads. So only a few batches are in flight at once,
+//! and the commands that arrive meanwhile form the next batch. A command never waits for a batch to
+//! fill up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,14 +29,15 @@ use crate::types::ServerId;
 const MAX_BATCHES: usize = 64;
 /// Maximum unapplied batches in the log while this server is the leader.
 const MAX_LOCAL_BATCHES: usize = 1;
-/// Maximum batches in flight to a remote leader. More than one, so that the next has arrived when
-/// the leader is ready for it.
+/// Maximum batches in flight to a remote leader. It is more than one, so that the next batch has
+/// already arrived when the leader is ready for it.
 const MAX_REMOTE_BATCHES: usize = 4;
 /// After another server has applied a command, the maximum wait for it to be applied locally.
 pub const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Outcomes = Vec<Result<Outcome, SubmitError>>;
 
+/// Collects queued commands into batches, and limits how many batches are in flight.
 pub(super) struct Batcher {
     core: Core,
     max_batch_length: usize,
@@ -43,7 +45,7 @@ pub(super) struct Batcher {
     leader: Option<ServerId>,
     /// Incremented at each change of leader.
     epoch: u64,
-    /// The number of batches in flight to that leader.
+    /// The number of batches in flight to `leader`.
     in_flight: usize,
 }
 
@@ -69,7 +71,8 @@ impl Batch {
         self.local.len() + forwarded.sum::<usize>()
     }
 
-    /// Drops commands whose caller has timed out, since it may have retried on another server.
+    /// Drops the commands whose caller is no longer waiting, since the caller may have retried them
+    /// on another server.
     fn drop_cancelled(&mut self) {
         self.local.retain(|queued| !queued.caller.is_cancelled());
         self.forwarded
@@ -110,8 +113,8 @@ impl Batcher {
                     continue;
                 }
                 Some(()) = responding.next() => continue,
-                // Wake at a change of leader, so that batches stuck with the old one do not block
-                // the new one.
+                // Wake up when the leader changes, so that batches that are stuck with the old
+                // leader do not block batches for the new one.
                 _ = status.changed() => continue,
                 count = queued.recv_many(&mut batch.local, self.max_batch_length), if can_send => {
                     if count == 0 {
@@ -120,7 +123,8 @@ impl Batcher {
                 }
                 Some(forwarded_batch) = forwarded.recv(), if can_send => batch.forwarded.push(forwarded_batch),
             }
-            // Callers that were answered together return together, so let them queue first.
+            // Callers that were answered together tend to send their next commands together. Yield,
+            // so that they can all join this batch.
             tokio::task::yield_now().await;
             self.fill_batch(&mut batch, &mut queued, &mut forwarded);
             batch.drop_cancelled();
@@ -187,7 +191,8 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
 /// Sends a batch to the leader, and returns the outcomes of forwarded commands to their followers.
 async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes {
     let destination = core.destination();
-    // Commands from a leader's duties are valid only while it leads, so they are never forwarded.
+    // Leader-only commands, such as those of the leader's background tasks, are valid only while
+    // this server leads. They are never forwarded.
     let must_be_local = |it: &mut QueuedCommand| {
         it.caller.leader_only && !matches!(destination, Destination::Local)
     };
@@ -211,7 +216,8 @@ async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes 
             commands.extend(forwarded.commands);
             reservations.push(forwarded.reservation);
         } else {
-            // This server is no longer the leader, and never forwards a second time.
+            // This server is no longer the leader, and a forwarded command is never forwarded a
+            // second time.
             let rejected = vec![Err(SubmitError::NotLeader); forwarded.commands.len()];
             drop(forwarded.responder.send(rejected));
         }
@@ -245,7 +251,7 @@ async fn submit_to(
                 Ok(Ok(results)) => results.into_iter().map(from_remote_result).collect(),
                 // Nothing was sent, so the commands are safe to retry.
                 Ok(Err(PeerError::NotSent(_))) => vec![Err(SubmitError::NotLeader); count],
-                // The caller pads missing results as unknown.
+                // `send_batch` treats the missing results as unknown outcomes.
                 Ok(Err(PeerError::Unknown(_))) | Err(_) => Vec::new(),
             }
         }

@@ -18,7 +18,8 @@ use crate::types::SnapshotMeta;
 
 const SNAPSHOT_EXTENSION: &str = "snapshot";
 const PARTIAL_EXTENSION: &str = "partial";
-/// If the latest snapshot is corrupt, the previous one and a longer part of the log can replace it.
+/// The number of snapshots that are kept. If the latest is corrupt, the previous one and a longer
+/// part of the log can replace it.
 const RETAINED_SNAPSHOTS: usize = 2;
 /// Disk space that a snapshot must leave free for the log.
 const LOG_RESERVE_BYTES: u64 = 16 << 20;
@@ -53,9 +54,9 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Files {
-    /// From oldest to newest.
+    /// The retained snapshots, from oldest to newest.
     images: Vec<(SnapshotMeta, SnapshotImage)>,
-    /// Replaced, but possibly still being sent.
+    /// The files of older snapshots, which may still be being sent to another server.
     replaced: Vec<Arc<PathBuf>>,
 }
 
@@ -89,7 +90,8 @@ impl SnapshotStore {
         let mut newest = None;
         for path in found {
             let image = SnapshotImage::Disk(Arc::new(path.clone()));
-            // Newest first, so any beyond the retained number are left over from a crash.
+            // The files are listed newest first, so any beyond the retained number are left over
+            // from a crash.
             if files.images.len() == RETAINED_SNAPSHOTS {
                 remove(&path);
                 continue;
@@ -124,12 +126,13 @@ impl SnapshotStore {
     /// the log. Succeeds if the free space is unknown.
     ///
     /// # Errors
-    /// There is not enough space. The kind is that of a full disk.
+    /// There is not enough space. The error's kind is `StorageFull`.
     pub(crate) fn ensure_disk_space(&self) -> io::Result<()> {
         let (Some(directory), Some((_, newest))) = (&self.0.directory, self.latest()) else {
             return Ok(());
         };
-        // If that file has been removed, a new snapshot is needed all the more.
+        // If the latest snapshot's file has been removed, count its size as 0 rather than fail,
+        // since a new snapshot is then needed all the more.
         let needed = newest.size().unwrap_or(0) + LOG_RESERVE_BYTES;
         let Ok(free) = free_space(directory) else {
             return Ok(());
@@ -153,19 +156,21 @@ impl SnapshotStore {
         self.create_partial(None, u64::MAX)
     }
 
-    /// Starts receiving a snapshot from another server. One from the leader preempts an unfinished
-    /// transfer.
+    /// Starts receiving a snapshot from another server. A snapshot from the leader aborts any
+    /// unfinished transfer.
     ///
     /// # Errors
     /// The file cannot be created, or another snapshot is being received.
     pub(crate) fn begin_receive(&self, from_leader: bool) -> io::Result<PartialSnapshot> {
         let mut receiving = lock(&self.0.receiving);
-        // The slot is weak, so a dropped transfer frees it without any cleanup.
+        // The store holds only a weak reference to the slot, so a dropped transfer frees the slot
+        // without any cleanup.
         if let Some(other) = receiving.upgrade() {
             if !from_leader {
                 return Err(io::Error::other("a snapshot is being received already"));
             }
-            // A deposed leader's stalled transfer must not block the current leader's.
+            // A stalled transfer from a deposed leader must not block a transfer from the current
+            // leader.
             other.preempted.store(true, Ordering::Relaxed);
         }
         let slot = Arc::<ReceiveSlot>::default();
@@ -280,7 +285,8 @@ impl SnapshotStore {
 
 impl Files {
     fn add(&mut self, meta: SnapshotMeta, image: SnapshotImage) {
-        // A snapshot at the same log id has replaced the other's file.
+        // A new snapshot with the same log id has the same file name, so it has overwritten the
+        // older one.
         self.images
             .retain(|(other, _)| other.last_log_id != meta.last_log_id);
         self.images.push((meta, image));
@@ -289,7 +295,7 @@ impl Files {
                 self.replaced.push(path);
             }
         }
-        // Remove a replaced file only once no sender holds it.
+        // Remove the file of an old snapshot only once no transfer to another server is using it.
         self.replaced.retain(|path| {
             let used = Arc::strong_count(path) > 1;
             if !used {

@@ -1,8 +1,9 @@
 //! The state machine of a mux, without I/O: it handles frames and stream operations, and decides
 //! which frames to send.
 //!
-//! **Invariant**: a stream stays in the table while it has a handle or a frame to send. Beyond
-//! that, only the last [`MAX_LINGERING_STREAMS`] half-closed streams remain.
+//! **Invariant**: a stream stays in the table while it has a handle or a frame to send. After that
+//! it stays only if it is waiting for the peer's FIN, and at most [`MAX_LINGERING_STREAMS`] such
+//! streams are kept.
 //! **Invariant**: the total of unread bytes is bounded.
 //! **Invariant**: pending frames are bounded by the number of streams, plus [`MAX_CONTROL_FRAMES`] and
 //! whatever one read of the connection can trigger.
@@ -70,7 +71,7 @@ pub(super) struct MuxState {
     /// Maximum unread bytes across all streams.
     max_unread: usize,
     totals: BufferTotals,
-    /// Counts streams that were reset for exceeding that limit.
+    /// Counts the streams that were reset for exceeding `max_unread`.
     overflows: Counter,
     streams: HashMap<u32, StreamState>,
     /// Streams that only await the peer's FIN, oldest first.
@@ -338,7 +339,8 @@ impl MuxState {
                 "session shutdown",
             ));
         };
-        // The opening side uses odd IDs. They are never reused, so an overflow ends opening.
+        // The opening side uses odd IDs. IDs are never reused, so once they run out no more streams
+        // can be opened.
         self.next_id = stream.checked_add(2);
         self.streams.insert(
             stream,
@@ -359,7 +361,8 @@ impl MuxState {
         self.wakes.wake(&mut self.driver);
     }
 
-    /// Runs `operation` on a stream's state, then queues the stream if it has output.
+    /// Calls `operation` with the stream's state and whether the mux has closed. Then queues the
+    /// stream if it has something to send.
     pub(super) fn with_stream<T>(
         &mut self,
         stream: u32,

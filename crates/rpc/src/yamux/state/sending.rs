@@ -18,7 +18,7 @@ impl MuxState {
         }
     }
 
-    /// Records that data arrived, which proves the peer alive as well as a pong would.
+    /// Records that data arrived. Like a pong, any data shows that the peer is alive.
     pub(in crate::yamux) fn on_data(&mut self) {
         self.pending_ping = None;
     }
@@ -33,8 +33,8 @@ impl MuxState {
         self.driver = None;
     }
 
-    /// Appends pending frames to `out`, up to about [`WRITE_BATCH_BYTES`]. If there are none, registers
-    /// `driver` to be woken when there are.
+    /// Appends pending frames to `out`, up to about [`WRITE_BATCH_BYTES`]. If there are no frames,
+    /// registers `driver` to be woken when the next one is ready.
     pub(in crate::yamux) fn write_frames(&mut self, out: &mut Vec<u8>, driver: &Waker) -> Output {
         self.driver = None;
         // Control frames go first, so that bulk data cannot delay a pong.

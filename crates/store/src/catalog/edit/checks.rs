@@ -135,8 +135,8 @@ impl Editor<'_> {
 }
 
 impl NodeEntry {
-    /// Replaces a check in the instances that it belonged to and now belongs to. Returns each
-    /// affected instance before and after.
+    /// Replaces a check in the instance that it belonged to and in the one that it now belongs to,
+    /// which are usually the same. Returns each affected instance before and after the change.
     fn replace_in_instances(
         &mut self,
         old: Option<&Arc<CheckEntry>>,

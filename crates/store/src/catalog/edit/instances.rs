@@ -39,7 +39,7 @@ impl Editor<'_> {
             modify_index: self.index,
             service: Arc::new(service),
         });
-        // Check rows include the name and tags of their service.
+        // Reads of checks include the name and tags of the service, so they see a change of either.
         let checks = previous.is_some_and(|old| {
             let same = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
@@ -173,7 +173,7 @@ impl Editor<'_> {
         let (services, totals) = (&mut self.state.services, &mut self.state.totals);
         let entry = services.entry(name.clone()).or_insert_with(|| {
             totals.count_service(name, true);
-            // Reuse the published slot: a linked slot must never be replaced.
+            // Reuse the published slot, because DNS workers may have cached it.
             let known = published.services.get(name);
             let slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
             Arc::new(ServiceEntry::new(name.clone(), slot, index))
@@ -185,7 +185,8 @@ impl Editor<'_> {
         // skips them likewise.
         if affects.instances {
             for tag in distinct_tags(&new.service.tags) {
-                // The catalog counts a tag once per service, so only its first use here is added.
+                // The catalog counts a tag once per service, so add it only for the first instance
+                // that has it.
                 if entry.tags.add(Arc::clone(tag)) {
                     self.state.tags.add(tag.to_ascii_lowercase().into());
                     self.state.totals.count_tag(tag, true);

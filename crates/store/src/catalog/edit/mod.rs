@@ -38,7 +38,7 @@ pub struct Changes {
 pub(crate) struct DirtySet {
     /// Nodes added, changed or removed.
     pub(crate) nodes: BTreeSet<NodeName>,
-    /// Instances by service, as node and id.
+    /// The changed instances of each service, identified by node name and instance ID.
     pub(crate) instances: BTreeMap<ServiceName, BTreeSet<(NodeName, ServiceId)>>,
 }
 
@@ -77,7 +77,8 @@ pub(super) struct Editor<'a> {
     pub(super) index: Index,
 }
 
-/// Which reads of a service see a change. Health reads see every change.
+/// Which reads of a service see a change: reads of its instances, of its checks, or both. Health
+/// reads see every change.
 #[derive(Clone, Copy, Debug)]
 struct Affects {
     instances: bool,
@@ -104,8 +105,8 @@ impl Editor<'_> {
             .push(WatchKey::NodeServices(name.clone()));
     }
 
-    /// Records that an instance on `node` changed and, if `checks`, that its checks read
-    /// differently too.
+    /// Records that an instance on `node` changed, and returns the node's entry. `checks` says
+    /// whether reads of the node's checks see the change too.
     fn touch_node_services(
         &mut self,
         node: &NodeName,

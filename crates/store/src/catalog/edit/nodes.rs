@@ -18,7 +18,8 @@ impl Editor<'_> {
     pub(in crate::catalog) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
         self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
-        // The index of the node's checks moves too: it was that of a missing node.
+        // Reads of the node's checks get a new index too: until now they returned the index for a
+        // missing node.
         self.changes.watch_keys.push(WatchKey::NodeChecks(name));
     }
 
@@ -38,7 +39,8 @@ impl Editor<'_> {
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         self.insert_node(Some(&before), entry);
-        // Service reads include the node's fields, and DNS views point to its view.
+        // Reads of a service include the node's fields, and the DNS views of instances point to the
+        // node's view.
         for instance in node_instances {
             self.touch_service(&instance.service.name, Affects::instances(false))?;
             self.mark_dirty(&instance);
@@ -63,7 +65,7 @@ impl Editor<'_> {
             self.retire_name(old);
             entry.slot = self.slot_of(&name);
         }
-        // Check rows include the node's name.
+        // Reads of checks include the node's name.
         if name_changed || has_checks {
             entry.checks_index = self.index;
             let checks = WatchKey::NodeChecks(name.clone());
@@ -105,8 +107,8 @@ impl Editor<'_> {
         // The checks of the instances were removed with them.
         for check in entry.node_checks() {
             self.state.totals.count_check(check, false);
-            // Record that the member left. Other checks are not recorded, since this is not the end
-            // of a maintenance.
+            // Record in the history that the member left. The removal of other checks is not
+            // recorded, because it would look like the end of a maintenance.
             if check.check.is_serf_health() {
                 let versions = Versions::new(Some(check), None);
                 self.record(Transition::Check(entry.node.name.clone(), None, versions));
@@ -139,8 +141,8 @@ impl Editor<'_> {
         let entry = self.node_mut(name)?;
         entry.unreachable = unreachable;
         let node_instances: Vec<_> = entry.instances().cloned().collect();
-        // The mark is also cleared once the node has failed, which the history has already
-        // recorded.
+        // The mark is also cleared when the node fails. The history already shows that failure, and
+        // must not then show the node as reachable.
         if !entry.has_failed() {
             let transition = Transition::Unreachable(entry.node.name.clone(), unreachable);
             self.record(transition);
@@ -183,6 +185,7 @@ impl Editor<'_> {
         }
     }
 
+    /// Records that no node has this name any more, after a removal or a rename.
     fn retire_name(&mut self, name: &NodeName) {
         self.state.indexes.node_extinction = self.index;
         self.touch_node(name);

@@ -78,7 +78,8 @@ impl NodeBuilder {
     /// Completes the node by attaching the checks to their instances.
     pub(super) fn finish(self) -> Result<DecodedNode, InvariantViolation> {
         let (checks, per_instance) = attach_checks(self.checks, &self.instances)?;
-        // Count here, where nothing is shared, so that adding the node to the catalog is one sum.
+        // Count the entries here, so that adding the node to the catalog only has to add up these
+        // totals.
         let mut totals = Totals::default();
         for check in &checks {
             totals.count_check(check, true);

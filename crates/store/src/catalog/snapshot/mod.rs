@@ -29,8 +29,8 @@ pub(crate) fn reads_section(section: Section) -> bool {
     matches!(section, TABLES..=NODES | END)
 }
 
-/// Returns the state without its change counter, which upgraded servers started at different
-/// points.
+/// Returns the state with its counter of instance changes reset, for comparison between servers.
+/// The counter can differ, because each server started counting when it was upgraded.
 pub(crate) fn normalize(state: &State) -> State {
     let mut state = state.clone();
     Arc::make_mut(&mut state.catalog).indexes.instance_changes = 0;
@@ -80,7 +80,7 @@ pub(crate) enum Entry {
     Tables(SnapshotHeader),
     Service(ServiceEntry),
     Node(Box<DecodedNode>),
-    /// An entry of one of the generic tables, which is only counted here.
+    /// An entry of a table other than the catalog. Such entries are only counted here.
     Generic,
     End(EntryCounts),
 }
@@ -178,7 +178,7 @@ impl StateBuilder {
         Ok(())
     }
 
-    /// Adds the catalog to `state`, which already holds the generic tables.
+    /// Adds the catalog to `state`, which already holds all other tables.
     pub(crate) fn finish(self, mut state: State) -> Result<State, SnapshotError> {
         // This also catches a truncated snapshot, which declares no counts.
         if self.declared != Some(self.actual) {

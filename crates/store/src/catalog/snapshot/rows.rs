@@ -1,5 +1,5 @@
-//! The encoding of the catalog's snapshot entries: the model plus its indexes. Like the model's
-//! encoding, it must never change: see the invariants of `stored`.
+//! The encoding of the catalog's snapshot entries: nodes, services and checks, each with its log
+//! indexes. It must never change: see the invariants of `stored`.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ pub(crate) struct EntryCounts {
     pub(super) nodes: u64,
     pub(super) instances: u64,
     pub(super) checks: u64,
-    /// Entries of the generic tables.
+    /// Entries of all tables other than the catalog.
     pub(crate) generic: u64,
 }
 

@@ -34,7 +34,8 @@ struct ServiceBuilder {
     entry: ServiceEntry,
     /// The instances, in order.
     instances: Vec<Arc<Instance>>,
-    /// The number of trailing instances with identical tags that have not been counted yet.
+    /// The number of instances at the end of `instances` whose tags have not been counted yet. They
+    /// all have the same tags.
     uncounted: u32,
 }
 
@@ -129,8 +130,8 @@ fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
 }
 
 impl ServiceBuilder {
-    /// Counts the tags of the trailing instances. Tags that are new to the service are added to
-    /// `catalog_tags`.
+    /// Counts the tags of the instances that have not been counted yet. Tags that are new to the
+    /// service are added to `catalog_tags`.
     fn count_tags(&mut self, catalog_tags: &mut Multiset<Arc<str>>, totals: &mut Totals) {
         let times = std::mem::take(&mut self.uncounted);
         let Some(last) = self.instances.last().filter(|_| times > 0) else {

@@ -16,11 +16,11 @@ use herald_store::catalog::index::{Eligible, Family, InstanceView, Sequence, Tar
 
 use super::random::Random;
 
-/// Up to this many records, the drawn intervals are tracked in a sorted list.
+/// Maximum number of draws for which [`DrawMethod::Few`] is used.
 const MAX_FEW_DRAWS: usize = 128;
-/// Minimum number of records for which a list of all indexes pays off.
+/// Minimum number of draws for which [`DrawMethod::Listed`] is used.
 const MIN_LISTED_DRAWS: usize = 8;
-/// Maximum ratio of that list's length to the number of records in the answer.
+/// Maximum ratio of instances to draws for which [`DrawMethod::Listed`] is used.
 const MAX_LISTED_RATIO: usize = 16;
 /// Maximum number of ranges that a selection draws from: one per address family.
 const MAX_SPANS: usize = 4;
@@ -133,12 +133,14 @@ pub(crate) struct Scratch {
     drawn: Vec<(usize, usize)>,
     /// Records drawn so far, if there may be duplicates.
     seen: Vec<Key>,
+    /// Replaces `seen` when there are many draws.
     seen_many: HashSet<Key>,
     /// Indexes not drawn yet.
     undrawn: Vec<usize>,
     /// The entries of a shuffle that have moved from their original index.
     moved: HashMap<usize, usize>,
-    /// Starts of runs of equal records in shuffled order.
+    /// The shuffled runs, each as its sort key and first index. A run is a range of adjacent
+    /// instances that produce the same record.
     runs: Vec<(f64, usize)>,
     /// The positions to select from, if only some of those in the spans qualify.
     listed: Vec<usize>,
@@ -173,7 +175,7 @@ enum DrawMethod {
     Listed,
     /// Many draws and no duplicates: a Fisher-Yates shuffle that stores only the moved entries.
     Many,
-    /// Many draws with duplicates: shuffle all runs, weighted by their lengths.
+    /// Many draws with duplicates: shuffle the runs of equal records, weighted by their lengths.
     Runs,
     /// No shuffle: yield the listed positions in order.
     InOrder,
@@ -325,8 +327,8 @@ impl<'v, 't> Selection<'v, 't> {
     fn draw_few(&mut self) -> Option<usize> {
         let mut number = self.random.below(self.remaining);
         let mut index = 0;
-        // Skip each drawn interval at or below the number, turning its rank among the undrawn into
-        // an index.
+        // `number` is a rank among the undrawn indexes. Convert it to an index by skipping each
+        // drawn interval that starts at or below it.
         for (start, length) in &self.scratch.drawn {
             if number < *start {
                 break;
@@ -457,8 +459,8 @@ impl<'v> Iterator for Selection<'v, '_> {
     }
 }
 
-/// Returns whether `other`, which is near `instance` in a subset's order, produces the same record,
-/// as does everything between them.
+/// Returns whether `instance`, `other` and all instances between them in the subset's order produce
+/// the same record.
 fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) -> bool {
     // A run ends where the family or health changes, because the instances are grouped by those.
     let same_group = instance.family() == other.family()

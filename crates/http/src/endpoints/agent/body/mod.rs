@@ -1,7 +1,7 @@
 //! Request bodies for registrations and check updates on the agent.
 //!
-//! Decoding only reads the fields. `local` validates them, with the error messages that Consul
-//! clients expect.
+//! Decoding only reads the fields. The `herald_local` crate validates them, with the error messages
+//! that Consul clients expect.
 
 use herald_base::document::{Dialect, Fields};
 use herald_local::{CheckDefinition, DefinitionError, RawCheck, RawService, ServiceDefinition};
