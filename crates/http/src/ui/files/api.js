@@ -5,10 +5,10 @@ export const settings = JSON.parse(document.documentElement.dataset.settings);
 
 const ROOT = new URL(settings.root, location.href);
 
-/** Encodes a name as one segment of a path. */
+/** Encodes a name as a path segment. */
 export const segment = encodeURIComponent;
 
-/** The user's token. It lasts as long as this tab. */
+/** The user's token, stored until the tab closes. */
 export const token = {
   get: () => sessionStorage.getItem("token") ?? "",
   set: (value) => sessionStorage.setItem("token", value),
@@ -22,23 +22,23 @@ export class ApiError extends Error {
   }
 }
 
-/** Adds to a path the parameters that have a value. `true` adds the name alone. */
+/** Appends the non-empty parameters to a path. `true` adds only the name. */
 export function withQuery(path, parameters) {
   const pairs = Object.entries(parameters).filter(([, value]) => value);
   const query = pairs.map(([name, value]) => (value === true ? name : `${name}=${segment(value)}`)).join("&");
   return query ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path;
 }
 
-/** Parses JSON. KV flags become a string, since a number cannot hold 64 bits. */
+/** Parses JSON. KV flags become strings, since a number cannot hold 64 bits. */
 export const parse = (text) => JSON.parse(text.replace(/("[Ff]lags":\s*)(\d+)/g, '$1"$2"'));
 
-/** Writes JSON, with such flags as numbers again. */
+/** Writes JSON, with KV flags as numbers again. */
 export const stringify = (value, indent) =>
   JSON.stringify(value, null, indent).replace(/("[Ff]lags":\s*)"(\d+)"/g, "$1$2");
 
-/** Sends a request for a path below `/v1/`, and returns the response. A 404 with an index is no error. */
+/** Sends a request for a path below `/v1/`. A 404 with `X-Consul-Index` is not an error. */
 export async function send(path, options = {}) {
-  // Browsers resolve dots in a path, and proxies do so after decoding it: a name must not redirect a write.
+  // Browsers and proxies resolve `..` in a path, proxies after decoding it. That could redirect a write.
   const resolved = options.method ? decodeURIComponent(path.split("?")[0]) : path.split("?")[0];
   if (/(^|\/)\.\.?(\/|$)/.test(resolved)) throw new ApiError(400, "A browser cannot send this name in a path.");
   const headers = token.get() ? { "X-Consul-Token": token.get() } : {};
@@ -75,18 +75,18 @@ function answerOf(path, response, text) {
   };
 }
 
-/** Writes a body, which is JSON text or an object. */
+/** PUTs JSON text or an object. */
 export const put = (path, body) =>
   send(path, { method: "PUT", body: typeof body === "string" ? body : JSON.stringify(body) });
 
-/** Decodes the base64 of a value. */
+/** Decodes a base64 KV value. */
 export const bytesOf = (value) => Uint8Array.from(atob(value ?? ""), (letter) => letter.charCodeAt(0));
 
-/** Encodes a string as a value. */
+/** Encodes a string as base64. */
 export const valueOf = (text) =>
   btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
-/** Decodes a value; `null` if it is not text. */
+/** Decodes a KV value; `null` if it is not text. */
 export function textOf(value) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf(value));
@@ -96,7 +96,7 @@ export function textOf(value) {
   }
 }
 
-/** Joins words to a line for a shell. Control characters are replaced: a terminal would act on them. */
+/** Builds a quoted shell command. Replaces control characters, which a terminal would interpret. */
 export function shell(...words) {
   const quote = (word) =>
     /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replace(/\p{C}/gu, "?").replace(/['\\]/g, "'\\$&'")}'`;
@@ -115,15 +115,15 @@ export function herald(command, ...words) {
   return shell("herald", ...command.split(" "), !isUsual && `-http-addr=${ROOT.origin}`, ...words);
 }
 
-/** Builds the `dig` line for a query to the agent that `/v1/agent/self` describes. */
+/** Builds a `dig` command from the response of `/v1/agent/self`. */
 export function dig({ DebugConfig }, name, type) {
   const host = new URL((DebugConfig.DNSAddrs?.[0] ?? "tcp://0.0.0.0").replace("tcp", "http")).hostname;
   const server = ["0.0.0.0", "[::]"].includes(host) ? location.hostname : host;
-  // A name that begins like an option must stay a name.
+  // `-q` prevents the name from being parsed as an option.
   const option = /^[-+@]/.test(name) && "-q";
   return shell("dig", `@${server.replace(/[[\]]/g, "")}`, "-p", `${DebugConfig.DNSPort}`, option, name, type);
 }
 
-/** Returns the DNS name of a service at that agent. */
+/** Returns the DNS name of a service. */
 export const nameOf = (service, { DebugConfig }, visit) =>
   `${service}.service.${visit?.isForeign ? `${visit.datacenter}.` : ""}${DebugConfig.DNSDomain.replace(/\.$/, "")}`;

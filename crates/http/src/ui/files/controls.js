@@ -4,14 +4,14 @@ import { settings } from "./api.js";
 import { h, render } from "./dom.js";
 import { button, copy, facts, href, notify, route } from "./widgets.js";
 
-/** The pages that `g` and a letter open. */
+/** The pages opened by `g` followed by a letter. */
 const JUMPS = { o: "", s: "services", n: "nodes", c: "cluster", d: "dns", k: "kv", l: "sessions", h: "history" };
 
 const FOCUSABLE = "summary, a, button";
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
 
-/** Opens the one dialog. Resolves to the data of its form, or to `null` if it is closed otherwise. */
+/** Opens the dialog. Resolves to its form data, or to `null` if it is cancelled. */
 function showDialog(title, ...content) {
   return new Promise((resolve) => {
     const onsubmit = (event) => {
@@ -43,7 +43,7 @@ export function showKeys() {
   );
 }
 
-/** Moves the focus by rows, to the first link or control of each. */
+/** Moves the focus to the first link or control of another row. */
 function move(step) {
   const all = [...document.querySelectorAll(".rows > li")].filter((row) => row.querySelector(FOCUSABLE));
   const present = all.findIndex((row) => row.contains(document.activeElement));
@@ -87,7 +87,7 @@ export function listen() {
   });
 }
 
-/** Makes a button for a write; none in a read-only console. */
+/** Makes a write button, unless the console is read-only. */
 export const writeButton = (text, action) => !settings.readOnly && button(text, () => attempt(action));
 
 /** Runs an action, and shows its error until it is dismissed. */
@@ -101,8 +101,8 @@ export async function attempt(action) {
 }
 
 /**
- * Confirms a write. `verb` is the title and the button; `input` describes one field.
- * Resolves to the content of that field, or to `null` if the user cancels.
+ * Confirms a write. `verb` labels the dialog and its button; `input` describes a field.
+ * Resolves to the field's value, or to `null` if the user cancels.
  */
 export async function ask(verb, text, input = {}) {
   const { label, ...attributes } = input;

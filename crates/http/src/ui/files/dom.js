@@ -1,4 +1,4 @@
-// Describes elements, and changes the document in place until it matches such a description.
+// A virtual DOM: describes elements, and patches the document to match.
 //
 // Invariant: a string becomes a text node or an attribute value, never markup.
 
@@ -8,8 +8,8 @@ const described = new WeakMap();
 /**
  * Describes an element: `h("a.name", {href}, "text")`. The attributes may be left out.
  *
- * `key` identifies an element among siblings, `on…` takes a handler, `style` an object. A child that is
- * `false`, `null`, `undefined` or empty is left out; arrays are flattened.
+ * `key` identifies an element among siblings, `on…` takes a handler, and `style` takes an object.
+ * Children that are `false`, `null`, `undefined` or empty are skipped; arrays are flattened.
  */
 export function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
@@ -19,7 +19,7 @@ export function h(selector, ...children) {
   return { tag, key, attributes, children };
 }
 
-/** Makes `parent` have these children. Elements that stay keep their focus, selection and state. */
+/** Updates the children of `parent`. Reused elements keep their focus, selection and state. */
 export function render(parent, ...children) {
   const focused = document.activeElement;
   renderChildren(parent, children);
@@ -54,16 +54,16 @@ function renderChildren(parent, children) {
 }
 
 function update(element, { attributes, children }) {
-  // The children come first: a `select` takes only the value of an option that it has.
+  // Render the children first: a `select` accepts only the value of an existing option.
   renderChildren(element, children);
   const before = described.get(element)?.attributes ?? {};
   for (const name of Object.keys({ ...before, ...attributes })) {
     const value = attributes[name];
     if (value === before[name]) continue;
     if (name.startsWith("on")) element[name] = value;
-    // Assigning the value that a field has would move its cursor, or clear a date that is half typed.
+    // Reassigning the current value would move the cursor, or clear a half-typed date.
     else if (name === "value") element.value !== (value ?? "") && (element.value = value ?? "");
-    // The content policy forbids the attribute `style`, but not the property.
+    // The CSP forbids the `style` attribute, but not the property.
     else if (name === "style") Object.assign(element.style, value);
     else if (value === undefined || value === false) element.removeAttribute(name);
     else element.setAttribute(name, value === true ? "" : value);

@@ -1,7 +1,7 @@
 // Opens the page that the URL names, and draws the frame around it.
 //
 // A page is a function in `pages/`, such as `nodesPage(visit)`. It starts the page's reads, and returns a
-// function which describes the page as it is now: `{title, status, above, below, body, command}`.
+// function that renders the page: `{title, status, above, below, body, command}`.
 
 import { get, settings, token } from "./api.js";
 import { listen, showKeys } from "./controls.js";
@@ -9,7 +9,7 @@ import { h, render } from "./dom.js";
 import { Visit } from "./visit.js";
 import { age, button, copyable, href, link, route } from "./widgets.js";
 
-/** The pages by their route, each with its title and its module. */
+/** Maps each route to its title and module. */
 const PAGES = new Map([
   ["", ["Overview", "overview"]],
   ["services", ["Services", "catalog"]],
@@ -23,11 +23,11 @@ const PAGES = new Map([
 ]);
 const MENU = [...PAGES].map(([page, [title]]) => [page, title]).filter(([, title]) => title);
 
-/** Seconds between leader checks. Blocking queries miss a lost leader or a silent network. */
+/** Seconds between leader checks. Blocking queries do not detect leader or network loss. */
 const PULSE_SECONDS = 3;
-/** Seconds after which the times on the page are drawn again. */
+/** Seconds between redraws that update the displayed ages. */
 const AGE_SECONDS = 10;
-/** Scrolling by more than this draws other rows of a long list. The list has twice as much to spare. */
+/** Scrolling this far redraws a long list. Its spare rows cover twice this distance. */
 const SCROLL_PIXELS = 400;
 
 /** @type {Visit} */
@@ -35,7 +35,7 @@ let visit;
 let view;
 let datacenters = [];
 let isDrawDue = false;
-/** How far the page was scrolled when it was drawn. */
+/** The scroll position at the last draw. */
 let drawnAt = 0;
 /** The last leader check, and when the agent last responded. */
 const pulse = { leader: undefined, error: null, answeredAt: Date.now() };
@@ -62,7 +62,7 @@ async function open() {
   view = openPage(visit, MENU);
   visit.restart();
   draw();
-  // The search opens while its field is typed in.
+  // Keep the focus while the user types in the search field.
   if (!isFirst && !(page === "search" && document.activeElement.id === "search")) {
     scrollTo(0, 0);
     document.querySelector("h1").focus({ preventScroll: true });
@@ -93,7 +93,7 @@ function draw() {
     h(
       "main",
       { key: location.hash.split("?")[0] },
-      // Screen readers announce each change, so this omits the age.
+      // Omit the age, because screen readers announce each change.
       h("p.unseen", { role: "status" }, warning || title),
       warning && h("p.banner", { key: "banner" }, h("strong", warning), " ", detail),
       above && h("p.dim", { key: "above" }, above),
@@ -103,7 +103,7 @@ function draw() {
     ),
     h(
       "footer",
-      // The commands query the agent's datacenter.
+      // The commands work only for the agent's datacenter.
       command && !visit.isForeign && h("p", { id: "command" }, "The same in a terminal: ", copyable(command)),
       h(
         "p",
@@ -116,7 +116,7 @@ function draw() {
   );
 }
 
-/** Describes the page. A page that fails must not stay as it was, since it would seem live. */
+/** Renders the page, or its error: old content would look live. */
 function describe() {
   try {
     return view();
@@ -126,7 +126,7 @@ function describe() {
   }
 }
 
-/** Says why the page is not live, and how old it is; nothing if it is live. */
+/** Returns why the page is not live and how old its data is, or `[]`. */
 function trouble(followed) {
   const hasValue = followed?.value !== undefined;
   const error = (hasValue && followed.error) || pulse.error;
@@ -208,7 +208,7 @@ function loginPage() {
   });
 }
 
-/** Checks the leader, and reads the page again if it has changed. */
+/** Polls the leader, and restarts the page's reads if the leader changed. */
 async function beat() {
   if (!document.hidden) {
     const before = { ...pulse };

@@ -5,13 +5,13 @@
 
 import { get, settings, withQuery } from "./api.js";
 
-/** Seconds between reads of data without a blocking query. */
+/** Polling interval for data without a blocking query. */
 export const SAMPLE_SECONDS = 5;
-/** Responses accepted without delay; after those, one a second. */
+/** Blocking queries allowed in a burst; the rate is then one per second. */
 const BURST = 3;
 const RETRY_SECONDS_MAX = 30;
 
-/** The latest response to one call of a page. A failure keeps the previous `value`. */
+/** The latest response to one API call. A failure keeps the previous `value`. */
 class Read {
   value = undefined;
   error = null;
@@ -20,7 +20,7 @@ class Read {
   /** The times of the last two responses. */
   times = [0, 0];
   hasLeader = true;
-  /** When the server that answered last heard from a leader. */
+  /** When the responding server last heard from a leader. */
   knownAt = 0;
   path = "";
   controller = new AbortController();
@@ -32,9 +32,9 @@ class Read {
 }
 
 /**
- * One page while it is open: its route, and its reads.
+ * An open page: its route and its reads.
  *
- * The path of a read may be a function, which is called at each redraw; an empty one reads nothing.
+ * A read's path may be a function, called at each redraw. An empty path skips the read.
  */
 export class Visit {
   /** @type {Read} The blocking query. */
@@ -56,7 +56,7 @@ export class Visit {
     this.redraw = redraw;
   }
 
-  /** Reads a path again at each change, by blocking queries with this timeout in seconds. */
+  /** Watches a path with blocking queries. `seconds` returns their timeout. */
   follow(path, seconds = () => 55) {
     this.followed = this.#add(path, async (read, signal) => {
       let index = 0;
@@ -67,7 +67,7 @@ export class Visit {
         // After a failure, the next read must not block.
         index = 0;
         const answer = await this.#read(read, signal, { index: last, wait: last && `${seconds()}s` });
-        // An index that went back belongs to another history.
+        // If the index decreased, start again from 0.
         index = answer.index < last ? 0 : Math.max(answer.index, 1);
         if (index !== last) this.#tell();
         credit = Math.min(BURST, credit + (performance.now() - begin) / 1000) - 1;
@@ -78,7 +78,7 @@ export class Visit {
     return this.followed;
   }
 
-  /** Reads a path again whenever the watched one changes. */
+  /** Reads a path again whenever the result of `follow` changes. */
   along(path) {
     return this.#add(path, (read, signal) => {
       let seen = 0;
@@ -92,7 +92,7 @@ export class Visit {
     });
   }
 
-  /** Reads a path again after so many seconds. `stale: false` asks the leader. */
+  /** Polls a path. `stale: false` queries the leader. */
   every(seconds, path, parameters = {}) {
     return this.#add(path, (read, signal) =>
       this.#repeat(read, signal, async () => {
@@ -107,12 +107,12 @@ export class Visit {
     return this.every(3600, path);
   }
 
-  /** Adds the page's datacenter to a path. The agent explains DNS itself. */
+  /** Adds the page's datacenter to a path, except `dns/`, which the agent handles itself. */
   here(path) {
     return withQuery(path, { dc: this.isForeign && !path.startsWith("dns/") && this.datacenter });
   }
 
-  /** Changes parameters in the URL, without a new entry in the browser's history. */
+  /** Changes URL parameters without adding a browser history entry. */
   set(parameters) {
     this.query = { ...this.query, ...parameters };
     history.replaceState(history.state, "", withQuery(location.hash.split("?")[0] || "#/", this.query));
@@ -169,7 +169,7 @@ export class Visit {
     return answer;
   }
 
-  /** Runs `step` until `signal` aborts. After a failure it pauses for 1, 2, 4 … 30 seconds. */
+  /** Repeats `step` until `signal` aborts. Failures back off for 1, 2, 4 … 30 seconds. */
   async #repeat(read, signal, step) {
     for (let failures = 0; !signal.aborted;) {
       try {
@@ -178,7 +178,7 @@ export class Visit {
       } catch (error) {
         if (signal.aborted) return;
         read.error = error;
-        // Other reads may work without this one: an agent knows its members without a server.
+        // Wake the other reads: some, such as the member list, need no server.
         if (read === this.followed) this.#tell();
         this.redraw();
         await sleep(Math.min(2 ** failures++, RETRY_SECONDS_MAX), signal);

@@ -1,10 +1,10 @@
-// The parts that several pages share: links, statuses, times, lists, and notices.
+// Shared widgets: links, statuses, times, lists and notices.
 
 import { segment, settings, withQuery } from "./api.js";
 import { h, render } from "./dom.js";
 
 const SIGNS = { passing: "✓", warning: "!", critical: "✕" };
-/** Rows that are drawn above and below the window, so that scrolling shows no gap. */
+/** Rows drawn above and below the viewport, so that scrolling shows no gap. */
 const SPARE_ROWS = 20;
 
 /** Parses the URL: `#/DATACENTER/PAGE/NAME?QUERY`. */
@@ -36,14 +36,14 @@ const twoDigits = (number) => `${number}`.padStart(2, "0");
 /** Formats an integer with thousands separators. */
 export const grouped = (count) => `${count}`.replace(/\B(?=(\d{3})+$)/g, ",");
 
-/** Counts in words: `1 node`, `2 nodes`. */
+/** Formats a count: `1 node`, `2 nodes`. */
 export const several = (count, noun) => `${grouped(count)} ${noun}${count === 1 ? "" : "s"}`;
 
-/** Puts a separator between the items that exist. */
+/** Puts a separator between the non-empty items. */
 export const joined = (items, separator = ", ") =>
   items.filter(Boolean).map((item, place) => [place > 0 && separator, item]);
 
-/** Shows a status as sign, word and colour. */
+/** Shows a status as a coloured icon and word. */
 export const mark = (status, word = status) =>
   h(`span.status.${status}`, h("span.sign", { "aria-hidden": "true" }, SIGNS[status]), word);
 
@@ -55,14 +55,14 @@ export function age(time) {
   return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} days`;
 }
 
-// `Intl` takes some 50 ms to load, so nothing that is drawn at the start uses it.
+// `Intl` takes about 50 ms to load, so the first render avoids it.
 const timeElement = (time, text) =>
   h("time", { datetime: time, onpointerenter: ({ target }) => (target.title = new Date(time).toLocaleString()) }, text);
 
 /** Shows the age of a state, and the exact time on hover. */
 export const since = (time) => (time ? timeElement(time, `for ${age(time)}`) : h("span"));
 
-/** Shows a time in the local zone, with its date unless that is today. */
+/** Shows a local time, with its date unless that is today. */
 export function clock(time) {
   const date = new Date(time);
   const dayOf = (it) => [it.getFullYear(), it.getMonth() + 1, it.getDate()].map(twoDigits).join("-");
@@ -99,7 +99,7 @@ export async function copy(text) {
 
 export const button = (text, onclick, attributes = {}) => h("button", { type: "button", onclick, ...attributes }, text);
 
-/** Shows a text with a button that copies it. */
+/** Shows text with a copy button. */
 export const copyable = (text) =>
   h(
     "span.copyable",
@@ -107,7 +107,7 @@ export const copyable = (text) =>
     button("copy", () => copy(text), { "aria-label": `copy ${text}` }),
   );
 
-/** Shows what `view` makes of the value of a read, or why there is none. */
+/** Renders the value of a read with `view`, or else its error or loading state. */
 export function shown(read, view) {
   // The banner reports an unreachable agent.
   const isOld =
@@ -118,7 +118,7 @@ export function shown(read, view) {
   const { status, message } = read.error;
   if (status === 403)
     return h("p.problem", `Your token may not read this: ${message}. `, link("login", "", "Use another token"));
-  // Consul servers and older herald servers lack some methods.
+  // Consul servers and older herald servers lack some RPC methods.
   return h(
     "p.problem",
     message.includes("can't find method") ? "The servers of this datacenter do not have this." : message,
@@ -127,14 +127,14 @@ export function shown(read, view) {
 
 export const section = (title, ...content) => h("section", { key: title.split(" · ")[0] }, h("h2", title), content);
 
-/** Lists pairs of a term and its value; those without a value are left out. */
+/** Lists `[term, value]` pairs, skipping empty values. */
 export const facts = (pairs) =>
   h(
     "dl",
     pairs.filter(([, value]) => value || value === 0).map(([term, value]) => [h("dt", term), h("dd", value)]),
   );
 
-/** Shows metadata. A value becomes a link only if it is a web URL. */
+/** Shows metadata. Only HTTP(S) URLs become links. */
 export const metadata = (pairs) =>
   joined(
     Object.entries(pairs ?? {})
@@ -145,10 +145,10 @@ export const metadata = (pairs) =>
       ]),
   );
 
-/** Makes a list of rows; `kind` names its columns in console.css. */
+/** Makes a list of rows; `kind` is its CSS class. */
 export const rows = (kind, items) => items.length > 0 && h(`ul.rows.${kind}`, items);
 
-/** Makes a list that draws only the rows near the window. They have one height; a page has one such list. */
+/** Draws only the rows near the viewport. Rows must be of equal height. Use once per page. */
 export function longRows(kind, items, draw) {
   if (items.length <= 5 * SPARE_ROWS) return rows(kind, items.map(draw));
   const list = document.querySelector(".long");
@@ -176,7 +176,7 @@ export function someRows(visit, kind, items, draw) {
   return [rows(kind, items.slice(0, count).map(draw)), more];
 }
 
-/** Memoizes a function for its last arguments. Scrolling redraws often. */
+/** Memoizes the last call of a function, because scrolling redraws often. */
 export function remembered(compute) {
   let [last, result] = [[], undefined];
   return (...values) => {
@@ -197,7 +197,7 @@ export const field = (visit, name, label, attributes = {}) =>
     }),
   );
 
-/** Makes a choice bound to a URL parameter. The first option is the default. */
+/** Makes a `select` bound to a URL parameter. The first option is the default. */
 export const choice = (visit, name, label, options) =>
   h(
     "label",
@@ -213,7 +213,7 @@ export const choice = (visit, name, label, options) =>
 export const contains = (wanted = "", ...texts) =>
   texts.some((text) => text?.toLowerCase().includes(wanted.toLowerCase()));
 
-/** Draws a service of the overview. */
+/** Draws a service's row. */
 export function serviceRow({ Name, Status, Up, All, Since, Output, Count, Tags = [] }) {
   const word = { critical: "down", warning: "degraded", passing: "well" }[Status];
   return h(
@@ -227,7 +227,7 @@ export function serviceRow({ Name, Status, Up, All, Since, Output, Count, Tags =
   );
 }
 
-/** Draws a node of the overview, with one more cell. */
+/** Draws a node's row. A passing node also shows `more`. */
 export function nodeRow({ Name, Address, Status, HasAgent, Up, All, Since, Output, Meta }, more) {
   const word = Status === "passing" ? (HasAgent ? "alive" : "no agent") : Status;
   return h(
@@ -242,7 +242,7 @@ export function nodeRow({ Name, Address, Status, HasAgent, Up, All, Since, Outpu
   );
 }
 
-/** Draws an entry of the history. It links to its service, or else to its node. */
+/** Draws a history entry, linked to its service, or else to its node. */
 export function changeRow({ ID, Time, Kind, Text, Service, Node, From, To, Output }) {
   const status = { failed: "critical", doubted: "warning", maintenance: "warning", alive: "passing" }[To] ?? To;
   const isMove = Kind !== "leadership" || From;

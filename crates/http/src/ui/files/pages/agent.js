@@ -22,13 +22,13 @@ import {
   someRows,
 } from "../widgets.js";
 
-/** The words for the status of a member. */
+/** Member status names, by status code. */
 const STATES = ["unknown", "alive", "leaving", "left", "failed"];
 const LOG_CHARACTERS_MAX = 30000;
 
-/** The servers and their quorum, the members, and this agent with its log. Nothing here needs a leader. */
+/** Shows the servers, the quorum, the members, and this agent's log. */
 export function clusterPage(visit) {
-  // A server may fail or lose its vote, and no index moves.
+  // The index does not change when a server fails or loses its vote.
   const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 2 : 1) * SAMPLE_SECONDS);
   const members = visit.every(2 * SAMPLE_SECONDS, "agent/members");
   const agent = visit.every(2 * SAMPLE_SECONDS, "agent/self");
@@ -38,7 +38,7 @@ export function clusterPage(visit) {
 
   const servers = (all) => {
     const known = all.filter(({ Tags }) => Tags.role === "consul");
-    // The log may have a voter that gossip has forgotten.
+    // Raft may have a voter that gossip no longer lists.
     const names = new Set([...known, ...(overview.value?.Servers ?? [])].map(({ Name }) => Name));
     return rows(
       "servers",
@@ -123,7 +123,7 @@ function others(datacenters, own) {
     .join(", ");
 }
 
-/** Makes the view of the agent's log. It holds a connection, so it runs only on request and while visible. */
+/** Streams the agent's log. This holds a connection, so it runs only on request and while visible. */
 function logOf(visit) {
   let text = "";
   let controller = null;
@@ -217,7 +217,7 @@ export function dnsPage(visit) {
 
 export const ttlOf = ({ TTL }) => TTL && `Clients keep the answer for ${TTL.Seconds} s (${TTL.Source}).`;
 
-/** Lists the answer of each kind of client. */
+/** Lists the answer that each kind of client receives. */
 export const answerRows = ({ Answers }) =>
   rows(
     "answers",
@@ -265,7 +265,7 @@ function traffic(metrics) {
   ]);
 }
 
-/** Finds the service that is at most two edits away from a label of the name. */
+/** Finds a service within two edits of the name's service label. */
 function nearest(name, services) {
   const labels = name.split(".");
   const label = labels[Math.max(0, labels.indexOf("service") - 1)].replace(/^_/, "");
@@ -290,7 +290,7 @@ function edits(from, to) {
 
 const readMetrics = (visit) => visit.every(SAMPLE_SECONDS, "agent/metrics?format=prometheus");
 
-/** Sums the samples of a metric by the value of one label. The agent's prefix may be any. */
+/** Sums a metric's samples, grouped by `label`. Ignores the metric prefix. */
 function sums(text, name, label) {
   const found = new Map();
   for (const [, labels = "", value] of text.matchAll(new RegExp(`^\\w*${name}(\\{.*\\})? (\\S+)$`, "gm"))) {
@@ -300,11 +300,11 @@ function sums(text, name, label) {
   return found;
 }
 
-/** Returns a counter's rate per second between the last two reads, by the value of one label. */
+/** Returns a counter's rate per second between the last two reads, grouped by `label`. */
 function rates({ value, previous, times }, name, label = "none") {
   const before = sums(previous ?? value, name, label);
   const seconds = (times[0] - times[1]) / 1000;
-  // A counter that fell means that the agent restarted.
+  // A counter decreases when the agent restarts.
   return new Map(
     [...sums(value, name, label)].map(([key, sum]) => [key, Math.max(0, sum - (before.get(key) ?? 0)) / seconds]),
   );
@@ -312,7 +312,7 @@ function rates({ value, previous, times }, name, label = "none") {
 
 const perSecond = (rate = 0) => `${rate.toLocaleString("en", { maximumFractionDigits: rate < 10 ? 1 : 0 })}/s`;
 
-/** Shows the rate of a counter. It takes two reads. */
+/** Shows the rate of a counter, after two reads. */
 const rateOf = (metrics, name) => (metrics.previous ? perSecond(rates(metrics, name).get("")) : "measuring…");
 
 const duration = (seconds) =>

@@ -1,6 +1,6 @@
-// The pages of services and nodes, and the instances and checks on them.
+// The service and node pages, with their instances and checks.
 //
-// An agent owns the entries of its node, and would revert changes by others. So the console
+// An agent reverts changes that others make to its node's entries. So the console
 // writes only to the node of its own agent, and to nodes that have none.
 
 import { curl, dig, herald, nameOf, operand, put, segment, settings, shell, withQuery } from "../api.js";
@@ -42,7 +42,7 @@ const FILTERS = {
   maintenance: ({ Maintenance }) => Maintenance > 0,
 };
 
-/** The agent sends the services by name, and the sort is stable. */
+/** Services arrive sorted by name, and the sort is stable. */
 const ORDERS = {
   trouble: (a, b) => a.Up / a.All - b.Up / b.All || Number(a.Status === "passing") - Number(b.Status === "passing"),
   name: () => 0,
@@ -79,11 +79,11 @@ function allServices(visit) {
 }
 
 const CHANGES_SHOWN = 10;
-/** The bars of the last hour, and the milliseconds of each. */
+/** Number and duration of the bars in the last-hour chart. */
 const BARS = 30;
 const BAR_MILLISECONDS = 120000;
 
-/** Shows one service: its instances, what DNS answers, and what has changed. */
+/** Shows a service's instances, DNS answer and history. */
 function oneService(visit) {
   const { name } = visit;
   const path = `health/service/${segment(name)}`;
@@ -151,7 +151,7 @@ function dashboard({ name, datacenter }) {
   return address && [" · ", h("a", { href: address, rel: "noreferrer" }, "Dashboard")];
 }
 
-/** Draws how many changes each two minutes of the last hour have had. */
+/** Charts the last hour's changes in two-minute bars. */
 function lastHour(changes) {
   const counts = Array(BARS).fill(0);
   for (const { Time } of changes) {
@@ -221,7 +221,7 @@ function allNodes(visit) {
   });
 }
 
-/** Shows one node: its checks, instances and sessions, and what has changed there. */
+/** Shows a node's checks, instances, sessions and history. */
 function oneNode(visit) {
   const { name } = visit;
   const path = `internal/ui/node/${segment(name)}`;
@@ -293,7 +293,7 @@ const reason = (check) => (isMaintenance(check) ? `in maintenance: ${check.Notes
 const rank = (check) => STATUSES.indexOf(check?.Status ?? "passing");
 const hostPort = (host, port) => `${host.includes(":") ? `[${host}]` : host}:${port}`;
 
-/** Finds the worst check that does not pass; of equal ones, that of the node. */
+/** Finds the worst non-passing check. On a tie, prefers a node check. */
 const worst = (checks) =>
   checks
     .filter((check) => check.Status !== "passing")
@@ -323,9 +323,9 @@ const checkRows = (checks) =>
   );
 
 /**
- * Draws an instance as a row that opens in place.
+ * Draws an instance as an expandable row.
  *
- * `other` is the link to its node or service, `report` what DNS says of it, and `time` its last change.
+ * `other` links to its node or service, `report` is its DNS status, and `time` is its last change.
  */
 function instanceRow(visit, agent, instance, { other, report = undefined, time }) {
   const { Node, Service, Checks } = instance;
@@ -455,7 +455,7 @@ async function remove(visit, { Node, Service, Checks }) {
   done(`${name} is deregistered.`, Service && undo);
 }
 
-/** Finds in the history when an instance last changed its health. */
+/** Returns the time of an instance's last health change. */
 const lastChange = (changes, { Node, Service, Checks }) => {
   const fault = worst(Checks);
   const id = fault?.ServiceID ?? Service.ID;

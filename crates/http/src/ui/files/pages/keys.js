@@ -35,13 +35,13 @@ const select = remembered((listed, folder, find) =>
     .filter((key) => key !== folder),
 );
 
-/** Keys: a folder on the left, and a key on the right. Every write is a transaction with a condition. */
+/** Shows a folder on the left and a key on the right. Every write is conditional. */
 export function kvPage(visit) {
   const folder = visit.name.replace(/[^/]*$/, "");
   const key = visit.name === folder ? "" : visit.name;
   const how = () =>
     !visit.query.find ? "keys&separator=/" : visit.query.in === "paths and values" ? "recurse" : "keys";
-  // The index of a folder changes with each key below it.
+  // A folder's index changes when any key below it changes.
   const listed = visit.follow(() => `kv/${segment(folder)}?${how()}`);
   const entry = visit.along(key && `kv/${segment(key)}`);
 
@@ -91,7 +91,7 @@ export function kvPage(visit) {
   });
 }
 
-/** Links to the folders above a name. */
+/** Links to the parent folders. */
 function ancestors(name) {
   const parts = name.replace(/\/$/, "").split("/").slice(0, -1);
   return [
@@ -139,14 +139,14 @@ function valueView({ Value }) {
   return [h("p.dim", `${kind}, ${several(bytes.length, "byte")}`), h("pre", content)];
 }
 
-/** Names the format of a text. JSON is indented only where that changes nothing else, such as a long number. */
+/** Returns `[format, text]`. Indents JSON only if that is lossless (long numbers may be rounded). */
 function formatted(text) {
   try {
     const value = JSON.parse(text);
     if (value instanceof Object)
       return ["JSON", JSON.stringify(value) === text.trim() ? JSON.stringify(value, null, 2) : text];
   } catch {
-    // It is some other text.
+    // Not JSON.
   }
   return [/^(---|[\w.-]+:( |$))/m.test(text) ? "YAML" : "Text", text];
 }
@@ -165,7 +165,7 @@ function editor(visit, key, entry) {
     const [saved] = await transact(visit, [
       write(key, { Value: valueOf(text), Flags: base?.Flags }, base?.ModifyIndex ?? 0),
     ]);
-    // A write may wait for an election; what was typed meanwhile stays a draft.
+    // The write may be slow. Keep any text typed meanwhile as a draft.
     if (draft.text === typed) close();
     else draft.base = { ...saved, Value: valueOf(text) };
     done(`Saved ${key}.`, () => transact(visit, [base ? write(key, base, saved.ModifyIndex) : erase(saved)]));
@@ -191,14 +191,14 @@ function editor(visit, key, entry) {
   ];
 }
 
-/** Maximum keys and value characters per transaction; a key takes up to three of its 128 operations. */
+/** Keys and value characters per transaction. The limit is 128 operations; a key needs up to 3. */
 const KEYS_MAX = 42;
 const CHARACTERS_MAX = 400000;
 
-/** Describes a write that happens only if the key has this index; 0 requires it to be missing. */
+/** Builds a check-and-set write. Index 0 requires that the key does not exist. */
 const write = (Key, { Value, Flags }, Index) => ({ Verb: "cas", Key, Value: Value ?? "", Flags, Index });
 
-/** Describes a removal that happens only if the key is unchanged. */
+/** Builds a check-and-set delete. */
 const erase = ({ Key, ModifyIndex }) => ({ Verb: "delete-cas", Key, Index: ModifyIndex });
 
 /** Applies KV operations atomically. Returns the written keys. */
@@ -230,7 +230,7 @@ async function transactAll(visit, entries, operationsOf) {
   }
 }
 
-/** Makes the buttons of a folder. Its name ends with a slash, or is empty for the root. */
+/** Makes a folder's buttons. `folder` ends with a slash, or is empty for the root. */
 function folderButtons(visit, folder) {
   const read = async (how, prefix = folder) => (await get(visit.here(`kv/${segment(prefix)}?${how}`))).value ?? [];
   const everywhere = "The servers keep that; programs that watch these keys see it at once.";
@@ -276,7 +276,7 @@ function folderButtons(visit, folder) {
     const target = answer.replace(/\/*$/, "/").replace(/^\/+/, "");
     const entries = await read("recurse");
     const nameOf = (entry) => target + entry.Key.slice(folder.length);
-    // A transaction would stop at a key that exists, but only after those before it were applied.
+    // Check first: a conflict in a later transaction would leave a partial copy.
     const existing = new Set(await read("keys", target));
     const taken = entries.map(nameOf).find((name) => existing.has(name));
     if (taken) throw new Error(`${taken} exists already. Nothing was changed.`);
@@ -311,10 +311,10 @@ function folderButtons(visit, folder) {
 
 const KEYS_SHOWN = 10;
 
-/** Sessions with the keys that they hold, and what would end each of them. */
+/** Lists sessions with their locks, and what would end each session. */
 export function sessionsPage(visit) {
   const sessions = visit.follow("session/list");
-  // A lock changes no session, and only the leader knows the time that is left.
+  // Poll, because locking does not change a session, and only the leader knows the remaining TTL.
   const locks = visit.every(SAMPLE_SECONDS, "internal/ui/locks");
   const timed = visit.every(SAMPLE_SECONDS, () => sessions.hasLeader && "session/list", { stale: false });
 

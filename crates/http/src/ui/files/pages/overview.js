@@ -1,4 +1,4 @@
-// The pages that span everything: the overview, the history and the search.
+// The overview, history and search pages.
 
 import { curl, herald, textOf, withQuery } from "../api.js";
 import { h } from "../dom.js";
@@ -24,9 +24,9 @@ import {
   since,
 } from "../widgets.js";
 
-/** The first page: whether everything is healthy, and if not, why and since when. */
+/** Shows what is unhealthy, why, and since when. */
 export function overviewPage(visit) {
-  // Without a leader no index moves, though servers come and go.
+  // Without a leader the index never changes, so poll for server changes.
   const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 55 : 3));
   return () => ({
     title: overview.value?.Headline ?? "Overview",
@@ -43,7 +43,7 @@ const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
       link("cluster", "", `${Voters.Alive} of ${several(Voters.All, "server")}`),
       Leader && `leader ${Leader}`,
       link("services", "", several(Services.All, "service")),
-      // Without a leader nobody records that an instance fails.
+      // Without a leader, instance failures are not recorded.
       Leader
         ? `${grouped(Instances.Up)} of ${several(Instances.All, "instance")} up`
         : several(Instances.All, "instance"),
@@ -108,11 +108,11 @@ const LIMIT_MAX = 10000;
 const AROUND = 15 * 60000;
 const EVENTS_SHOWN = 20;
 
-/** What has changed and when, by service, node and kind; and the events that this agent has seen. */
+/** Shows the history of changes, and the events that this agent has seen. */
 export function historyPage(visit) {
   const selection = () => {
     const { service, node, kind, around, limit } = visit.query;
-    // The field holds a local time; without one this is NaN, which selects all.
+    // `around` is a local time. If it is unset, NaN disables the time filter.
     const time = Date.parse(around);
     return {
       service,
@@ -167,7 +167,7 @@ const RESULTS_MAX = 20;
 /** Shorter searches are not sent to the servers: they would match nearly everything. */
 const CHARACTERS_MIN = 3;
 
-/** One search over pages, services, tags, nodes, addresses, outputs of failing checks, and keys. */
+/** Searches pages, services, tags, nodes, addresses, failing checks' output, and keys. */
 export function searchPage(visit, menu) {
   const wanted = () => visit.query.q?.trim() ?? "";
   const isLong = () => wanted().length >= CHARACTERS_MIN;
@@ -184,7 +184,7 @@ export function searchPage(visit, menu) {
     return isLong() && withQuery("health/state/any", { filter: `Status != passing and Output matches ${pattern}` });
   });
 
-  // Enter may come before the results do.
+  // The user may press Enter before the results arrive.
   let opensFirst = false;
   addEventListener(
     "openfirst",
