@@ -1,7 +1,8 @@
-//! Catalog benchmarks: applying and publishing changes, lookups as a DNS worker makes them, and
-//! memory.
+//! Catalog benchmarks: the time to apply and publish changes, the time of the lookups that a DNS
+//! worker makes, and memory use.
 //!
-//! `HERALD_BENCH_INSTANCES` sets the size of the catalog whose memory is measured (1,000,000).
+//! `HERALD_BENCH_INSTANCES` sets the number of instances for the memory measurement (default
+//! 1,000,000).
 
 #![expect(clippy::print_stdout, reason = "benches print their results")]
 
@@ -23,7 +24,7 @@ use herald_types::Status;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Write rate during the hot lookups.
+/// Rate of concurrent writes in [`lookup_hot`].
 const WRITES_PER_SECOND: u32 = 10_000;
 
 fn main() {
@@ -165,7 +166,8 @@ fn node_fails(criterion: &mut Criterion) {
     });
 }
 
-/// Does what a worker does for a cached name: loads the view and picks an instance.
+/// Does what a DNS worker does for a cached name: loads the service's view and picks the instance
+/// at `index`. Returns the port of that instance, or 0 if there is none.
 fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
     let view = slot.load();
     let instances = view
@@ -175,6 +177,8 @@ fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
     instance.map_or(0, |instance| instance.port)
 }
 
+/// Times repeated lookups of one service, first without writes and then while another thread
+/// updates that service.
 fn lookup_hot(criterion: &mut Criterion) {
     let (mut writer, reader) = filled_catalog(100, 1, 100);
     let slot = reader.dns().service(b"service-0").expect("was filled");
@@ -202,11 +206,11 @@ fn lookup_hot(criterion: &mut Criterion) {
     });
     stop.store(true, Ordering::Relaxed);
     let rate = thread.join().expect("the writer does not panic");
-    println!("catalog/lookup/hot/writer: {rate:.0} writes/s beside it");
+    println!("catalog/lookup/hot/writer: {rate:.0} concurrent writes/s");
 }
 
-/// Times lookups of random names and instances in catalogs of growing size, with all slots cached
-/// and with none.
+/// Times lookups of random services and instances in catalogs of increasing size. In the `met` case
+/// the service's slot is already cached. In the `new` case it is looked up by name each time.
 fn lookup_uniform(criterion: &mut Criterion) {
     let sizes: &[usize] = size(&[1_000, 10_000, 100_000, 1_000_000], &[1_000]);
     let mut group = criterion.benchmark_group("catalog/lookup/uniform");

@@ -12,18 +12,18 @@ use criterion::{BenchmarkId, Criterion, Throughput};
 use support::{XorShift, filled_catalog, size};
 
 use herald_base::clock;
-use herald_dns::{Handler, Options, ReceivedQuery, Reply, Responder, Transport};
+use herald_dns::{Action, Handler, Options, ReceivedQuery, Responder, Transport};
 use herald_store::{Reader, Writer};
 use herald_types::Status;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Write rate during the lookups in a full catalog.
+/// Rate of concurrent writes in [`whole_catalog`].
 const WRITES_PER_SECOND: u32 = 10_000;
 /// Size of the buffer that the engine passes to the handler.
 const BUFFER_BYTES: usize = 65_535;
-/// Instances per service in a full catalog.
+/// Instances per service in [`whole_catalog`].
 const INSTANCES: usize = 10;
 /// Number of queries prepared for uniformly random names.
 const QUERIES: usize = 1 << 16;
@@ -44,7 +44,7 @@ struct BenchResponder {
 
 impl BenchResponder {
     fn new(catalog: Reader, configure: impl FnOnce(&mut Options)) -> Self {
-        let datacenter = "dc1".parse().expect("a label is a datacenter");
+        let datacenter = "dc1".parse().expect("the datacenter name is valid");
         let mut options = Options::new(datacenter, support::node_name(0));
         configure(&mut options);
         Self {
@@ -53,6 +53,7 @@ impl BenchResponder {
         }
     }
 
+    /// Answers `query` into the buffer, and returns the length of the response.
     fn respond(&mut self, query: &Query) -> usize {
         let received = ReceivedQuery {
             length: query.length,
@@ -61,7 +62,7 @@ impl BenchResponder {
         };
         self.buffer[..query.length].copy_from_slice(&query.bytes[..query.length]);
         match self.responder.handle(&received, &mut self.buffer) {
-            Reply::Send(length) => length,
+            Action::Send(length) => length,
             other => panic!("{other:?}"),
         }
     }
@@ -81,6 +82,7 @@ struct Query {
 }
 
 impl Query {
+    /// Encodes a query. `edns` is the UDP payload size to advertise, or `None` to omit EDNS.
     fn new(name: &str, qtype: u8, edns: Option<u16>) -> Self {
         let mut bytes = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         for label in name.split('.') {
@@ -112,6 +114,7 @@ fn no_metadata(options: &mut Options) {
 /// A responder whose catalog is filled on first use, so that benchmarks filtered out on the command
 /// line skip the filling.
 struct LazyResponder {
+    /// The number of nodes, of services, and of instances per service.
     shape: (usize, usize, usize),
     configure: fn(&mut Options),
     filled: Option<(Writer, BenchResponder)>,
@@ -126,7 +129,8 @@ impl LazyResponder {
         }
     }
 
-    /// Returns the responder, after asserting that its answer count is in the given range.
+    /// Returns the responder, after asserting that the number of answer records for `query` is in
+    /// the range `answers`.
     fn responder(&mut self, query: &Query, answers: Range<usize>) -> &mut BenchResponder {
         let (_, responder) = self.filled.get_or_insert_with(|| {
             let (nodes, services, instances) = self.shape;
@@ -139,7 +143,7 @@ impl LazyResponder {
     }
 }
 
-/// Benchmarks one service: its only instance, or three of a thousand.
+/// Benchmarks answers from a catalog with a single service, which has either 1 or 1,000 instances.
 fn single(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer");
     group.throughput(Throughput::Elements(1));
@@ -197,7 +201,7 @@ fn single(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Benchmarks the same answer as the number of instances grows.
+/// Benchmarks an SRV answer of three records for services with increasing numbers of instances.
 fn growth(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer/srv/growth");
     group.throughput(Throughput::Elements(1));
@@ -238,7 +242,7 @@ fn whole_catalog(criterion: &mut Criterion) {
                         black_box(responder.respond(&queries[next]))
                     });
                     stop.store(true, Ordering::Relaxed);
-                    let writer = writing.join().expect("the log is in order");
+                    let writer = writing.join().expect("the writer thread does not panic");
                     lazy.filled = Some((writer, responder));
                 });
                 group.finish();

@@ -38,7 +38,7 @@ fn main() {
 fn rows(criterion: &mut Criterion) {
     let (_writer, reader) = support::filled_catalog(ROWS, 1, ROWS);
     let state = reader.state();
-    let datacenter: Datacenter = "dc1".parse().expect("a label is a datacenter");
+    let datacenter: Datacenter = "dc1".parse().expect("the datacenter name is valid");
     let mut group = criterion.benchmark_group("filter/rows");
     group.throughput(Throughput::Elements(ROWS as u64));
     group.bench_function("none", |bencher| {

@@ -1,7 +1,8 @@
-//! The Raft log: appends per second on disk and in memory, the size of its file, and the time to
-//! open it.
+//! Raft log benchmarks: appends per second on disk and in memory, the size of the log file, and the
+//! time to open it.
 //!
-//! On disk an append counts once it is synced. `HERALD_BENCH_DIRECTORY` chooses the disk.
+//! An append to disk counts as complete once it is synced. Set `HERALD_BENCH_DIRECTORY` to a
+//! directory on the disk to be measured.
 
 #![expect(clippy::print_stdout, reason = "benches print their results")]
 
@@ -43,7 +44,7 @@ struct Load {
     entries: u64,
     /// Maximum unacknowledged appends.
     in_flight: usize,
-    /// Number of entries to retain. Older ones are purged along the way.
+    /// Number of entries to retain. Older entries are purged while new ones are appended.
     retained: u64,
 }
 
@@ -86,7 +87,8 @@ fn appends(criterion: &mut Criterion, runtime: &Runtime, scratch: &Scratch) {
     }
 }
 
-/// Measures the file under a rolling load, and the time to open it after a shutdown and a kill.
+/// Measures the size of the log file after continuous appending and purging. Then measures the time
+/// to open the file after a clean shutdown and after a simulated kill.
 async fn growth(scratch: &Scratch) -> Result<()> {
     let entries = support::size(1_000_000, 5_000);
     let retained = entries / 10;
@@ -114,8 +116,11 @@ async fn growth(scratch: &Scratch) -> Result<()> {
     Ok(())
 }
 
-/// Appends to a new log in `directory`, or in memory, and returns the time until everything was
-/// acknowledged. Copies the file to `crash_image` while it is still open, as a kill would leave it.
+/// Appends `load` to a new log in `directory`, or in memory if that is `None`. Returns the time
+/// until every append was acknowledged.
+///
+/// If `crash_image` is given, the log file is copied to that directory while it is still open. The
+/// copy is what a killed process would leave behind.
 async fn append(
     directory: Option<&Path>,
     crash_image: Option<&Path>,

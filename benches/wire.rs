@@ -110,20 +110,21 @@ fn settings(compress: bool) -> WireSettings {
 }
 
 fn keyring() -> Arc<Keyring> {
-    let key = Key::new(&[7; 32]).expect("a key has 32 bytes");
+    let key = Key::new(&[7; 32]).expect("32 bytes is a valid key length");
     Arc::new(Keyring::new(key))
 }
 
-/// Times sealing and opening one packet. Throughput is in payload bytes.
+/// Times sealing (encoding for the network, with optional compression and encryption) and opening
+/// (decoding) one packet. Throughput is in payload bytes.
 fn packets(criterion: &mut Criterion) {
-    for (name, payload, compress, keyed) in [
+    for (name, payload, compress, encrypt) in [
         ("ping", encode(&ping()), true, false),
         ("ping/encrypted", encode(&ping()), true, true),
         ("compound", compound(), false, false),
         ("compound/compressed", compound(), true, false),
         ("compound/encrypted", compound(), false, true),
     ] {
-        let pool = Arc::new(ArcSwapOption::new(keyed.then(keyring)));
+        let pool = Arc::new(ArcSwapOption::new(encrypt.then(keyring)));
         let mut codec = PacketCodec::new(settings(compress), pool);
         let mut datagram = Vec::new();
         let bytes = Throughput::Bytes(payload.len() as u64);

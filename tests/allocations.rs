@@ -1,5 +1,5 @@
-//! Checks that the steady state does not allocate: per UDP query from socket to socket, per
-//! filtered row, and per gossip probe.
+//! Checks that the hot paths do not allocate once warmed up: receiving and answering a UDP query,
+//! filtering a row, and handling a gossip probe.
 //!
 //! The allocation counter covers every thread of the process, so everything runs in one test and
 //! the client must not allocate either.
@@ -23,7 +23,7 @@ use herald_api::filter::{Filter, HealthRow, RowKind};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_dns::{
-    self as dns, Config, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings,
+    self as dns, Action, Config, Freshness, Handler, Options, ReceivedQuery, Responder, Settings,
     Sources, StaticZones,
 };
 use herald_store::catalog::{Operation, Registration};
@@ -33,31 +33,32 @@ use herald_types::{Address, Meta, Node, Service, Weights};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Numbers of warm-up queries and of measured queries.
+/// Number of queries sent before measuring starts.
 const WARM_UP: usize = 2_000;
+/// Number of queries whose allocations are counted.
 const COUNTED: usize = 20_000;
 
-/// Queries in flight at a time, so that the engine sees batches.
+/// Number of queries in flight at a time, so that the DNS server receives them in batches.
 const BURST: usize = 20;
 
-/// Sets the response bit.
+/// A handler that echoes each query with the response (QR) bit set.
 struct Echo;
 
 impl Handler for Echo {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         buffer[2] |= 0x80;
-        Reply::Send(received.length)
+        Action::Send(received.length)
     }
 }
 
-/// Builds a query for `name` with ID 7 and RD set.
-fn query(name: &str, record: u8) -> Vec<u8> {
+/// Builds a query for `name` and the numeric `record_type`, with ID 7 and the RD bit set.
+fn query(name: &str, record_type: u8) -> Vec<u8> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(u8::try_from(label.len()).unwrap());
         query.extend_from_slice(label.as_bytes());
     }
-    query.extend_from_slice(&[0, 0, record, 0, 1]);
+    query.extend_from_slice(&[0, 0, record_type, 0, 1]);
     query
 }
 
@@ -110,6 +111,8 @@ fn sources() -> Sources {
     }
 }
 
+/// Sends `count` queries, cycling through `queries`. Asserts that each response is NOERROR and has
+/// `answers` answer records.
 fn send_queries(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usize) {
     let mut buffer = [0; 1_500];
     for _ in 0..count / BURST {
@@ -124,7 +127,9 @@ fn send_queries(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usi
     }
 }
 
-/// Counts the allocations of [`COUNTED`] queries, after [`WARM_UP`] queries of warm-up.
+/// Starts a DNS server on `addresses`, warms it up with [`WARM_UP`] queries, and returns the number
+/// of allocations during the next [`COUNTED`] queries. Each response must have `answers` answer
+/// records.
 fn count_allocations<H: Handler>(
     addresses: &[&str],
     batching: bool,
@@ -215,27 +220,27 @@ fn filtering_a_row_does_not_allocate() {
 }
 
 fn udp_query_does_not_allocate() {
-    let any = [query("web.service.consul", 33)];
+    let queries = [query("web.service.consul", 33)];
     for addresses in [
         &["127.0.0.1"][..],
         &["0.0.0.0"],
         &["127.0.0.1", "127.0.0.2"],
     ] {
-        let allocations = count_allocations(addresses, true, || Echo, &any, 0);
+        let allocations = count_allocations(addresses, true, || Echo, &queries, 0);
         assert_eq!(allocations, 0, "batched on {addresses:?}");
     }
-    let allocations = count_allocations(&["127.0.0.1"], false, || Echo, &any, 0);
+    let allocations = count_allocations(&["127.0.0.1"], false, || Echo, &queries, 0);
     assert_eq!(allocations, 0, "without batching");
 
     let sources = sources();
     let responder = move || Responder::new(sources.clone());
-    for (case, name, record) in [
+    for (case, name, record_type) in [
         ("SRV", "web.service.consul", 33),
         ("A", "web.service.consul", 1),
         ("A of a tag", "v1.web.service.dc1.consul", 1),
         ("RFC 2782 SRV", "_web._tcp.service.consul", 33),
     ] {
-        let queries = [query(name, record)];
+        let queries = [query(name, record_type)];
         let allocations = count_allocations(&["127.0.0.1"], true, responder.clone(), &queries, 3);
         assert_eq!(allocations, 0, "{case}");
     }

@@ -17,7 +17,7 @@ use crate::daemon::Daemon;
 use crate::http::Connection;
 use crate::time::{CONVERGENCE, is_scaled, retry, scaled};
 
-/// The query is repeated once, after half of this time.
+/// Timeout of a DNS query. The query is retransmitted once, after half of this time.
 const DNS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The share of a core below which an agent counts as idle.
 const IDLE_SHARE: f64 = 0.04;
@@ -51,7 +51,8 @@ impl Launch {
         }
     }
 
-    /// Confines the agent to the server's core from its start, so that it sizes its pools for that.
+    /// Pins the agent to the core reserved for servers. It is pinned from the start, so that it
+    /// sizes its thread pools for one core.
     pub(crate) fn pinned(mut self, bench: &Bench) -> Self {
         self.wrapper.extend(crate::daemon::taskset(bench));
         self
@@ -87,7 +88,7 @@ impl Agent {
         })
     }
 
-    /// Starts the only server of a cluster, and waits until it leads.
+    /// Starts a single-server cluster, and waits until the server is the leader.
     pub(crate) async fn start_single(
         bench: &Bench,
         program: &Program,
@@ -140,7 +141,8 @@ impl Agent {
         self.daemon.wait_until(write).await
     }
 
-    /// Writes `count` registrations to the catalog, many at a time.
+    /// Writes `count` registrations to the catalog concurrently. `body` builds the registration
+    /// with the given number.
     pub(crate) async fn register_all(
         &self,
         count: usize,
@@ -169,7 +171,7 @@ impl Agent {
 /// The path to which [`registration`] is sent.
 pub(crate) const CATALOG_REGISTER: &str = "/v1/catalog/register";
 
-/// Makes the catalog registration of a service with a passing check, on node `node-NUMBER`.
+/// Builds the JSON body that registers `service` with a passing check on the node `node-{node}`.
 pub(crate) fn registration(service: &str, node: usize) -> String {
     let body = json!({
         "Node": format!("node-{node}"),
@@ -183,7 +185,7 @@ pub(crate) fn registration(service: &str, node: usize) -> String {
     body.to_string()
 }
 
-/// Looks up the A records of a service.
+/// Queries the A records of a service, and returns the number of answer records.
 pub(crate) async fn count_addresses(dns: SocketAddr, service: &str) -> Result<usize> {
     let question: Question = format!("{service}.service.consul A").parse()?;
     let response = send_query(dns, Transport::Udp, &question, scaled(DNS_TIMEOUT)).await?;
@@ -194,7 +196,8 @@ pub(crate) async fn count_addresses(dns: SocketAddr, service: &str) -> Result<us
 pub(crate) async fn connect(agents: &[Agent], count: usize) -> Result<Vec<Connection>> {
     let mut connections = Vec::new();
     let targets: Vec<_> = agents.iter().cycle().take(count).collect();
-    // More at once could overflow a listen backlog, which costs a second.
+    // Connect in batches. Too many simultaneous attempts could overflow a listen backlog, and a
+    // dropped attempt is only retried after a second.
     for batch in targets.chunks(64) {
         connections.extend(try_join_all(batch.iter().map(|agent| agent.connect())).await?);
     }
@@ -232,11 +235,11 @@ fn config(bench: &Bench, program: &Program) -> Value {
         "limits": {"http_max_conns_per_client": 10_000, "rpc_max_conns_per_client": 10_000},
     });
     if program.is_consul {
-        // Consul's setting for production. Its default of 5 is meant for very small machines.
+        // Consul recommends 1 for production. Its default of 5 is meant for very small machines.
         config["performance"] = json!({"raft_multiplier": 1});
         config["disable_update_check"] = json!(true);
         if bench.smoke {
-            // Otherwise each death would take Consul seven seconds.
+            // With the default timers, Consul would take seven seconds to detect each dead agent.
             config["gossip_lan"] = json!({"probe_interval": "400ms", "probe_timeout": "250ms"});
         }
     } else if is_scaled() {

@@ -19,28 +19,29 @@ pub(crate) struct Options {
     /// The herald binary to measure [default: $HERALD, or the one built with this program]
     #[arg(long, global = true, value_name = "PATH")]
     herald: Option<String>,
-    /// Another herald binary to measure beside it [default: $BEFORE]
+    /// An earlier herald binary to compare with [default: $BEFORE]
     #[arg(long, global = true, value_name = "PATH")]
     before: Option<String>,
-    /// A Consul binary to measure beside it [default: $CONSUL]
+    /// A Consul binary to compare with [default: $CONSUL]
     #[arg(long, global = true, value_name = "PATH")]
     consul: Option<String>,
-    /// Shrink all defaults to check in seconds that the measurement works; requires every peer
+    /// Use small defaults, to check quickly that the measurement works; Consul and the other
+    /// programs used for comparison are then required
     #[arg(long, global = true)]
     smoke: bool,
     /// Where servers store their data; must be on a disk [default: below the target directory]
     #[arg(long, global = true, value_name = "PATH")]
     directory: Option<PathBuf>,
-    /// The server's core, in measurements that pin it
+    /// The CPU core for the server, in measurements that pin processes
     #[arg(long, global = true, default_value_t = 1, value_name = "CORE")]
     server_cpu: usize,
-    /// The load's core, in measurements that pin it
+    /// The CPU core for the load generator, in measurements that pin processes
     #[arg(long, global = true, default_value_t = 0, value_name = "CORE")]
     load_cpu: usize,
 }
 
-/// Picks a default by whether this is a smoke run. Reads the command line itself, since clap needs
-/// the defaults before it parses.
+/// Returns `smoke` if `--smoke` was given, and `full` otherwise. This function inspects the command
+/// line itself, because clap needs the default values before it parses the arguments.
 pub(crate) fn size<T>(full: T, smoke: T) -> T {
     if env::args_os().any(|argument| argument == "--smoke") {
         smoke
@@ -49,10 +50,10 @@ pub(crate) fn size<T>(full: T, smoke: T) -> T {
     }
 }
 
-/// A binary that takes Consul's flags.
+/// A herald or Consul binary. Both accept the same flags.
 #[derive(Clone)]
 pub(crate) struct Program {
-    /// Its column in tables.
+    /// The heading of this program's column in result tables.
     pub(crate) name: &'static str,
     pub(crate) path: String,
     pub(crate) is_consul: bool,
@@ -73,7 +74,8 @@ pub(crate) struct Bench {
 impl Bench {
     pub(crate) fn new(options: Options) -> Result<Self> {
         let program = |name, path: Option<String>, variable| -> Result<Option<Program>> {
-            // An empty flag overrides the variable, so that one run can leave a program out.
+            // An empty flag value overrides the environment variable, so that a single run can
+            // leave a program out.
             let path = path.or_else(|| env::var(variable).ok());
             let Some(path) = path.filter(|path| !path.is_empty()) else {
                 return Ok(None);
@@ -101,7 +103,7 @@ impl Bench {
         })
     }
 
-    /// Returns Consul, if it was given. A smoke run must not pass without it.
+    /// Returns the Consul binary, if one was given. In a smoke run, a missing binary is an error.
     pub(crate) fn consul(&self) -> Result<Option<&Program>> {
         ensure!(
             self.consul.is_some() || !self.smoke,
@@ -120,10 +122,11 @@ impl Bench {
         Ok(self.builds().into_iter().chain(self.consul()?).collect())
     }
 
-    /// Returns an unused loopback address, on which a server can have its default ports.
+    /// Returns an unused loopback address, on which a server can listen with its default ports.
     pub(crate) fn new_address(&self) -> Ipv4Addr {
         let number = self.addresses_used.replace(self.addresses_used.get() + 1);
-        // The process id keeps simultaneous runs apart.
+        // Derive the second byte from the process ID, so that simultaneous runs use different
+        // addresses.
         let run = 40 + std::process::id() % 200;
         Ipv4Addr::new(
             127,
@@ -140,7 +143,8 @@ impl Bench {
         Ok(directory)
     }
 
-    /// Pins this program, and the children that it starts from now on, to the load's core.
+    /// Pins this process, and any children that it starts from now on, to the core reserved for the
+    /// load generator.
     pub(crate) fn pin_load(&self) -> Result<()> {
         let (server, load) = (self.server_cpu, self.load_cpu);
         println!("\nServers run on core {server}, the load on core {load}.");

@@ -1,7 +1,8 @@
 //! The CPU and memory of an agent that runs many HTTP checks, and how late it starts them.
 //!
-//! The checked server runs in this process and records when each request arrives. The runs of one
-//! check should be whole intervals apart, so a run's delay is its offset from the earliest one.
+//! The HTTP server that the checks query runs in this process and records when each request
+//! arrives. The runs of one check should be an exact multiple of the interval apart. The delay of a
+//! run is its offset from that schedule, relative to the most punctual run of the same check.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,7 +26,8 @@ use crate::time::seconds;
 
 /// Checks in one registration.
 const BATCH: usize = 500;
-/// The server listens on several addresses, so that the connections do not run out of ports.
+/// Number of addresses on which the checked server listens. With only one, connections would run
+/// out of ephemeral ports.
 const ADDRESSES: usize = 10;
 const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nup";
 
@@ -50,11 +52,13 @@ struct Sample {
     cpu: Duration,
     elapsed: Duration,
     registration: Duration,
+    /// The agent's resident memory before the checks are registered.
     empty_bytes: u64,
+    /// The agent's resident memory at the end of the round.
     loaded_bytes: u64,
 }
 
-/// The number of the check and the arrival time of each request.
+/// For each request received, the number of the check that sent it and its arrival time.
 #[derive(Clone, Default)]
 struct Arrivals(Arc<Mutex<Vec<(usize, Instant)>>>);
 
@@ -105,7 +109,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     register(options, &agent, &servers).await?;
     let registration = start.elapsed();
 
-    // First runs are spread over one interval.
+    // The agent spreads the first runs of the checks over one interval. Wait until they are over.
     tokio::time::sleep(options.interval.mul_f64(1.2)).await;
     arrivals.lock().clear();
     let (cpu, start) = (agent.daemon.cpu_time()?, monotonic());
@@ -185,10 +189,12 @@ async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
     Ok(stream.shutdown().await?)
 }
 
+/// Computes how late each run started, from pairs of check number and arrival time.
 fn delays(arrivals: &[(usize, Instant)], interval: Duration) -> Latencies {
     let (mut delays, interval) = (Latencies::default(), interval.as_secs_f64());
     for runs in arrivals.iter().copied().into_group_map().values() {
-        // The first run sets the schedule. It may be late itself, so offsets can be negative.
+        // Offsets are measured against the schedule implied by the first run. That run may itself
+        // have been late, so offsets can be negative.
         let offsets = runs.iter().map(|run| {
             let seconds = run.duration_since(runs[0]).as_secs_f64();
             seconds - (seconds / interval).round() * interval

@@ -81,7 +81,7 @@ pub(crate) fn number_after(key: &str, text: &str) -> Option<u64> {
     numbers.next()?.parse().ok()
 }
 
-/// Returns the command prefix that pins a process to the server's core.
+/// Returns the command prefix that pins a process to the core reserved for servers.
 pub(crate) fn taskset(bench: &Bench) -> Vec<String> {
     vec!["taskset".into(), "-c".into(), bench.server_cpu.to_string()]
 }

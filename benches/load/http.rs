@@ -16,7 +16,8 @@ use crate::time::scaled;
 
 /// Longer than a server holds a request while there is no leader.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest wait of a blocking query: ten minutes and their jitter.
+/// Timeout of a blocking query: the maximum wait of ten minutes, plus the jitter that the server
+/// adds.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(640);
 
 /// Sends one request at a time. Any status but 200 is an error.

@@ -1,8 +1,8 @@
 //! Measures herald from the outside: starts servers on loopback, puts them under load and prints
 //! Markdown tables. `docs/benchmarks.md` has the commands and the recorded results.
 //!
-//! A result that misses its target is printed but fails nothing. A wrong response, a lost write or
-//! a timeout is an error.
+//! A result that misses its target is printed, but does not fail the run. A wrong response, a lost
+//! write or a timeout does fail it.
 
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 #![expect(
@@ -35,11 +35,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::bench::Bench;
 
-// The engine that `serve` runs must allocate as herald does.
+// The `serve` subcommand runs herald's DNS engine in this binary, so use the same allocator as
+// herald.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measures herald under load, beside an earlier build and Consul.
+/// Measures herald under load, and compares it with an earlier build and with Consul.
 ///
 /// All timeouts are multiplied by the variable `HERALD_TIME_SCALE` (default 1).
 #[derive(Parser)]
@@ -62,15 +63,15 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// The table of the README: the main results of several measurements, from one run
+    /// The main results of several measurements from one run, as shown in the README
     Summary(cluster::summary::Options),
-    /// CPU per DNS query, beside Knot, NSD, Consul and an echo server
+    /// CPU per DNS query, compared with Knot, NSD, Consul and an echo server
     Peers(dns::peers::Options),
     /// CPU per DNS query in small and large catalogs
     Growth(dns::growth::Options),
     /// Instructions per DNS query; --before names another build of this program
     Instructions(dns::instructions::Options),
-    /// DNS at twice the load that it can answer, and across a pause of the process
+    /// DNS at twice the query rate that it can answer, and while the process is paused
     Saturation(dns::saturation::Options),
     /// DNS latency while a node with 1,000 services fails and recovers
     NodeFailure(dns::node_failure::Options),
@@ -80,7 +81,7 @@ enum Command {
     Checks(checks::Options),
     /// The agent RPC: idle sessions, blocking queries and calls per second
     Rpc(rpc::Options),
-    /// Bytes between a client agent and its server for reads that select few instances
+    /// Bytes transferred between a client agent and its server for reads that select few instances
     Forwarding(cluster::forwarding::Options),
     /// Registrations per second, at three servers and at one agent
     Registrations(cluster::registrations::Options),
@@ -88,13 +89,14 @@ enum Command {
     Visible(cluster::visible::Options),
     /// Write outage and failed lookups when the leader is killed
     Kills(cluster::kills::Options),
-    /// Time until a dead agent leaves the answers, and until gossip declares it failed
+    /// Time until a dead agent's instances are removed from answers, and until gossip declares the
+    /// agent failed
     Deaths(cluster::deaths::Options),
     /// Traffic, server CPU and memory for idle client agents
     Idle(cluster::idle::Options),
     /// Time until many client agents that start at once have joined
     Storm(cluster::storm::Options),
-    /// CPU per DNS query at a client agent, beside a server
+    /// CPU per DNS query at a client agent, compared with a server
     Clients(cluster::clients::Options),
     /// Restart of a server with a large catalog after SIGKILL
     Restart(cluster::restart::Options),
@@ -102,7 +104,7 @@ enum Command {
     Keys(cluster::keys::Options),
     /// Print the names of all measurements, one per line
     List,
-    /// Run the DNS engine alone, as a child of a measurement
+    /// Run only the DNS engine; measurements start this as a child process
     #[command(hide = true)]
     Serve(dns::engine::Options),
 }
@@ -126,7 +128,8 @@ fn main() -> Result<()> {
             {
                 cluster::deaths::enter_network_namespace(cli.in_namespace)?;
             }
-            // Each of 10,000 blocking queries has a connection.
+            // Raise the limit on open files: each of up to 10,000 blocking queries needs its own
+            // connection.
             let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
             setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
             let bench = Bench::new(cli.options)?;
@@ -169,7 +172,7 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
     }
 }
 
-/// Runs `future` on the calling thread alone, so that a load takes at most one core.
+/// Runs `future` on a single-threaded runtime, so that generating load uses at most one core.
 fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().build()?.block_on(future)

@@ -1,12 +1,13 @@
-//! Runs the rounds of a comparison. The speed of a machine drifts, so no program gets its second
-//! round before every other has had its first.
+//! Runs the rounds of a comparison. The speed of a machine drifts over time, so every program
+//! finishes one round before any program starts the next.
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
 
 use crate::stats::Samples;
 
-/// Measures the subjects in turn, `rounds` times. `measure` also gets the round's number, from 0.
+/// Measures the subjects one after another, and repeats that `rounds` times. `measure` receives the
+/// subject and the round number, starting at 0. Returns the samples of each subject.
 pub(crate) async fn interleave<S, T>(
     rounds: usize,
     subjects: &mut [S],
@@ -17,14 +18,15 @@ pub(crate) async fn interleave<S, T>(
         report_progress(round, rounds);
         for (subject, samples) in subjects.iter_mut().zip(&mut results) {
             samples.0.push(measure(subject, round).await?);
-            // A UDP load blocks the thread; this lets `main` see an interrupt.
+            // Generating UDP load blocks the thread. Yield, so that `main` can handle Ctrl-C.
             tokio::task::yield_now().await;
         }
     }
     Ok(results)
 }
 
-/// Measures all subjects at the same time, `rounds` times: for measurements that mostly wait.
+/// Measures all subjects concurrently, and repeats that `rounds` times. Suits measurements that
+/// spend most of their time waiting.
 pub(crate) async fn side_by_side<S, T>(
     rounds: usize,
     subjects: &mut [S],

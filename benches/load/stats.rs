@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-/// Latencies in whole microseconds, which keeps millions of them small.
+/// Latencies, stored as whole microseconds so that millions of them take little memory.
 #[derive(Default)]
 pub(crate) struct Latencies(Vec<u32>);
 

@@ -18,7 +18,7 @@ pub(crate) struct Table {
 pub(crate) struct Row {
     title: String,
     cells: Vec<String>,
-    /// The first column divided by each of the others.
+    /// The value in the first column divided by the value in each of the other columns.
     ratios: String,
     target: &'static str,
 }
@@ -71,7 +71,8 @@ impl Table {
         self.row(title, results.iter().map(|it| it.sum(&metric)))
     }
 
-    /// Adds "part of whole" for each program, both summed over all rounds.
+    /// Adds a cell "`part` of `whole`" for each program. `metric` returns `(part, whole)` for one
+    /// round, and both are summed over all rounds.
     pub(crate) fn fraction<T>(
         &mut self,
         title: impl Display,

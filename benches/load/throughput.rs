@@ -42,18 +42,19 @@ impl Throughput {
         per_second(self.latencies.len(), self.elapsed)
     }
 
-    /// Server CPU per request.
+    /// Returns the servers' CPU time per request, in microseconds.
     pub(crate) fn server_micros(&self) -> f64 {
         micros_each(self.server_cpu, self.latencies.len())
     }
 
-    /// This program's CPU per request.
+    /// Returns the load generator's CPU time per request, in microseconds.
     pub(crate) fn load_micros(&self) -> f64 {
         micros_each(self.load_cpu, self.latencies.len())
     }
 }
 
-/// Sends requests numbered from 0 for as long as `proceed` accepts the next number.
+/// Sends requests from all `clients` concurrently, and returns their latencies. Requests are
+/// numbered from 0, and sending stops when `proceed` returns false for the next number.
 pub(crate) async fn drive<C>(
     clients: Vec<C>,
     proceed: impl Fn(usize) -> bool,
@@ -72,7 +73,8 @@ pub(crate) async fn drive<C>(
     Ok(latencies.take())
 }
 
-/// Makes a condition for [`drive`] that holds for `time` from now, and for at least one request.
+/// Returns a `proceed` condition for [`drive`] that is true until `time` has elapsed. It always
+/// allows the first request.
 pub(crate) fn during(time: Duration) -> impl Fn(usize) -> bool {
     let start = monotonic();
     move |number| number == 0 || start.elapsed() < time

@@ -10,7 +10,7 @@ use herald_base::clock::monotonic;
 /// The timeout for servers to converge, before scaling.
 pub(crate) const CONVERGENCE: Duration = Duration::from_secs(120);
 
-/// Allows for debug builds and busy machines.
+/// The factor applied to timeouts, to allow for debug builds and busy machines.
 static SCALE: LazyLock<f64> = LazyLock::new(|| match std::env::var("HERALD_TIME_SCALE") {
     Ok(text) => text.parse().expect("HERALD_TIME_SCALE must be a number"),
     Err(_) => 1.0,
@@ -35,7 +35,8 @@ pub(crate) async fn eventually<T>(attempt: impl AsyncFnMut() -> Result<T>) -> Re
     retry(CONVERGENCE, Duration::from_millis(50), attempt).await
 }
 
-/// Retries `attempt` until it succeeds. Returns its last error after the scaled `timeout`.
+/// Retries `attempt` until it succeeds. Returns the last error once `timeout`, multiplied by
+/// `HERALD_TIME_SCALE`, has elapsed.
 pub(crate) async fn retry<T>(
     timeout: Duration,
     interval: Duration,

@@ -1,4 +1,4 @@
-//! A directory on a real disk, for benches whose results depend on the cost of a sync.
+//! A directory on a real disk, for benches whose results depend on the cost of `fsync`.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -43,7 +43,8 @@ impl Scratch {
         self.directory.0.join(number.to_string())
     }
 
-    /// Names the file system, and measures the median time of a sync.
+    /// Returns a line of text with the type of the file system and the measured median time of a
+    /// sync.
     pub(crate) fn describe(&self) -> Result<String> {
         let name = match statfs(&self.directory.0)?.filesystem_type() {
             EXT4_SUPER_MAGIC => "ext4".to_owned(),

@@ -21,8 +21,8 @@ use herald_types::{
 /// Commands per batch while filling.
 const BATCH: usize = 512;
 
-/// Picks a size for a criterion bench: `test` if criterion only runs each bench once, which it does
-/// under `cargo test` and with `--test`.
+/// Returns `full` in a real benchmark run. Returns `test` if criterion runs each bench only once,
+/// as it does under `cargo test` and with `--test`.
 pub(crate) fn size<T>(full: T, test: T) -> T {
     let has_flag = |flag| std::env::args_os().any(|argument| argument == flag);
     if has_flag("--bench") && !has_flag("--test") {
@@ -55,13 +55,13 @@ pub(crate) fn filled_catalog(nodes: usize, services: usize, instances: usize) ->
 /// Returns the name of service `number`.
 pub(crate) fn service_name(number: usize) -> ServiceName {
     let name = format!("service-{number}");
-    name.parse().expect("a short label is a name")
+    name.parse().expect("the service name is valid")
 }
 
 /// Returns the name of node `number`.
 pub(crate) fn node_name(number: usize) -> NodeName {
     let name = format!("node-{number}");
-    name.parse().expect("a short label is a name")
+    name.parse().expect("the node name is valid")
 }
 
 /// Fills an empty catalog: instance `i` of service `s` is on node
@@ -121,7 +121,7 @@ pub(crate) fn register_node(number: usize) -> Operation {
 pub(crate) fn register(node: usize, service: usize, number: usize, status: Status) -> Operation {
     let id = format!("instance-{number:011}");
     let service = Service {
-        id: id.parse().expect("20 bytes are an id"),
+        id: id.parse().expect("the service ID is valid"),
         name: service_name(service),
         tags: Arc::new(["production".into()]),
         address: Address::V4(address(11, number)),
@@ -139,13 +139,13 @@ pub(crate) fn register(node: usize, service: usize, number: usize, status: Statu
 /// Registers one instance of `web` on the node `n1`, without tags, metadata or checks.
 pub(crate) fn register_web() -> Operation {
     let node = Node {
-        name: "n1".parse().expect("a short label is a name"),
+        name: "n1".parse().expect("the node name is valid"),
         address: Address::from_text("10.0.0.1"),
         ..stored_node(0)
     };
     let service = Service {
-        id: "web".parse().expect("a short label is an id"),
-        name: "web".parse().expect("a short label is a name"),
+        id: "web".parse().expect("the service ID is valid"),
+        name: "web".parse().expect("the service name is valid"),
         tags: Arc::default(),
         address: Address::None,
         port: 8080,
@@ -166,7 +166,7 @@ pub(crate) fn set_status(node: usize, number: usize, status: Status) -> Operatio
 /// Sets the status of a check of the node itself.
 pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
     let check = Check {
-        id: "node".parse().expect("4 bytes are an id"),
+        id: "node".parse().expect("the check ID is valid"),
         service_id: None,
         ..check(0, status)
     };
@@ -176,18 +176,21 @@ pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
 fn check(number: usize, status: Status) -> Check {
     let id = format!("instance-{number:011}");
     Check {
-        id: format!("service:{id}").parse().expect("28 bytes are an id"),
+        id: format!("service:{id}")
+            .parse()
+            .expect("the check ID is valid"),
         name: "Service check".into(),
         status,
         notes: "".into(),
         output: "TCP connect 10.123.123.123:20000: Success".into(),
-        service_id: Some(id.parse().expect("20 bytes are an id")),
+        service_id: Some(id.parse().expect("the service ID is valid")),
         check_type: CheckType::Tcp,
         definition: None,
         passthrough: None,
     }
 }
 
+/// Returns a node with only a name, for registrations that refer to a node already in the catalog.
 fn stored_node(number: usize) -> Node {
     Node {
         id: None,
@@ -212,6 +215,7 @@ fn registration(
     }))
 }
 
+/// Returns the address whose first byte is `network` and whose other three bytes encode `number`.
 fn address(network: u8, number: usize) -> Ipv4Addr {
     let [.., high, middle, low] = number.to_be_bytes();
     Ipv4Addr::new(network, high, middle, low)
@@ -220,7 +224,7 @@ fn address(network: u8, number: usize) -> Ipv4Addr {
 /// Returns the resident memory of this process, in bytes.
 pub(crate) fn resident_bytes() -> usize {
     let status = herald_testkit::status(std::process::id()).expect("/proc is mounted");
-    usize::try_from(1_024 * status.vmrss.unwrap_or(0)).expect("memory is addressable")
+    usize::try_from(1_024 * status.vmrss.unwrap_or(0)).expect("the memory size fits in a usize")
 }
 
 /// A fast pseudo-random number generator with a fixed seed.
@@ -239,6 +243,6 @@ impl XorShift {
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
         let bound = u64::try_from(bound).expect("a usize has at most 64 bits");
-        usize::try_from(self.0 % bound).expect("below a usize")
+        usize::try_from(self.0 % bound).expect("the result is below the bound")
     }
 }

@@ -1,4 +1,5 @@
-//! A DNS query, from parsing to the response. The first byte selects the settings and the client.
+//! Fuzzes the DNS responder, from parsing a query to encoding the response. The first input byte
+//! selects the settings, the transport and the client address. The rest is the query.
 
 #![no_main]
 
@@ -9,7 +10,7 @@ use hickory_proto::op::Message;
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
 use herald_dns::{
-    Datacenters, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources,
+    Action, Datacenters, Freshness, Handler, Options, ReceivedQuery, Responder, Settings, Sources,
     Transport, UpstreamResults,
 };
 
@@ -56,27 +57,28 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 
     let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
     let mut reply = responder.handle(&received, &mut buffer);
-    if reply == Reply::Slow {
+    if reply == Action::SlowPath {
         reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamResults::default());
     }
 
     let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
-    assert_eq!(reply != Reply::Drop, is_query);
+    assert_eq!(reply != Action::Drop, is_query);
     let length = match reply {
-        Reply::Send(length) => length,
-        Reply::Alias { length: bytes, .. } => bytes.into(),
-        // The slow path needs the query intact.
+        Action::Send(length) => length,
+        Action::Alias { length: bytes, .. } => bytes.into(),
+        // The query is passed on to the slow path, so the responder must not have overwritten it.
         _ => return assert!(buffer.starts_with(query)),
     };
     assert!(length <= max_bytes.into(), "{length} > {max_bytes}");
-    assert_eq!(buffer[..2], query[..2], "the id");
-    assert_ne!(buffer[2] & 0x80, 0, "the response flag");
+    assert_eq!(buffer[..2], query[..2], "the response has the query's ID");
+    assert_ne!(buffer[2] & 0x80, 0, "the response flag is set");
     let mut decoder = BinDecoder::new(&buffer[..length]);
     Message::read(&mut decoder).expect("an independent parser accepts the response");
-    assert!(decoder.is_empty(), "bytes follow the response");
+    assert!(decoder.is_empty(), "the response has trailing bytes");
 });
 
-/// Bounds the size that the client accepts without parsing: any two bytes could be the type OPT.
+/// Returns an upper bound on the UDP payload size that the query advertises. The query is not
+/// parsed: every occurrence of the OPT type code (41) is treated as a possible EDNS record.
 fn udp_size(query: &[u8]) -> u16 {
     let candidates = query.windows(4).filter(|bytes| bytes[..2] == [0, 41]);
     let sizes = candidates.map(|bytes| u16::from_be_bytes([bytes[2], bytes[3]]));

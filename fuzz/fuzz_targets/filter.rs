@@ -1,4 +1,4 @@
-//! A `?filter=` expression, parsed and evaluated for each kind of row.
+//! Fuzzes `?filter=` expressions by parsing and evaluating the input for each kind of row.
 
 #![no_main]
 
@@ -34,7 +34,8 @@ fn evaluate<R: Row>(text: &str, row: &R) {
         return;
     };
     let matches = filter.matches(row);
-    // The negation adds two levels, which must not exceed the limit.
+    // Wrapping the filter in `not (…)` adds two levels of nesting. Skip filters for which that
+    // could exceed the limit.
     if text.matches('(').count() + text.matches("not").count() + 2 < MAX_NESTING {
         let negation = Filter::parse(&format!("not ({text})"), R::KIND).unwrap();
         assert_ne!(negation.matches(row), matches);

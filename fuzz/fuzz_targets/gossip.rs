@@ -1,4 +1,5 @@
-//! Gossip: the input is taken both as a packet and as a stream, and its messages go to a pool.
+//! Fuzzes gossip. The input is decoded both as a packet and as a stream, and the resulting messages
+//! are delivered to a gossip pool.
 
 #![no_main]
 
@@ -25,15 +26,16 @@ static KEYRING: LazyLock<Arc<Keyring>> =
     LazyLock::new(|| Arc::new(Keyring::new(Key::new(&Vec::from_iter(0..16)).unwrap())));
 
 thread_local! {
-    // Creating a codec takes longer than most inputs do.
+    // The codecs are reused, because creating one takes longer than processing most inputs.
     static CODECS: RefCell<[PacketCodec; 2]> = RefCell::new([false, true].map(|labelled| {
         PacketCodec::new(settings(labelled), Arc::new(ArcSwapOption::new(Some(KEYRING.clone()))))
     }));
 }
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    let own = LocalNode {
-        // The test vectors often name this node, so their messages concern the receiver.
+    let local_node = LocalNode {
+        // The test vectors often name `s2`. Using that name makes their messages refer to the
+        // receiving node.
         name: "s2".into(),
         address: ([127, 0, 0, 1], 8301).into(),
         tags: Tags::new(),
@@ -46,7 +48,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let mut pool = Serf::new(
         serf,
         swim,
-        own,
+        local_node,
         Arc::new(AdmitAll),
         &saved,
         1,
@@ -56,12 +58,14 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let mut actions = Actions::new();
     let mut deliver = |input: Input<'_>| drop(pool.handle(Duration::ZERO, input, &mut actions));
 
+    // 244 is the message type of memberlist's label header.
     let labelled = input.first() == Some(&244);
     CODECS
         .with_borrow_mut(|codecs| packet(input, &mut codecs[usize::from(labelled)], &mut deliver));
     stream(input, &settings(labelled), &mut deliver);
 
-    // Timers and the node's own messages work with the clocks and incarnations that it has accepted.
+    // Run the timers and leave the pool, to check that the node can still operate with the Lamport
+    // clocks and incarnation numbers that it accepted from the input.
     for input in [Input::Tick, Input::Tick, Input::Leave, Input::Tick] {
         drop(pool.handle(pool.deadline(), input, &mut actions));
     }
@@ -127,6 +131,7 @@ fn stream(input: &[u8], settings: &WireSettings, deliver: &mut dyn FnMut(Input<'
     }
 }
 
+/// Feeds `parts` to a stream assembler, and returns the first complete message, if any.
 fn assemble<'a>(
     parts: impl IntoIterator<Item = &'a [u8]>,
     settings: &WireSettings,
@@ -136,7 +141,8 @@ fn assemble<'a>(
     parts.find_map(|part| Some(assembler.push(part).ok()??.to_vec()))
 }
 
-/// Encrypting every input would take most of the time.
+/// Selects about one input in 16 for the encryption round trip. Encrypting every input would take
+/// most of the fuzzing time.
 fn is_sampled(input: &[u8]) -> bool {
     input.len().is_multiple_of(16)
 }

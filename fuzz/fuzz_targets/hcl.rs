@@ -1,4 +1,4 @@
-//! A configuration file in HCL: parsed, validated, printed and parsed again.
+//! Fuzzes the HCL parser. The input is parsed, validated, printed and parsed again.
 
 #![no_main]
 
@@ -9,13 +9,15 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     let Ok(tree) = parse_hcl(text) else {
         return;
     };
-    // Such a file is JSON, whose `null` HCL cannot express.
+    // Input that starts with `{` is parsed as JSON. It may contain `null`, which cannot be printed
+    // as HCL.
     if text.trim_start().starts_with('{') {
         return;
     }
     match parse_hcl(&print_members(&tree)) {
         Ok(again) => assert_eq!(again, tree),
-        // Repeated blocks become a list, which is one level deeper than they were.
+        // Repeated blocks are printed as a list, which adds a level of nesting and may exceed the
+        // limit.
         Err(error) => assert!(error.to_string().contains("nested deeper"), "{error}"),
     }
 });

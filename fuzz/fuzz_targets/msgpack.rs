@@ -1,4 +1,4 @@
-//! MessagePack: the scanner, the reader, the writer, and the messages of the agent RPC.
+//! Fuzzes MessagePack: the scanner, the reader, the writer, and the messages of the agent RPC.
 
 #![no_main]
 
@@ -7,7 +7,8 @@ use herald_base::msgpack::{Reader, Scanner, Writer};
 use herald_fuzz::assert_stable;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    // The scanner frames what the reader then decodes, so they must agree on where a value ends.
+    // The scanner finds the message boundaries and the reader then decodes each message, so they
+    // must agree on where a value ends.
     let length = Reader::new(input).raw().ok().map(<[u8]>::len);
     let mut scanner = Scanner::new(1, input.len());
     let mut steps = (0..=input.len()).map(|end| scanner.advance(&input[..end]));
@@ -17,7 +18,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         return;
     }
     for dialect in [
-        (|out| Writer::old(out)) as fn(&mut Vec<u8>) -> Writer<'_>,
+        (|out| Writer::old_dialect(out)) as fn(&mut Vec<u8>) -> Writer<'_>,
         |out| Writer::new(out),
     ] {
         let reencode = |bytes: &[u8]| {

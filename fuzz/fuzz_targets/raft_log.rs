@@ -1,6 +1,7 @@
-//! The stored Raft log: entries, commands, snapshots and their headers.
+//! Fuzzes the storage formats of the Raft log: entries, commands, snapshots and snapshot headers.
 //!
-//! Checksums are repaired first, or nearly every mutation would end there.
+//! Checksums are recomputed first. Otherwise nearly every mutated input would be rejected by the
+//! checksum test.
 
 #![no_main]
 
@@ -29,7 +30,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// Fixes the length and the checksum of a frame: `{…, length u32, body, crc32c u32}`.
+/// Recomputes the length and the checksum of a frame with the layout
+/// `{…, length u32, body, crc32c u32}`. `length_at` is the offset of the length field.
 fn repair(frame: &mut [u8], length_at: usize) {
     if let Some(length) = frame.len().checked_sub(length_at + 8) {
         frame[length_at..][..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());
@@ -51,7 +53,7 @@ fn apply(bytes: &[u8]) {
 }
 
 fn restore(bytes: &mut [u8]) {
-    // The chunks follow the magic number and the format.
+    // Skip the magic number and the format version, which precede the chunks.
     let mut rest = bytes.get_mut(10..).unwrap_or_default();
     while let Some(length) = rest.get(4..8) {
         let length = u32::from_le_bytes(length.try_into().unwrap()) as usize;

@@ -24,6 +24,8 @@ pub static CATALOG: LazyLock<Reader> = LazyLock::new(|| {
     reader
 });
 
+/// Builds the registration of instance `number` of the service `name`. `node` is the node's name
+/// and address, and `number` also selects the status of the check.
 fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Operation {
     let id = format!("{name}-{number}");
     let meta = Meta::from_pairs([("rack".to_owned(), "7".to_owned())]);
@@ -66,8 +68,8 @@ fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Ope
     }))
 }
 
-/// Asserts that a codec accepts its own output and reproduces it. The input itself need not come
-/// back, since decoders accept several encodings of one value.
+/// Asserts that a codec accepts its own output and re-encodes it to the same bytes. That output may
+/// differ from `input`, because decoders accept several encodings of one value.
 pub fn assert_stable(reencode: impl Fn(&[u8]) -> Option<Vec<u8>>, input: &[u8]) {
     if let Some(output) = reencode(input) {
         assert_eq!(reencode(&output), Some(output));

@@ -1,6 +1,8 @@
 //! The startup banner, in the layout that operators know from Consul.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use itertools::Itertools as _;
 
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
@@ -15,59 +17,42 @@ pub const GREETING: &str = "==> Starting herald agent...";
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let (identity, tls) = (&config.identity, &config.tls);
     // As in Consul, -1 stands for a disabled port.
-    let port = |addresses: &[std::net::SocketAddr]| {
-        let first = addresses.first();
-        first.map_or_else(|| "-1".to_owned(), |address| address.port().to_string())
-    };
-    let (http, dns) = (port(agent.http_addresses()), port(agent.dns_addresses()));
-    let client: Vec<String> = identity
-        .client_addresses
-        .iter()
-        .map(IpAddr::to_string)
-        .collect();
+    let port = |address: Option<&SocketAddr>| address.map_or(-1, |it| i32::from(it.port()));
+    let http = port(agent.http_addresses().first());
+    let dns = port(agent.dns_addresses().first());
+    let client = identity.client_addresses.iter().join(" ");
+    let client = format!("[{client}] (HTTP: {http}, HTTPS: -1, gRPC: -1, DNS: {dns})");
+
     let segment = if identity.server { "<all>" } else { "" };
+    let datacenter = format!("'{}' (Segment: '{segment}')", identity.datacenter);
+    let server = format!("{} (Bootstrap: {})", identity.server, identity.bootstrap);
+
     let Membership { lan, wan } = agent.membership();
-    let encrypted = lan.is_encrypted();
-    let lan = lan.address().port();
     // A client agent is not in the WAN pool, but shows the port it would use, as Consul does.
     let wan = wan.as_ref().map(Pool::address).or(identity.serf_wan);
-    let wan = wan.map_or_else(|| "-1".to_owned(), |address| address.port().to_string());
+    let (ip, lan_port) = (identity.serf_lan.ip(), lan.address().port());
+    let cluster = format!("{ip} (LAN: {lan_port}, WAN: {})", port(wan.as_ref()));
+    let encrypt = format!(
+        "Gossip: {}, TLS-Outgoing: {}, TLS-Incoming: {}, Auto-Encrypt-TLS: false",
+        lan.is_encrypted(),
+        tls.verifies_servers(),
+        tls.verify_incoming
+    );
+
     let lines = [
         ("Version", format!("'{VERSION}'")),
         ("Node ID", format!("'{}'", identity.node_id)),
         ("Node name", format!("'{}'", identity.node)),
-        (
-            "Datacenter",
-            format!("'{}' (Segment: '{segment}')", identity.datacenter),
-        ),
-        (
-            "Server",
-            format!("{} (Bootstrap: {})", identity.server, identity.bootstrap),
-        ),
-        (
-            "Client Addr",
-            format!(
-                "[{}] (HTTP: {http}, HTTPS: -1, gRPC: -1, DNS: {dns})",
-                client.join(" ")
-            ),
-        ),
-        (
-            "Cluster Addr",
-            format!("{} (LAN: {lan}, WAN: {wan})", identity.serf_lan.ip()),
-        ),
-        (
-            "Encrypt",
-            format!(
-                "Gossip: {encrypted}, TLS-Outgoing: {}, TLS-Incoming: {}, Auto-Encrypt-TLS: false",
-                tls.verifies_servers(),
-                tls.verify_incoming
-            ),
-        ),
+        ("Datacenter", datacenter),
+        ("Server", server),
+        ("Client Addr", client),
+        ("Cluster Addr", cluster),
+        ("Encrypt", encrypt),
     ];
     let console = console_url(config, agent).map(|url| ("Console", url));
     let lines = lines.into_iter().chain(console);
-    let lines = lines.map(|(label, text)| format!("{label:>18}: {text}"));
-    lines.collect::<Vec<_>>().join("\n") + "\n\n"
+    let mut lines = lines.map(|(label, text)| format!("{label:>18}: {text}"));
+    lines.join("\n") + "\n\n"
 }
 
 /// Returns the URL of the console, if the agent serves it.

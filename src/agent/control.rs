@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_api::Api;
@@ -27,44 +28,16 @@ use crate::config::Config;
 /// The agent's implementation of `Control`.
 #[derive(Debug)]
 pub(super) struct AgentControl {
-    description: AgentDescription,
-    bootstrap: bool,
-    data_dir: Option<PathBuf>,
-    api: Api,
-    raft: Option<Raft>,
-    dns: Option<dns::Handle>,
-    monitor: Monitor,
-    controls: Controls,
-}
-
-/// The handles that execute commands.
-#[derive(Debug)]
-pub(super) struct Controls {
+    pub(super) description: AgentDescription,
+    pub(super) bootstrap: bool,
+    pub(super) data_dir: Option<PathBuf>,
+    pub(super) api: Api,
+    pub(super) raft: Option<Raft>,
+    pub(super) dns: Option<dns::Handle>,
+    pub(super) monitor: Monitor,
     pub(super) membership: Membership,
     pub(super) leaver: Arc<LeaveCoordinator>,
     pub(super) reloader: Arc<Reloader>,
-}
-
-impl AgentControl {
-    pub(super) fn new(
-        config: &Config,
-        (api, raft): (Api, Option<Raft>),
-        dns: Option<dns::Handle>,
-        monitor: Monitor,
-        controls: Controls,
-    ) -> Self {
-        let identity = &config.identity;
-        Self {
-            description: describe(config),
-            bootstrap: identity.bootstrap,
-            data_dir: identity.data_dir.clone(),
-            api,
-            raft,
-            dns,
-            monitor,
-            controls,
-        }
-    }
 }
 
 impl Control for AgentControl {
@@ -73,15 +46,15 @@ impl Control for AgentControl {
     }
 
     fn configuration(&self) -> Arc<Value> {
-        self.controls.reloader.debug_config()
+        self.reloader.debug_config()
     }
 
     fn reload(&self) -> ReloadFuture {
-        self.controls.reloader.start()
+        self.reloader.start()
     }
 
     fn leave(&self) -> LeaveFuture {
-        self.controls.leaver.start()
+        self.leaver.start()
     }
 
     fn members(&self, wan: bool) -> Vec<Member> {
@@ -98,15 +71,13 @@ impl Control for AgentControl {
     }
 
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
+        let build = group([
+            ("prerelease", String::new()),
+            ("revision", REVISION.to_owned()),
+            ("version", VERSION.to_owned()),
+        ]);
         let groups = [
-            (
-                "build",
-                group([
-                    ("prerelease", String::new()),
-                    ("revision", REVISION.to_owned()),
-                    ("version", VERSION.to_owned()),
-                ]),
-            ),
+            ("build", build),
             ("consul", self.cluster_stats()),
             ("dns", self.dns_stats()),
             ("raft", self.raft_stats()),
@@ -115,10 +86,8 @@ impl Control for AgentControl {
             ("serf_wan", self.pool_stats(true)),
         ];
         // Omit the groups that do not apply, such as `raft` on a client agent.
-        let non_empty = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
-        non_empty
-            .map(|(name, stats)| (name.to_owned(), stats))
-            .collect()
+        let shown = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
+        shown.map(|(name, it)| (name.to_owned(), it)).collect()
     }
 
     fn servers(&self) -> Option<Vec<ClusterServer>> {
@@ -133,23 +102,13 @@ impl Control for AgentControl {
     fn remove_server(&self, id: NodeId) -> RemovalFuture {
         let raft = self.raft.clone();
         Box::pin(async move {
-            let Some(raft) = raft else {
-                let reason = "this agent is not a server".to_owned();
-                return Err(RemoveError { reason });
-            };
-            let removed = raft
-                .change_membership(MembershipChange::Remove([id.into()].into()))
-                .await;
-            removed.map_err(|error| RemoveError {
-                reason: error.to_string(),
-            })
+            let fail = |reason: String| RemoveError { reason };
+            let raft = raft.ok_or_else(|| fail("this agent is not a server".to_owned()))?;
+            let change = MembershipChange::Remove([id.into()].into());
+            let removed = raft.change_membership(change).await;
+            removed.map_err(|error| fail(error.to_string()))
         })
     }
-}
-
-/// Formats a duration in milliseconds, as `info` shows it.
-fn milliseconds(time: Duration) -> String {
-    format!("{}ms", time.as_millis())
 }
 
 /// One group of statistics.
@@ -163,9 +122,8 @@ fn group<const N: usize>(stats: [(&str, String); N]) -> StatsGroup {
 impl AgentControl {
     /// Returns the agent's role in the cluster.
     fn cluster_stats(&self) -> StatsGroup {
-        let leader = self.api.leader();
-        // Only a server answers both from its own state, so this branch is a client agent.
-        let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters()) else {
+        // Both calls succeed only on a server, so the `else` branch describes a client agent.
+        let (Ok(leader), Ok(datacenters)) = (self.api.leader(), self.api.datacenters()) else {
             let servers = self.api.known_servers().unwrap_or(0);
             return group([
                 ("acl", "disabled".to_owned()),
@@ -174,11 +132,12 @@ impl AgentControl {
             ]);
         };
         let leader_text = leader.map(|leader| leader.to_string());
+        let is_leader = self.raft.as_ref().is_some_and(|it| it.status().is_leader());
         group([
             ("acl", "disabled".to_owned()),
             ("bootstrap", self.bootstrap.to_string()),
             ("known_datacenters", datacenters.len().to_string()),
-            ("leader", self.is_leader().to_string()),
+            ("leader", is_leader.to_string()),
             ("leader_addr", leader_text.unwrap_or_default()),
             ("server", self.description.server.to_string()),
         ])
@@ -209,13 +168,11 @@ impl AgentControl {
         let status = raft.status();
         let voters = status.servers.iter().filter(|server| server.voter).count();
         let contact = status.last_contact(clock::now());
+        let contact = contact.map(|time| format!("{}ms", time.as_millis()));
         group([
             ("applied_index", status.applied.to_string()),
             ("commit_index", status.committed.to_string()),
-            (
-                "last_contact",
-                contact.map_or("never".to_owned(), milliseconds),
-            ),
+            ("last_contact", contact.unwrap_or_else(|| "never".into())),
             ("last_log_index", status.last_log.to_string()),
             ("latest_configuration", format_raft_configuration(&status)),
             // As in Consul, `num_peers` counts the other voters.
@@ -226,7 +183,7 @@ impl AgentControl {
     }
 
     fn pool(&self, wan: bool) -> Option<&Pool> {
-        let Membership { lan, wan: wan_pool } = &self.controls.membership;
+        let Membership { lan, wan: wan_pool } = &self.membership;
         if wan { wan_pool.as_ref() } else { Some(lan) }
     }
 
@@ -234,12 +191,6 @@ impl AgentControl {
     fn pool_stats(&self, wan: bool) -> StatsGroup {
         let stats = self.pool(wan).map(Pool::stats);
         stats.into_iter().flatten().collect()
-    }
-
-    fn is_leader(&self) -> bool {
-        self.raft
-            .as_ref()
-            .is_some_and(|raft| raft.status().is_leader())
     }
 }
 
@@ -257,12 +208,11 @@ fn raft_state_name(status: &Status) -> &'static str {
 
 /// Formats the Raft configuration as one line.
 fn format_raft_configuration(status: &Status) -> String {
-    let servers = status.servers.iter().map(|server| {
+    let mut servers = status.servers.iter().map(|server| {
         let suffrage = if server.voter { "Voter" } else { "Nonvoter" };
         let (id, address) = (server.id, server.peer.address);
         format!("{{Suffrage:{suffrage} ID:{id} Address:{address}}}")
     });
-    let servers: Vec<_> = servers.collect();
     format!("[{}]", servers.join(" "))
 }
 
@@ -276,7 +226,7 @@ fn runtime_stats() -> StatsGroup {
 }
 
 /// Builds the agent's description of itself.
-fn describe(config: &Config) -> AgentDescription {
+pub(super) fn describe(config: &Config) -> AgentDescription {
     let identity = &config.identity;
     AgentDescription {
         node: identity.node.clone(),

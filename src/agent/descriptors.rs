@@ -2,6 +2,8 @@
 //!
 //! Each component has its own share, so that HTTP clients cannot starve DNS or the checks.
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
 use herald_dns as dns;
 use herald_http as http;
 use herald_local as local;
@@ -16,16 +18,10 @@ const LOW_CONNECTION_LIMIT: usize = 2_048;
 /// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
 /// there is none or it is unknown.
 pub(super) fn raise_limit() -> Option<usize> {
-    #[cfg(unix)]
-    {
-        use nix::sys::resource::{Resource, getrlimit, setrlimit};
-        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
-        // If raising fails, work within the soft limit.
-        let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
-        usize::try_from(if raised { hard } else { soft }).ok()
-    }
-    #[cfg(not(unix))]
-    None
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+    // If raising fails, work within the soft limit.
+    let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
+    usize::try_from(if raised { hard } else { soft }).ok()
 }
 
 /// Caps each component at its share of `limit` descriptors:
@@ -44,11 +40,7 @@ pub(super) fn apportion(
     checks: &mut local::Limits,
 ) {
     let eighth = limit / 8;
-    let max_http = if rpc.is_some() {
-        3 * eighth
-    } else {
-        4 * eighth
-    };
+    let max_http = eighth * if rpc.is_some() { 3 } else { 4 };
     http.max_connections = http.max_connections.min(max_http);
     if let Some(rpc) = rpc {
         rpc.max_connections = rpc.max_connections.min(2 * eighth);
@@ -151,10 +143,8 @@ mod tests {
         assert_eq!(dns.tcp, dns::Config::default().tcp);
     }
 
-    #[cfg(unix)]
     #[test]
     fn soft_limit_is_raised_to_hard_limit() {
-        use nix::sys::resource::{Resource, getrlimit};
         let limit = raise_limit();
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         assert_eq!(soft, hard);

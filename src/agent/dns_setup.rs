@@ -97,9 +97,7 @@ pub(super) async fn start(
         return Ok(None);
     };
     let zones = match config.zones_dir.clone() {
-        Some(path) => tokio::task::spawn_blocking(move || dns::StaticZones::load(&path))
-            .await
-            .map_err(|error| StartError::Thread(error.into()))??,
+        Some(path) => tokio::task::spawn_blocking(move || dns::StaticZones::load(&path)).await??,
         None => dns::StaticZones::none(),
     };
     let mut options = config.dns_options.clone();

@@ -7,6 +7,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nix::sys::statvfs::statvfs;
+use procfs::{FromRead as _, Uptime};
 use serde_json::{Map, Value, json};
 
 use herald_base::clock;
@@ -76,11 +78,7 @@ const MEMORY_FIELDS: [(&str, &str); 26] = [
 ];
 
 fn memory(text: &str) -> Value {
-    let kibibytes = |name: &str| -> u64 {
-        let value = field(text, name).split_whitespace().next();
-        value.and_then(|value| value.parse().ok()).unwrap_or(0)
-    };
-    let bytes = |name: &str| kibibytes(name).saturating_mul(KIB);
+    let bytes = |name: &str| number(text, name).saturating_mul(KIB);
     let mut memory: Map<String, Value> = MEMORY_FIELDS
         .into_iter()
         .map(|(key, name)| (key.to_owned(), bytes(name).into()))
@@ -105,22 +103,18 @@ fn processors(text: &str) -> Vec<Value> {
 }
 
 fn processor(block: &str) -> Value {
-    let number = |name| -> u64 {
-        let value = field(block, name).split_whitespace().next();
-        value.and_then(|value| value.parse().ok()).unwrap_or(0)
-    };
     json!({
-        "cpu": number("processor"),
+        "cpu": number(block, "processor"),
         "vendorId": field(block, "vendor_id"),
         "family": field(block, "cpu family"),
         "model": field(block, "model"),
-        "stepping": number("stepping"),
+        "stepping": number(block, "stepping"),
         "physicalId": field(block, "physical id"),
         "coreId": field(block, "core id"),
         "cores": 1,
         "modelName": field(block, "model name"),
         "mhz": field(block, "cpu MHz").parse::<f64>().unwrap_or(0.0),
-        "cacheSize": number("cache size"),
+        "cacheSize": number(block, "cache size"),
         "flags": field(block, "flags").split_whitespace().collect::<Vec<_>>(),
         "microcode": field(block, "microcode"),
     })
@@ -134,15 +128,14 @@ fn system(read_errors: &mut ReadErrors) -> Value {
         line.map_or("", |value| value.trim_matches('"'))
     };
     let kernel = read_errors.read("/proc/sys/kernel/osrelease");
-    let uptime = read_errors.read("/proc/uptime");
-    let uptime = uptime.split('.').next().unwrap_or_default();
+    let uptime = Uptime::from_read(read_errors.read("/proc/uptime").as_bytes());
     let stat = read_errors.read("/proc/stat");
     let boot = stat.lines().find_map(|line| line.strip_prefix("btime "));
     json!({
         "hostname": read_errors.read("/proc/sys/kernel/hostname").trim(),
-        "uptime": uptime.parse::<u64>().unwrap_or(0),
+        "uptime": uptime.map_or(0, |uptime| uptime.uptime_duration().as_secs()),
         "bootTime": boot.and_then(|boot| boot.parse::<u64>().ok()).unwrap_or(0),
-        "procs": process_count(),
+        "procs": procfs::process::all_processes().map_or(0, Iterator::count),
         "os": std::env::consts::OS,
         "platform": release("ID="),
         "platformFamily": release("ID_LIKE=").split(' ').next().filter(|family| !family.is_empty())
@@ -157,18 +150,7 @@ fn system(read_errors: &mut ReadErrors) -> Value {
     })
 }
 
-/// Counts the process entries in `/proc`.
-fn process_count() -> usize {
-    let is_process = |name: &str| name.bytes().all(|byte| byte.is_ascii_digit());
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
-        .filter(|entry| entry.file_name().to_str().is_some_and(is_process))
-        .count()
-}
-
-#[cfg(target_os = "linux")]
 fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
-    use nix::sys::statvfs::statvfs;
     // A directory that does not exist yet will be on the file system of its nearest ancestor.
     let known = path.ancestors().find(|path| path.exists());
     let path = known.unwrap_or(Path::new("/"));
@@ -198,26 +180,15 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     })
 }
 
-#[cfg(not(target_os = "linux"))]
-fn disk(path: &Path, troubles: &mut ReadErrors) -> Value {
-    troubles
-        .0
-        .push("disk usage is not supported on this system".to_owned());
-    json!({"path": path.display().to_string()})
-}
-
 /// Returns the type of the file system that contains `path`.
 fn file_system(path: &Path) -> String {
     let path = fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let mounts = mounts.lines().filter_map(|line| {
-        let mut words = line.split(' ').skip(1);
-        Some((PathBuf::from(words.next()?), words.next()?))
-    });
-    let above = mounts.filter(|(mount_point, _)| path.starts_with(mount_point));
+    let mut mounts = procfs::mounts().unwrap_or_default();
+    mounts.retain(|mount| path.starts_with(&mount.fs_file));
     // Of two mounts at the same point, the later one hides the other.
-    let closest = above.max_by_key(|(mount_point, _)| mount_point.components().count());
-    closest.map_or_else(String::new, |(_, kind)| kind.to_owned())
+    let depth = |mount_point: &str| Path::new(mount_point).components().count();
+    let closest = mounts.into_iter().max_by_key(|mount| depth(&mount.fs_file));
+    closest.map_or_else(String::new, |mount| mount.fs_vfstype)
 }
 
 /// Returns the value after `name:`, or an empty string if there is no such line.
@@ -225,6 +196,12 @@ fn field<'a>(text: &'a str, name: &str) -> &'a str {
     let mut lines = text.lines().filter_map(|line| line.split_once(':'));
     let found = lines.find(|(key, _)| key.trim() == name);
     found.map_or("", |(_, value)| value.trim())
+}
+
+/// Returns the number at the start of the value after `name:`, or 0 if there is none.
+fn number(text: &str, name: &str) -> u64 {
+    let value = field(text, name).split_whitespace().next();
+    value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "only used for display")]

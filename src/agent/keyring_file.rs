@@ -19,7 +19,6 @@ pub enum KeyringFileError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        #[source]
         source: LoadError,
     },
     /// The directory for the file cannot be created.
@@ -28,7 +27,6 @@ pub enum KeyringFileError {
         /// The directory.
         path: PathBuf,
         /// The underlying I/O error.
-        #[source]
         source: io::Error,
     },
     /// The file cannot be written.
@@ -113,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn given_key_is_persisted_with_owner_only_access() {
+    fn configured_key_is_persisted_with_owner_only_access() {
         let directory = Directory::new();
         let file = directory.file();
         assert_eq!(open(Some(&file), None).unwrap(), None);
@@ -130,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn given_key_is_used_without_a_file() {
+    fn configured_key_is_used_without_a_file() {
         assert_eq!(open(None, None).unwrap(), None);
         let keyring = open(None, Some(&key(1))).unwrap();
         assert_eq!(keyring, Some(Keyring::new(key(1))));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
@@ -23,14 +24,10 @@ pub enum ExitReason {
 }
 
 /// Signals that the agent must exit. Clones share the signal.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ExitSignal(Arc<watch::Sender<Option<ExitReason>>>);
 
 impl ExitSignal {
-    pub(super) fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(None)))
-    }
-
     /// Requests the exit. The first reason wins.
     pub(super) fn trigger(&self, reason: ExitReason) {
         self.0.send_if_modified(|current| {
@@ -180,7 +177,8 @@ impl RaftMembership {
         if !self.has_other_voters(&status) {
             return;
         }
-        if let Some(voters) = fragile_voter_count(&status) {
+        let voters = voter_count(&status);
+        if (2..=3).contains(&voters) {
             tracing::warn!(
                 target: "herald::agent",
                 "leaving a cluster of {voters} servers: the remaining ones cannot tolerate a failure"
@@ -202,8 +200,7 @@ impl RaftMembership {
         if !self.has_other_voters(&status) {
             return;
         }
-        let voters = status.servers.iter().filter(|server| server.voter).count();
-        let limit = if voters == 2 {
+        let limit = if voter_count(&status) == 2 {
             self.drain_timeout.max(TWO_VOTER_REMOVAL_TIMEOUT)
         } else {
             self.drain_timeout
@@ -212,11 +209,9 @@ impl RaftMembership {
         // The server votes on its own removal, but may never learn that it was committed.
         let proposed =
             status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
-        let proposed = tokio::time::timeout(limit, proposed).await.is_ok();
+        let proposed = timeout(limit, proposed).await.is_ok();
         let removed = status.wait_for(|status| !is_voter(self.id, status));
-        let removed = tokio::time::timeout(self.drain_timeout, removed)
-            .await
-            .is_ok();
+        let removed = timeout(self.drain_timeout, removed).await.is_ok();
         if !proposed && !removed {
             tracing::warn!(
                 target: "herald::agent",
@@ -232,10 +227,8 @@ fn is_voter(id: ServerId, status: &Status) -> bool {
     servers.any(|server| server.id == id && server.voter)
 }
 
-/// Returns the number of voters if, with one fewer, the cluster would tolerate no failure.
-fn fragile_voter_count(status: &Status) -> Option<usize> {
-    let voters = status.servers.iter().filter(|server| server.voter).count();
-    (2..=3).contains(&voters).then_some(voters)
+fn voter_count(status: &Status) -> usize {
+    status.servers.iter().filter(|server| server.voter).count()
 }
 
 #[cfg(test)]
@@ -244,7 +237,7 @@ mod tests {
 
     #[tokio::test]
     async fn first_exit_reason_wins() {
-        let exit = ExitSignal::new();
+        let exit = ExitSignal::default();
         let (waiting, current) = (exit.clone(), exit.clone());
         let ((), reason) = tokio::join!(
             async move {

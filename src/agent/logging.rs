@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level as EventLevel, Metadata, Subscriber};
@@ -60,24 +60,18 @@ impl Default for Output {
 impl LogGate {
     /// Flushes the buffered lines. From now on, lines go straight to standard output.
     pub fn open(&self) {
-        if let Some(lines) = self.output().buffered.take() {
+        if let Some(lines) = self.0.lock().buffered.take() {
             write_out(&lines);
         }
-    }
-
-    fn output(&self) -> MutexGuard<'_, Output> {
-        self.0.lock()
     }
 }
 
 impl Output {
     fn write(&mut self, line: &[u8]) {
         // Strip the indentation that separates lines from the banner on standard output.
-        let written = self
-            .file
-            .as_mut()
-            .map(|file| file.write(line.trim_ascii_start()));
-        if let Some(Err(error)) = written {
+        if let Some(file) = &mut self.file
+            && let Err(error) = file.write(line.trim_ascii_start())
+        {
             // Logging this through `tracing` would re-enter this writer.
             let error_event = log::Event {
                 time: Utc::new(clock::since_epoch()),
@@ -109,7 +103,7 @@ impl Output {
 
 impl io::Write for &LogGate {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.output().write(line);
+        self.0.lock().write(line);
         Ok(line.len())
     }
 
@@ -163,7 +157,7 @@ pub fn install(log: &Log, gate: &LogGate) -> Result<LogHandles, FileError> {
     let file = log.file.clone().map(LogFile::create).transpose()?;
     let monitor = Monitor::default();
     let (subscriber, level_handle) = subscriber(log, gate.clone(), &monitor);
-    gate.output().file = file;
+    gate.0.lock().file = file;
     // Another subscriber may be installed already, as when several agents share a test process.
     let installed = tracing::subscriber::set_global_default(subscriber).is_ok();
     Ok(LogHandles {
@@ -184,15 +178,13 @@ fn subscriber(
     } else {
         Format::Plain
     };
-    gate.output().format = format;
+    gate.0.lock().format = format;
     let lines = tracing_subscriber::fmt::layer()
         .event_format(LineFormatter { format })
         .with_writer(gate)
         .with_filter(level_filter);
     let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
-    let subscriber = tracing_subscriber::registry()
-        .with(lines)
-        .with(monitor_layer);
+    let subscriber = Registry::default().with(lines).with(monitor_layer);
     (subscriber, LevelHandle(handle))
 }
 

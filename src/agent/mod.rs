@@ -11,18 +11,18 @@
 //! 1. A server binds its RPC port, because gossip advertises it. It accepts no connections yet.
 //! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
 //!    locked, or whose log is corrupt, never becomes a member. `local::Storage` locks the
-//!    directory. A server then starts DNS, whose queries wait for the state, and `raft::Storage`
-//!    verifies the log.
+//!    directory. A server then starts DNS, which holds queries until the state is loaded, and
+//!    `raft::Storage` verifies the log.
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
 //!    the WAN port. Each rejoins the members it knew.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
 //!    duties. On a client agent it starts forwarding, the views and DNS instead.
-//! 5. Local services and checks start, then HTTP. A restarted client agent first waits up to a
-//!    second until it knows a server. Then the agent RPC accepts connections, and systemd is
-//!    notified.
-//! 6. `join` contacts the agents of `start_join` before startup completes, and those of
-//!    `retry_join` in the background. A server also joins, in the WAN pool, each server known only
-//!    in the LAN pool.
+//! 5. Local services and checks start, then HTTP. Before it serves HTTP, a restarted client agent
+//!    waits up to a second to learn of a server. Then the RPC server accepts connections, and
+//!    systemd is notified.
+//! 6. `join` contacts the agents listed in `start_join` before startup completes, and those listed
+//!    in `retry_join` in the background. If a server sees another server in the LAN pool but not
+//!    in the WAN pool, it joins that server in the WAN pool too.
 //!
 //! # Shutdown
 //!
@@ -71,8 +71,8 @@ use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_http as http;
 use herald_http::control::{Control, LeaveFuture, ReloadFuture};
-use herald_local::{self as local, events};
-use herald_local::{Local, NodeCount};
+use herald_leader as leader;
+use herald_local::{self as local, Local, NodeCount, events};
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::MemberStatus;
@@ -149,8 +149,14 @@ pub enum StartError {
     PidFile(#[from] PidFileError),
 }
 
-/// The agent's tasks, by layer. Each layer depends on those after it.
-#[derive(Debug, Default)]
+impl From<tokio::task::JoinError> for StartError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Thread(error.into())
+    }
+}
+
+/// The agent's tasks, by layer. Each layer depends on the layers listed after it.
+#[derive(Clone, Debug, Default)]
 struct Layers {
     /// Tasks that serve clients.
     front: Tasks,
@@ -175,13 +181,6 @@ impl Layers {
 #[derive(Debug)]
 pub struct Agent {
     layers: Layers,
-    handles: Handles,
-    pid_file: Option<pid_file::PidFile>,
-}
-
-/// The handles of the started components.
-#[derive(Debug)]
-struct Handles {
     metrics: Metrics,
     raft: Option<raft::Raft>,
     dns: Option<dns::Handle>,
@@ -192,6 +191,7 @@ struct Handles {
     leaver: Arc<leave::LeaveCoordinator>,
     exit: leave::ExitSignal,
     reloader: Arc<reload::Reloader>,
+    pid_file: Option<pid_file::PidFile>,
 }
 
 impl Agent {
@@ -215,79 +215,58 @@ impl Agent {
     ) -> Result<Self, StartError> {
         let layers = Layers::default();
         // Box the large future, or every caller's future would be large too.
-        let started = match Box::pin(start_components(config, log, &layers)).await {
-            // Write the PID file last, so that a second agent that fails to start cannot overwrite
-            // it.
-            Ok(handles) => config
-                .pid_file
-                .clone()
-                .map(pid_file::PidFile::create)
-                .transpose()
-                .map(|pid_file| (handles, pid_file))
-                .map_err(StartError::from),
-            Err(error) => Err(error),
-        };
-        match started {
-            Ok((handles, pid_file)) => Ok(Self {
-                layers,
-                handles,
-                pid_file,
-            }),
-            Err(error) => {
-                layers.stop().await;
-                Err(error)
-            }
+        let started = Box::pin(start_components(config, log, &layers)).await;
+        if started.is_err() {
+            layers.stop().await;
         }
+        started
     }
 
     /// Returns the addresses on which HTTP is served.
     pub fn http_addresses(&self) -> &[SocketAddr] {
-        self.handles.http.addresses()
+        self.http.addresses()
     }
 
     /// Returns the addresses on which DNS is served, over UDP and TCP.
     pub fn dns_addresses(&self) -> &[SocketAddr] {
-        self.handles
-            .dns
-            .as_ref()
-            .map_or(&[], |handle| handle.addresses())
+        self.dns.as_ref().map_or(&[], |handle| handle.addresses())
     }
 
     /// Returns the services and checks of this node.
     pub fn local(&self) -> &Local {
-        &self.handles.local
+        &self.local
     }
 
     /// Returns the agent's gossip pools.
     pub fn membership(&self) -> &Membership {
-        &self.handles.membership
+        &self.membership
     }
 
     /// Returns the agent's metrics.
     pub fn metrics(&self) -> &Metrics {
-        &self.handles.metrics
+        &self.metrics
     }
 
     /// Returns the address of the RPC server, or `None` on a client agent.
     pub fn rpc_address(&self) -> Option<SocketAddr> {
-        self.handles.rpc
+        self.rpc
     }
 
     /// Leaves the pools, like [`Control::leave`]. Starts immediately and continues even if the
     /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
-        self.handles.leaver.start()
+        self.leaver.start()
     }
 
     /// Waits until the agent must exit on its own, because it has left or cannot continue.
     pub async fn wait_for_exit(&self) -> ExitReason {
-        self.handles.exit.wait().await
+        self.exit.wait().await
     }
 
     /// Reloads the configuration, like [`Control::reload`]. Starts immediately and continues even
     /// if the future is dropped.
     pub fn reload(&self) -> ReloadFuture {
-        self.handles.reloader.start()
+        self.reloader.start()
     }
 
     /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
@@ -295,7 +274,7 @@ impl Agent {
     ///
     /// A leader first transfers leadership, so that no client waits for an election.
     pub async fn stop(self) -> bool {
-        if let Some(raft) = &self.handles.raft
+        if let Some(raft) = &self.raft
             && raft.status().is_leader()
         {
             // If the transfer times out, the other servers elect a leader as usual.
@@ -316,7 +295,7 @@ async fn start_components(
     config: &Config,
     log: logging::LogHandles,
     layers: &Layers,
-) -> Result<Handles, StartError> {
+) -> Result<Agent, StartError> {
     let metrics = Metrics::with_naming(config.metrics.clone());
     // From here on, use the adjusted configuration: it has the real limits and RPC port.
     let (config, listener) = prepare(config)?;
@@ -330,7 +309,7 @@ async fn start_components(
     // running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
-    let exit = leave::ExitSignal::new();
+    let exit = leave::ExitSignal::default();
     let opened = state::open(config, server, &membership, &metrics, layers).await?;
     let (api, raft) = (opened.api, opened.raft);
     let raft_membership = servers::raft_membership(config, raft.as_ref());
@@ -363,26 +342,24 @@ async fn start_components(
         tasks: layers.front.clone(),
     };
     let reloader = Arc::new(reload::Reloader::new(config, reload_targets));
-    let control: Arc<dyn Control> = Arc::new(control::AgentControl::new(
-        config,
-        (api.clone(), raft.clone()),
-        dns.clone(),
-        log.monitor,
-        control::Controls {
-            membership: membership.clone(),
-            leaver: Arc::clone(&leaver),
-            reloader: Arc::clone(&reloader),
-        },
-    ));
-    networks::watch_interfaces(&reloader, &layers.middle);
-    let events = events::start(
-        membership.lan.subscribe_events(),
-        local.clone(),
-        &layers.middle,
-    );
-    let methods = RpcService::new(api.clone(), membership.clone());
-    let handlers = rpc_handlers(methods, raft.as_ref());
-    let reader = opened.reader;
+    let control: Arc<dyn Control> = Arc::new(control::AgentControl {
+        description: control::describe(config),
+        bootstrap: config.identity.bootstrap,
+        data_dir: config.identity.data_dir.clone(),
+        api: api.clone(),
+        raft: raft.clone(),
+        dns: dns.clone(),
+        monitor: log.monitor,
+        membership: membership.clone(),
+        leaver: Arc::clone(&leaver),
+        reloader: Arc::clone(&reloader),
+    });
+    networks::watch_interfaces(&reloader, middle);
+    let events = events::start(lan.subscribe_events(), local.clone(), middle);
+    let handlers = rpc::Handlers {
+        service: Arc::new(RpcService::new(api.clone(), membership.clone())),
+        raft: raft.as_ref().map(raft::Raft::handler),
+    };
     client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
         api,
@@ -402,16 +379,26 @@ async fn start_components(
     }
     reloader.set_started(http.clone(), watches);
     if let Some(listener) = listener {
-        if let Some(raft) = &raft {
+        if let Some(raft) = raft.clone() {
+            // Marks a node as unreachable when its agent vanishes and its connections close.
             // Subscribe to disconnects before serving, so that none is missed.
-            servers::start_reachability(config, &membership.lan, (reader, raft), &listener, middle);
+            let closed = listener.subscribe_disconnects();
+            let (settings, reader) = (config.leader.clone(), opened.reader);
+            leader::start_reachability(settings, lan.clone(), reader, raft, closed, middle);
         }
         listener.serve(handlers, &metrics, &layers.front);
     }
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
-    join_others(config, (&membership, raft.as_ref()), &exit, &layers.middle).await?;
-    Ok(Handles {
+    // The background joins start first, so that they do not wait for a slow `start_join`.
+    join::spawn_retry_join(config, (&membership, raft.as_ref()), &exit, middle);
+    join::spawn_flood_join(config.identity.datacenter.clone(), &membership, middle);
+    join::start_join(config, &membership).await?;
+    // Write the PID file last, so that a second agent that fails to start cannot overwrite it.
+    let pid_path = config.pid_file.clone();
+    let pid_file = pid_path.map(pid_file::PidFile::create).transpose()?;
+    Ok(Agent {
+        layers: layers.clone(),
         metrics,
         raft,
         dns,
@@ -422,21 +409,13 @@ async fn start_components(
         leaver,
         exit,
         reloader,
+        pid_file,
     })
 }
 
-/// Returns the connection handlers of the agent RPC.
-fn rpc_handlers(methods: RpcService, raft: Option<&raft::Raft>) -> rpc::Handlers {
-    rpc::Handlers {
-        service: Arc::new(methods),
-        raft: raft.map(raft::Raft::handler),
-    }
-}
-
-/// Settles what must be known before any component starts: each one's share of the file
-/// descriptors, and the agent RPC port, which gossip advertises.
-fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
-    let requested = config;
+/// Divides the file descriptors among the components and, on a server, binds the RPC port, which
+/// gossip advertises. Returns the configuration with the resulting limits and port.
+fn prepare(requested: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
     let mut config = requested.clone();
     if let Some(limit) = descriptors::raise_limit() {
         let (dns, rpc) = (config.dns.as_mut(), config.rpc.as_mut());
@@ -468,9 +447,9 @@ async fn start_local(
     let mut local_config = config.local.clone();
     // The anti-entropy interval scales with the size of the cluster.
     local_config.sync.nodes = NodeCount::new(move || {
-        let members = members.members();
-        let alive = members.iter();
-        alive.filter(|it| it.status == MemberStatus::Alive).count()
+        let all = members.members();
+        let alive = all.iter().filter(|it| it.status == MemberStatus::Alive);
+        alive.count()
     });
     let local = local::start_with_storage(registrations, local_config, api, metrics, tasks)?;
     elections::sync_on_election(lan, &local, tasks);
@@ -495,9 +474,7 @@ async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
         Ok(registrations)
     };
     // This does blocking file I/O.
-    tokio::task::spawn_blocking(open)
-        .await
-        .map_err(|error| StartError::Thread(error.into()))?
+    tokio::task::spawn_blocking(open).await?
 }
 
 async fn start_pools(
@@ -507,23 +484,7 @@ async fn start_pools(
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
     let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
-    let start = move || Ok(pools::start(&config, wan_rules, &metrics, &tasks)?);
+    let start = move || pools::start(&config, wan_rules, &metrics, &tasks);
     // This does blocking file I/O.
-    tokio::task::spawn_blocking(start)
-        .await
-        .map_err(|error| StartError::Thread(error.into()))?
-}
-
-/// Joins the configured agents. The background joins start first, so that they do not wait for a
-/// slow `start_join` to fail.
-async fn join_others(
-    config: &Config,
-    (membership, raft): (&Membership, Option<&raft::Raft>),
-    exit: &leave::ExitSignal,
-    tasks: &Tasks,
-) -> Result<(), StartError> {
-    join::spawn_retry_join(config, (membership, raft), exit, tasks);
-    join::spawn_flood_join(config.identity.datacenter.clone(), membership, tasks);
-    join::start_join(config, membership).await?;
-    Ok(())
+    Ok(tokio::task::spawn_blocking(start).await??)
 }

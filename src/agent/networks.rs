@@ -19,7 +19,7 @@ pub(super) fn watch_interfaces(reloader: &Arc<Reloader>, tasks: &Tasks) {
     tasks.spawn(async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            reloader.set_own_networks(Config::local_networks()).await;
+            reloader.set_local_networks(Config::local_networks()).await;
         }
     });
 }

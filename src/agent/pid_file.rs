@@ -12,7 +12,6 @@ use nix::fcntl::OFlag;
 #[error("cannot write pid_file {}: {source}", .path.display())]
 pub struct PidFileError {
     path: PathBuf,
-    #[source]
     source: io::Error,
 }
 

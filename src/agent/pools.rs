@@ -35,7 +35,6 @@ pub enum PoolsError {
         /// `LAN` or `WAN`.
         pool: &'static str,
         /// The cause.
-        #[source]
         source: pool::StartError,
     },
 }
@@ -57,46 +56,35 @@ pub(super) fn start(
         Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
         None => None,
     };
-    let mut own = agent_tags(identity, config.tls.advertises_tls());
-    let wan = match (wan, own.wan_tags()) {
+    let start_pool = |pool: &'static str, config, admission: Arc<dyn Admission>| {
+        let started = Pool::start(config, admission, metrics, tasks);
+        started.map_err(|source| PoolsError::Pool { pool, source })
+    };
+    let mut agent = agent_tags(identity, config.tls.advertises_tls());
+    let wan = match (wan, agent.wan_tags()) {
         (Some((wan, keys)), Some(tags)) => {
-            let own = LocalNode {
-                name: own.wan_name().into(),
+            let node = LocalNode {
+                name: agent.wan_name().into(),
                 address: wan.advertise,
                 tags,
             };
-            let config = pool_config(Scope::Wan, gossip, wan, own, keys);
-            let started = Pool::start(config, Arc::new(wan_rules), metrics, tasks);
-            Some(started.map_err(|source| PoolsError::Pool {
-                pool: "WAN",
-                source,
-            })?)
+            let config = pool_config(Scope::Wan, gossip, wan, node, keys);
+            Some(start_pool("WAN", config, Arc::new(wan_rules))?)
         }
         _ => None,
     };
-    if let Some(server) = &mut own.server {
+    if let Some(server) = &mut agent.server {
         // Use the bound port, which differs from the configured one if that is 0.
         server.wan_join_port = wan.as_ref().map(|pool| pool.address().port());
     }
-    let lan = &gossip.lan;
-    let admission: Arc<dyn Admission> =
-        Arc::new(admission::LanAdmission::new(&own, lan.advertise.ip()));
-    let config = pool_config(
-        Scope::Lan,
-        gossip,
-        lan,
-        LocalNode {
-            name: Name::from(own.node.as_str()),
-            address: lan.advertise,
-            tags: own.lan_tags(),
-        },
-        lan_keys,
-    );
-    let lan =
-        Pool::start(config, admission, metrics, tasks).map_err(|source| PoolsError::Pool {
-            pool: "LAN",
-            source,
-        })?;
+    let lan_rules = admission::LanAdmission::new(&agent, gossip.lan.advertise.ip());
+    let node = LocalNode {
+        name: Name::from(agent.node.as_str()),
+        address: gossip.lan.advertise,
+        tags: agent.lan_tags(),
+    };
+    let config = pool_config(Scope::Lan, gossip, &gossip.lan, node, lan_keys);
+    let lan = start_pool("LAN", config, Arc::new(lan_rules))?;
     Ok(Membership { lan, wan })
 }
 

@@ -53,11 +53,8 @@ fn sample(value: ProcResult<u64>) -> f64 {
 }
 
 fn from_stat(read: fn(Stat) -> u64) -> f64 {
-    sample(
-        Process::myself()
-            .and_then(|process| process.stat())
-            .map(read),
-    )
+    let stat = Process::myself().and_then(|process| process.stat());
+    sample(stat.map(read))
 }
 
 /// Returns the current soft limit.

@@ -20,7 +20,7 @@ use herald_local::{FilesError, Local};
 use herald_types::Network;
 
 use super::descriptors;
-use super::dns_setup::{ActiveDnsSettings, PendingDnsSettings};
+use super::dns_setup::ActiveDnsSettings;
 use super::logging::LevelHandle;
 use crate::config::{Config, ConfigError, RestartKeys};
 use crate::watch::Watches;
@@ -140,20 +140,20 @@ impl Reloader {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
         // Compare with the values at startup, so that the warning repeats until a restart.
-        let changed_keys = self
-            .initial_values
-            .needing_restart(&new.restart_keys)
-            .join(", ");
+        let changed_keys = self.initial_values.needing_restart(&new.restart_keys);
+        let changed_keys = changed_keys.join(", ");
         let mut next = running.reloaded(&new);
         // The new per-client limits must also fit the descriptor limit.
         descriptors::cap_per_client_limits(&mut next);
-        let dns_settings = self.prepare_dns_settings(&next)?;
+        let active_dns = self.targets.dns_settings.as_ref();
+        let dns_settings = active_dns.map(|active| active.prepare(&next.dns_options));
+        let dns_settings = dns_settings.transpose()?;
         let limits = next.local.limits.clone();
         // This is the last step that can fail, and the first that changes anything.
         self.targets.local.load(&next.definitions, limits).await?;
         // Nothing below can fail, so the reload applies completely from here on.
-        if let (Some(running), Some(settings)) = (&self.targets.dns_settings, dns_settings) {
-            running.apply(settings);
+        if let (Some(active), Some(settings)) = (active_dns, dns_settings) {
+            active.apply(settings);
         }
         super::state::apply_memory_limits(&self.targets.capacity, &next);
         http.set_max_connections_per_client(next.http.max_connections_per_client);
@@ -178,34 +178,22 @@ impl Reloader {
     }
 
     /// Updates DNS with the current networks of the host's interfaces.
-    pub(super) async fn set_own_networks(&self, networks: Vec<Network>) {
+    pub(super) async fn set_local_networks(&self, networks: Vec<Network>) {
         let mut running = self.running.lock().await;
         // Applying settings flushes the recursor cache, so skip it if nothing changed.
         if running.dns_options.local_networks == networks {
             return;
         }
         running.dns_options.local_networks = networks;
-        match self.prepare_dns_settings(&running) {
-            Ok(None) => {}
-            Ok(Some(settings)) => {
-                if let Some(dns_settings) = &self.targets.dns_settings {
-                    dns_settings.apply(settings);
-                }
-            }
+        let Some(dns_settings) = &self.targets.dns_settings else {
+            return;
+        };
+        match dns_settings.prepare(&running.dns_options) {
+            Ok(settings) => dns_settings.apply(settings),
             Err(error) => tracing::error!(
                 target: "herald::agent",
                 "cannot apply a change of interfaces to DNS: {error}"
             ),
         }
-    }
-
-    fn prepare_dns_settings(
-        &self,
-        next: &Config,
-    ) -> Result<Option<PendingDnsSettings>, dns::SettingsError> {
-        let dns_settings = self.targets.dns_settings.as_ref();
-        dns_settings
-            .map(|it| it.prepare(&next.dns_options))
-            .transpose()
     }
 }

@@ -5,8 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
 use herald_api::Api;
 use herald_base::clock;
 use herald_base::task::Tasks;
@@ -16,8 +14,6 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
 use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
-use herald_rpc as rpc;
-use herald_store::Reader;
 use herald_types::{Datacenter, MemberStatus};
 
 use super::leave::RaftMembership;
@@ -38,10 +34,9 @@ impl AddressHints for GossipPeers {
         let servers = members.iter().filter_map(tags::Server::from_member);
         let mut same = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
         // A renamed machine has two members with the same ID; prefer the alive one.
-        let alive = same
-            .clone()
-            .find(|server| server.status == MemberStatus::Alive);
-        alive.or_else(|| same.next()).map(|server| server.address)
+        let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
+        let server = same.clone().find(is_alive).or_else(|| same.next());
+        server.map(|server| server.address)
     }
 }
 
@@ -52,17 +47,14 @@ pub(super) fn peers(lan: &Pool) -> Arc<dyn AddressHints> {
 
 /// Builds the local server's cluster settings.
 fn local_server(config: &Config) -> LocalServer {
-    let identity = &config.identity;
+    let (identity, join) = (&config.identity, &config.gossip.lan.join);
     LocalServer {
         id: config.raft.id,
         peer: config.raft.peer.clone(),
         datacenter: identity.datacenter.clone(),
         bootstrap: identity.bootstrap || identity.development,
         bootstrap_expect: identity.bootstrap_expect,
-        has_join_addresses: {
-            let join = &config.gossip.lan.join;
-            !(join.start.is_empty() && join.retry.is_empty())
-        },
+        has_join_addresses: !(join.start.is_empty() && join.retry.is_empty()),
         autopilot: config.autopilot,
     }
 }
@@ -96,25 +88,6 @@ pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Ap
             api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
         }
     });
-}
-
-/// Marks nodes as unreachable when their agents vanish and their connections to this server close.
-pub(super) fn start_reachability(
-    config: &Config,
-    lan: &Pool,
-    (reader, raft): (Reader, &Raft),
-    listener: &rpc::Listener,
-    tasks: &Tasks,
-) {
-    let (config, lan) = (config.leader.clone(), lan.clone());
-    leader::start_reachability(
-        config,
-        lan,
-        reader,
-        raft.clone(),
-        listener.subscribe_disconnects(),
-        tasks,
-    );
 }
 
 /// Sets a gossip tag on this server if its Raft stops. The server stays alive in gossip, so other
@@ -156,28 +129,20 @@ pub(super) fn track_freshness(
     freshness: &Arc<Freshness>,
     tasks: &Tasks,
 ) {
-    let status = raft.status();
     // Update once before returning, so that the first query sees the current state.
-    update_freshness(local, &status, freshness);
-    tasks.spawn(freshness_loop(local, raft.clone(), Arc::clone(freshness)));
-}
-
-async fn freshness_loop(local: ServerId, raft: Raft, freshness: Arc<Freshness>) {
-    let mut status = raft.subscribe_status();
-    loop {
-        update_freshness(local, &raft.status(), &freshness);
-        tokio::select! {
-            () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
-            () = changed(&mut status) => {}
+    update_freshness(local, &raft.status(), freshness);
+    let (raft, freshness) = (raft.clone(), Arc::clone(freshness));
+    tasks.spawn(async move {
+        let mut status = raft.subscribe_status();
+        loop {
+            update_freshness(local, &raft.status(), &freshness);
+            tokio::select! {
+                () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
+                // Once the sender is gone, only the timer wakes this loop.
+                Ok(()) = status.changed() => {}
+            }
         }
-    }
-}
-
-/// Waits for a status change. Never completes once the sender is gone.
-async fn changed(status: &mut watch::Receiver<Arc<Status>>) {
-    if status.changed().await.is_err() {
-        std::future::pending::<()>().await;
-    }
+    });
 }
 
 fn update_freshness(local: ServerId, status: &Status, freshness: &Freshness) {

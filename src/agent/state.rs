@@ -85,48 +85,37 @@ pub(super) async fn open(
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
     };
-    let peers = servers::peers(&membership.lan);
+    let (lan, tasks) = (&membership.lan, &layers.middle);
+    let peers = servers::peers(lan);
     let (writer, reader) = (server.writer, server.reader);
     let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
-    leader::start_history(
-        membership.lan.clone(),
-        reader.clone(),
-        &raft,
-        &layers.middle,
-    );
-    let others = client::other_servers(config, &membership.lan, metrics, &layers.middle);
+    leader::start_history(lan.clone(), reader.clone(), &raft, tasks);
+    let others = client::other_servers(config, lan, metrics, tasks);
     let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
         .with_gossip(Some(membership.clone()))
         .with_peers(others)
-        .with_wan(&config.rpc_pool, metrics, &layers.middle);
-    // Needed even without DNS: cached reads use the views of other datacenters.
+        .with_wan(&config.rpc_pool, metrics, tasks);
+    // This is needed even without DNS, because cached reads use the views of other datacenters.
     if let Some(wan) = &membership.wan {
-        server
-            .datacenters
-            .attach(&api, reader.clone(), metrics, &layers.middle);
-        datacenters::sync_to_dns(&server.datacenters, &api, wan, &layers.middle);
+        let remote = &server.datacenters;
+        remote.attach(&api, reader.clone(), metrics, tasks);
+        datacenters::sync_to_dns(remote, &api, wan, tasks);
     }
     apply_memory_limits(api.capacity(), config);
     api.capacity().register_metrics(metrics);
     // From here on, DNS can catch up with the leader.
     server.leader.get_or_init(|| api.clone());
-    let (reconciler_config, lan) = (config.leader.clone(), membership.lan.clone());
-    leader::start(
-        reconciler_config,
-        lan,
-        reader.clone(),
-        &raft,
-        &layers.middle,
-    );
+
+    let settings = config.leader.clone();
+    leader::start(settings, lan.clone(), reader.clone(), &raft, tasks);
     if let Some(dns) = &server.dns {
-        let (zone, lan) = (dns.settings.zone.subscribe(), membership.lan.clone());
-        leader::start_zone(zone, lan, reader.clone(), &raft, &layers.middle);
+        let zone = dns.settings.zone.subscribe();
+        leader::start_zone(zone, lan.clone(), reader.clone(), &raft, tasks);
     }
-    servers::start(config, &membership.lan, &raft, &layers.middle).await;
-    let datacenter = config.identity.datacenter.clone();
-    servers::track_supported_kinds(datacenter, &membership.lan, &api, &layers.middle);
-    elections::announce(&membership.lan, &raft, &layers.middle);
-    streaming::spawn_warnings(&membership.lan, &layers.middle);
+    servers::start(config, lan, &raft, tasks).await;
+    servers::track_supported_kinds(config.identity.datacenter.clone(), lan, &api, tasks);
+    elections::announce(lan, &raft, tasks);
+    streaming::spawn_warnings(lan, tasks);
     Ok(StateHandles {
         api,
         reader,
@@ -147,23 +136,14 @@ async fn open_client(
     let tasks = &layers.middle;
     let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
     let upstream = views.map_or(dns::Upstream::Absent, |views| {
-        dns::Upstream::Servers(
-            views,
-            Arc::new(api.clone()),
-            dns::PreparedQueryLimiter::default(),
-        )
+        let limiter = dns::PreparedQueryLimiter::default();
+        dns::Upstream::Servers(views, Arc::new(api.clone()), limiter)
     });
     let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
     datacenters.attach(&api, reader.clone(), metrics, tasks);
-    let dns = dns_setup::start(
-        config,
-        catalog,
-        (upstream, datacenters),
-        metrics,
-        &layers.front,
-    )
-    .await?;
+    let upstream = (upstream, datacenters);
+    let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
     Ok(StateHandles {
         api,
         reader,

@@ -50,9 +50,7 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
 
 /// Returns the names and versions of the members that use streaming by default.
 fn streaming_members(members: &[Member]) -> BTreeSet<(String, String)> {
-    let others = members
-        .iter()
-        .filter(|member| !tags::is_herald(&member.tags));
+    let others = members.iter().filter(|it| !tags::is_herald(&it.tags));
     let builds = others.filter_map(|member| {
         let build = Build::find(member.tags.get("build")?)?;
         (build >= FIRST_STREAMING_RELEASE).then(|| (member.name.clone(), build.to_string()))

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Context;
-use clap::CommandFactory as _;
+use anyhow::{Context, Result};
 use itertools::Itertools;
 use serde::Deserialize;
 
@@ -12,18 +11,13 @@ use herald_client::http::encode;
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::table::{row, table};
 use super::text::{escape, format_pairs};
-use super::{Command, Definition, Exit, block_on, commands, dispatch_subcommand, flags, print};
+use super::{Command, block_on, commands, print};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
     "datacenters" => datacenters(DatacentersOptions): "Lists all known datacenters",
     "nodes" => nodes(NodesOptions): "Lists the nodes of a datacenter",
     "services" => services(ServicesOptions): "Lists the services of a datacenter",
 };
-
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Shows the contents of the catalog.";
-    dispatch_subcommand("catalog", about, &COMMANDS, arguments)
-}
 
 /// Lists all known datacenters.
 #[derive(Debug, clap::Parser)]
@@ -32,8 +26,7 @@ struct DatacentersOptions {
     connection: ConnectionFlags,
 }
 
-fn datacenters(arguments: &[String]) -> Result<(), Exit> {
-    let options: DatacentersOptions = flags::parse("catalog datacenters", arguments)?;
+fn datacenters(options: &DatacentersOptions) -> Result<()> {
     let client = options.connection.client()?;
     let names: Vec<String> =
         block_on(client.get("/v1/catalog/datacenters"))?.context("Error listing datacenters")?;
@@ -80,8 +73,7 @@ struct Node {
     meta: Option<BTreeMap<String, String>>,
 }
 
-fn nodes(arguments: &[String]) -> Result<(), Exit> {
-    let options: NodesOptions = flags::parse("catalog nodes", arguments)?;
+fn nodes(options: &NodesOptions) -> Result<()> {
     let client = options.connection.client()?;
     let mut parameters = options.read.parameters();
     parameters.extend(meta_parameters(&options.node_meta)?);
@@ -120,7 +112,7 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
 }
 
 /// Converts `key=value` conditions to `node-meta` query parameters.
-fn meta_parameters(conditions: &[String]) -> anyhow::Result<Vec<String>> {
+fn meta_parameters(conditions: &[String]) -> Result<Vec<String>> {
     let parameter = |condition: &String| {
         let (key, value) = condition
             .split_once('=')
@@ -153,21 +145,19 @@ struct ServicesOptions {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 struct NodeServices {
-    #[serde(rename = "Services")]
     services: BTreeMap<String, Instance>,
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 struct Instance {
-    #[serde(rename = "Service")]
     service: String,
-    #[serde(rename = "Tags")]
     tags: Option<Vec<String>>,
 }
 
-fn services(arguments: &[String]) -> Result<(), Exit> {
-    let options: ServicesOptions = flags::parse("catalog services", arguments)?;
+fn services(options: &ServicesOptions) -> Result<()> {
     let client = options.connection.client()?;
     let mut parameters = options.read.parameters();
     parameters.extend(meta_parameters(&options.node_meta)?);
@@ -209,8 +199,7 @@ fn tags_by_service(found: Option<NodeServices>) -> BTreeMap<String, BTreeSet<Str
 }
 
 fn print_lines(lines: impl IntoIterator<Item = String>) {
-    let text = lines
-        .into_iter()
-        .fold(String::new(), |text, line| text + &escape(&line) + "\n");
-    print(&text);
+    for line in lines {
+        print(&format!("{}\n", escape(&line)));
+    }
 }

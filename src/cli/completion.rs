@@ -1,10 +1,11 @@
 //! `herald completion`: shell completion scripts.
 
+use anyhow::{Result, bail};
 use clap_complete::Shell;
 use regex::Regex;
 
+use super::print;
 use super::tree::tree;
-use super::{Exit, flags, print};
 
 /// Prints a completion script for bash, zsh or fish. For example:
 /// `source <(herald completion bash)`.
@@ -15,10 +16,9 @@ pub(super) struct Options {
     shell: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("completion", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let [name] = options.shell.as_slice() else {
-        return Err(anyhow::anyhow!("completion needs one shell: bash, zsh or fish").into());
+        bail!("completion needs one shell: bash, zsh or fish");
     };
     let script = match name.as_str() {
         "bash" => bash(&generate(Shell::Bash)),
@@ -50,16 +50,13 @@ fn zsh(script: &str) -> String {
 
 /// Rewrites fish's `-l` (long flag with two dashes) to `-o` (one dash).
 fn fish(script: &str) -> String {
-    replace(
-        script,
-        r#"(?m)^(complete -c herald -n "[^"]*") -l "#,
-        "$1 -o ",
-    )
+    let long_flag = r#"(?m)^(complete -c herald -n "[^"]*") -l "#;
+    replace(script, long_flag, "$1 -o ")
 }
 
-fn replace(script: &str, pattern: &str, with: &str) -> String {
+fn replace(script: &str, pattern: &str, replacement: &str) -> String {
     let pattern = Regex::new(pattern).expect("the pattern is valid");
-    pattern.replace_all(script, with).into_owned()
+    pattern.replace_all(script, replacement).into_owned()
 }
 
 #[cfg(test)]

@@ -118,15 +118,13 @@ impl ConnectionFlags {
             }
             (file, directory) => (file.clone(), directory.clone()),
         };
+        let server_name = self.tls_server_name.clone();
         Ok(TlsSettings {
             ca_file,
             ca_path,
             client_cert: path(&self.client_cert, "CLIENT_CERT"),
             client_key: path(&self.client_key, "CLIENT_KEY"),
-            server_name: self
-                .tls_server_name
-                .clone()
-                .or_else(|| value("TLS_SERVER_NAME")),
+            server_name: server_name.or_else(|| value("TLS_SERVER_NAME")),
             skip_verify: switch("HTTP_SSL_VERIFY")? == Some(false),
         })
     }
@@ -140,10 +138,8 @@ impl ConnectionFlags {
             ("-client-key", self.client_key.is_some()),
             ("-tls-server-name", self.tls_server_name.is_some()),
         ];
-        flags
-            .iter()
-            .find(|(_, explicit)| *explicit)
-            .map(|(flag, _)| *flag)
+        let first = flags.into_iter().find(|(_, is_set)| *is_set);
+        first.map(|(flag, _)| flag)
     }
 
     fn read_token(&self) -> Result<Option<String>> {
@@ -186,12 +182,9 @@ pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
 fn default_address() -> Result<HttpAddress> {
     // A missing file is not an error: the agent may not have started yet.
     let published = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
-    published
-        .as_deref()
-        .unwrap_or(DEFAULT_ADDRESS)
-        .trim()
-        .parse()
-        .with_context(|| format!("invalid address in the file named by HERALD_{ADDRESS_FILE}"))
+    let text = published.as_deref().unwrap_or(DEFAULT_ADDRESS);
+    let address = text.trim().parse::<HttpAddress>();
+    address.with_context(|| format!("invalid address in the file named by HERALD_{ADDRESS_FILE}"))
 }
 
 /// Converts a legacy `-rpc-addr` to the same host's HTTP address, and prints a notice.

@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use herald_health::subprocess::{ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome};
 
-use super::{COMMANDS, Exit, block_on, environment, flags, unknown_command, unsupported};
+use super::{COMMANDS, Exit, block_on, environment, unknown_command, unsupported};
 
 /// No signal interrupts the wait: the program decides what each signal means, and the container
 /// engine decides how long a stop may take.
@@ -40,13 +40,10 @@ pub(super) struct Options {
     command: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("container", arguments)?;
+pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let default = DEFAULT_COMMAND.map(str::to_owned);
-    let (name, rest) = options
-        .command
-        .split_first()
-        .unwrap_or((&default[0], &default[1..]));
+    let command = options.command.split_first();
+    let (name, rest) = command.unwrap_or((&default[0], &default[1..]));
     let args = [program(name)?.as_slice(), rest].concat();
     Err(Exit::Code(block_on(supervise(name, &args))??))
 }
@@ -58,10 +55,8 @@ fn program(name: &str) -> Result<Vec<String>> {
     if !is_command && !name.starts_with('-') && unsupported::rejection(name).is_none() {
         return Ok(vec![name.to_owned()]);
     }
-    let mut args = vec![
-        std::env::current_exe()?.display().to_string(),
-        name.to_owned(),
-    ];
+    let herald = std::env::current_exe()?.display().to_string();
+    let mut args = vec![herald, name.to_owned()];
     // These come before the user's flags, so that an explicit `-data-dir` wins.
     if name == "agent" {
         for (flag, variable, default) in DIRECTORIES {

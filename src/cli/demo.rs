@@ -12,7 +12,7 @@ use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::HttpClient;
 
 use super::interrupt::InterruptListener;
-use super::{Exit, VERSION, flags, print};
+use super::{VERSION, print};
 use crate::agent::Agent;
 use crate::config::{Config, Flags, Setting, SettingValue};
 
@@ -36,9 +36,8 @@ pub(super) struct Options {
     stay: bool,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("demo", arguments)?;
-    Ok(tokio::runtime::Runtime::new()?.block_on(demonstrate(options.stay))?)
+pub(super) fn run(options: &Options) -> Result<()> {
+    tokio::runtime::Runtime::new()?.block_on(demonstrate(options.stay))
 }
 
 async fn demonstrate(stay: bool) -> Result<()> {
@@ -59,9 +58,8 @@ async fn demonstrate(stay: bool) -> Result<()> {
         ],
         ..Flags::default()
     })?;
-    let agent = Agent::start(&config)
-        .await
-        .context("cannot start an agent")?;
+    let started = Agent::start(&config).await;
+    let agent = started.context("cannot start an agent")?;
     // Stop the agent even if a step failed.
     let result = show(&agent, stay).await;
     agent.stop().await;
@@ -120,11 +118,8 @@ impl Demo {
         expect("ports", &answer.ports(), &INSTANCES.map(|(.., port)| port))?;
         expect_glue(&answer, INSTANCES.len())?;
         let answer = self.dig("hello.service.consul A").await?;
-        expect(
-            "addresses",
-            &answer.data(),
-            &INSTANCES.map(|(_, address, _)| address),
-        )
+        let addresses = INSTANCES.map(|(_, address, _)| address);
+        expect("addresses", &answer.data(), &addresses)
     }
 
     async fn show_failure(&self) -> Result<()> {
@@ -193,11 +188,9 @@ where
 
 /// Fails unless every target has a glue address, which saves clients a second query.
 fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
-    let with_address = answer
-        .targets()
-        .iter()
-        .filter(|target| answer.glue(target).is_some())
-        .count();
+    let targets = answer.targets();
+    let with_glue = targets.iter().filter(|it| answer.glue(it).is_some());
+    let with_address = with_glue.count();
     ensure!(
         with_address == count,
         "wrong answer: {with_address} targets have a glue address, expected {count}"

@@ -1,13 +1,13 @@
 //! `herald event`: fires a user event.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
 use herald_client::http::{HttpClient, Method, encode};
 
 use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Sends a named event with an optional payload to all agents of the datacenter, or to those that
 /// match the filters. `/v1/event/list` shows the events that an agent has received.
@@ -45,29 +45,18 @@ struct FiredEvent {
     id: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("event", arguments)?;
-    options.validate()?;
+pub(super) fn run(options: &Options) -> Result<()> {
+    let (name, recipients) = (&options.name, &options.recipients);
+    ensure!(!name.is_empty(), "Event name must be specified");
+    recipients.validate()?;
+    if options.payload.len() > 1 {
+        bail!("Too many command line arguments.");
+    }
     let client = options.connection.client()?;
     let payload = options.payload.first().cloned().unwrap_or_default();
-    let fired = options
-        .recipients
-        .fire(&client, &options.name, payload, Vec::new());
-    print(&format!("Event ID: {}\n", escape(&block_on(fired)??)));
+    let id = block_on(recipients.fire(&client, name, payload, Vec::new()))??;
+    print(&format!("Event ID: {}\n", escape(&id)));
     Ok(())
-}
-
-impl Options {
-    fn validate(&self) -> Result<()> {
-        if self.name.is_empty() {
-            bail!("Event name must be specified");
-        }
-        self.recipients.validate()?;
-        if self.payload.len() > 1 {
-            bail!("Too many command line arguments.");
-        }
-        Ok(())
-    }
 }
 
 impl Recipients {
@@ -94,7 +83,9 @@ impl Recipients {
         let non_empty = filters.iter().filter(|(_, filter)| !filter.is_empty());
         parameters.extend(non_empty.map(|(name, filter)| format!("{name}={}", encode(filter))));
         let path = with_query(&format!("/v1/event/fire/{}", encode(name)), &parameters);
-        let fired = client.read::<FiredEvent>(Method::PUT, &path, payload).await;
+        let fired = client
+            .send_and_decode::<FiredEvent>(Method::PUT, &path, payload)
+            .await;
         Ok(fired.context("Error firing event")?.1.id)
     }
 }

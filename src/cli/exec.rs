@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use data_encoding::BASE64;
 use itertools::Itertools;
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::event::Recipients;
 use super::interrupt::InterruptListener;
 use super::text::{StreamEscaper, escape};
-use super::{Exit, block_on, flags, print};
+use super::{Exit, block_on, print};
 use crate::exec::{Job, JobLocation, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";
@@ -63,8 +63,7 @@ pub(super) struct Options {
     command: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("exec", arguments)?;
+pub(super) fn run(options: &Options) -> Result<(), Exit> {
     options.recipients.validate()?;
     let job = options.job()?;
     let client = options.connection.client()?;
@@ -76,12 +75,10 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
+    let max = duration::format(MAX_WAIT);
     match duration::parse(text) {
         Ok(SignedDuration::NonNegative(time)) if time <= MAX_WAIT => Ok(time),
-        _ => Err(format!(
-            "expected a duration from 0s to {}",
-            duration::format(MAX_WAIT)
-        )),
+        _ => Err(format!("expected a duration from 0s to {max}")),
     }
 }
 
@@ -94,16 +91,13 @@ impl Options {
         let command = self.command.join(" ");
         ensure!(!command.is_empty(), "Must specify a command to execute");
         if command == "-" {
-            ensure!(
-                self.shell,
-                "Cannot configure -shell=false when reading from stdin"
-            );
+            if !self.shell {
+                bail!("Cannot configure -shell=false when reading from stdin");
+            }
             let mut script = Vec::new();
             let read = std::io::stdin().read_to_end(&mut script);
-            ensure!(
-                read.context("Failed to read stdin")? > 0,
-                "The script on stdin is empty"
-            );
+            read.context("Failed to read stdin")?;
+            ensure!(!script.is_empty(), "The script on stdin is empty");
             job.script = Some(BASE64.encode(&script));
         } else if self.shell {
             job.command = command;
@@ -146,9 +140,8 @@ impl Options {
         sessions: &SessionClient,
     ) -> Result<Session> {
         if self.read.datacenter.is_none() {
-            return Ok(sessions
-                .create(SESSION_NAME, SESSION_TTL, Behavior::Delete)
-                .await?);
+            let session = sessions.create(SESSION_NAME, SESSION_TTL, Behavior::Delete);
+            return Ok(session.await?);
         }
         // A remote datacenter does not know this agent's node, so attach the session to one of that
         // datacenter's servers.
@@ -175,19 +168,17 @@ impl Options {
         let keys = KvClient::new(client.clone(), self.read.parameters());
         let (key, value) = (location.job_key(), serde_json::to_vec(job)?);
         // Lock the key with the session, so that the job is deleted if this command dies.
-        let stored = keys
-            .put(&key, &value, 0, Condition::Acquire(&location.session))
-            .await;
+        let acquire = Condition::Acquire(&location.session);
+        let stored = keys.put(&key, &value, 0, acquire).await;
         let stored = stored.context("Failed to create job file")?;
         ensure!(stored, "Failed to create job file: {key} is locked");
         self.print_verbose("Uploaded remote execution spec");
         // Consul agents first try a stale read of the job, so let it replicate.
         tokio::time::sleep(self.wait_repl).await;
         let (payload, parameters) = (serde_json::to_string(location)?, self.read.datacenter());
-        let id = self
-            .recipients
-            .fire(client, REMOTE_EXEC_EVENT, payload, parameters)
-            .await?;
+        let recipients = &self.recipients;
+        let fired = recipients.fire(client, REMOTE_EXEC_EVENT, payload, parameters);
+        let id = fired.await?;
         self.print_verbose(&format!("Fired remote execution event: {id}"));
 
         let start = clock::now();
@@ -200,10 +191,8 @@ impl Options {
         print(&format!(
             "{finished} / {started} node(s) completed / acknowledged\n"
         ));
-        self.print_verbose(&format!(
-            "Completed in {:.2} seconds",
-            (clock::now() - start).as_secs_f64()
-        ));
+        let seconds = (clock::now() - start).as_secs_f64();
+        self.print_verbose(&format!("Completed in {seconds:.2} seconds"));
         // An agent that acknowledged but never reported an exit code counts as a failure.
         Ok(finished == started && progress.codes.iter().all(|code| code == "0"))
     }
@@ -215,15 +204,11 @@ impl Options {
             (location.key_prefix(), 0, clock::now() + self.wait);
         loop {
             let wait = deadline.saturating_duration_since(clock::now());
-            let listed = keys
-                .keys(&directory, "", Some(BlockingQuery { index, wait }))
-                .await?;
+            let blocking = Some(BlockingQuery { index, wait });
+            let listed = keys.keys(&directory, "", blocking).await?;
             index = listed.index;
             // The list always has every key, so skip those that were already printed.
-            let unseen = listed
-                .content
-                .iter()
-                .filter(|key| seen.insert((*key).clone()));
+            let unseen = listed.content.iter().filter(|&it| seen.insert(it.clone()));
             // Sort by reply kind: in key order, an exit code would precede the output.
             let replies = unseen
                 .filter_map(|key| location.parse_reply_key(key))
@@ -233,18 +218,14 @@ impl Options {
                 return Ok(progress);
             }
             for &(node, reply) in &replies {
-                let value = match reply {
-                    // An acknowledgement has no content, which saves a request.
-                    Reply::Ack => None,
-                    _ => {
-                        keys.get(&location.reply_key(node, reply), None)
-                            .await?
-                            .content
-                    }
-                };
-                if reply == Reply::Ack {
+                let value = if reply == Reply::Ack {
                     self.print_verbose(&format!("==> {node}: acknowledged"));
-                }
+                    // An acknowledgement has no content, so there is nothing to fetch.
+                    None
+                } else {
+                    let key = location.reply_key(node, reply);
+                    keys.get(&key, None).await?.content
+                };
                 progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
                 // Heartbeats are sent every `wait`, so allow a running agent twice as long.
                 let is_running = progress.codes.len() < progress.outputs.len();

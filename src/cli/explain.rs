@@ -10,7 +10,7 @@ use herald_client::http::encode;
 use super::connection::ConnectionFlags;
 use super::table::{row, table};
 use super::text::{escape, escape_except_tabs, format_since};
-use super::{Exit, block_on, flags, print, suggestion};
+use super::{block_on, print, suggestion};
 
 /// Explains how a DNS question is answered: which rule matches the name, why each instance is
 /// included or excluded, what is omitted because of limits, and where the TTL comes from.
@@ -26,8 +26,7 @@ pub(super) struct Options {
     question: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("explain", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let path = path(&options.question)?;
     let client = options.connection.client()?;
     let error = "Error explaining";
@@ -42,24 +41,19 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
             let explanation: Value = block_on(client.get(&path))?.context(error)?;
             print(&format!("{explanation:#}\n"));
         }
-        other => return Err(anyhow::anyhow!("-format {other:?} must be text or json").into()),
+        other => bail!("-format {other:?} must be text or json"),
     }
     Ok(())
 }
 
 fn path(question: &[String]) -> Result<String> {
+    let path = |name: &str| format!("/v1/dns/explain?name={}", encode(name));
+    let count = question.len();
     match question {
-        [name] => Ok(format!("/v1/dns/explain?name={}", encode(name))),
-        [name, record_type] => Ok(format!(
-            "/v1/dns/explain?name={}&type={}",
-            encode(name),
-            encode(record_type)
-        )),
+        [name] => Ok(path(name)),
+        [name, record_type] => Ok(format!("{}&type={}", path(name), encode(record_type))),
         [] => bail!("A name is required, for example: herald explain web.service.consul SRV"),
-        [..] => bail!(
-            "Expected a name and an optional type, got {} arguments",
-            question.len()
-        ),
+        [..] => bail!("Expected a name and an optional type, got {count} arguments"),
     }
 }
 
@@ -103,13 +97,8 @@ fn show_instances(instances: &Instances) {
         let check = it.check.as_ref()?;
         // Show only the first line, to keep the table readable.
         let output = check.output.lines().next().unwrap_or_default();
-        Some(row![
-            it.node,
-            it.id,
-            check.id,
-            format_since(check.since.as_deref()),
-            output
-        ])
+        let since = format_since(check.since.as_deref());
+        Some(row![it.node, it.id, check.id, since, output])
     }));
     // The header alone means that no instance has a failing check.
     if rows.len() > 1 {

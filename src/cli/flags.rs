@@ -40,10 +40,8 @@ pub(super) fn matches<T: CommandFactory>(
         return Err(Exit::Help(usage(name, &command)));
     };
     // As in Go, the last occurrence of a flag wins; list flags collect all occurrences.
-    let parsed = command
-        .clone()
-        .args_override_self(true)
-        .try_get_matches_from(normalised);
+    let command = command.args_override_self(true);
+    let parsed = command.try_get_matches_from(normalised);
     parsed.map_err(|error| reject(go_style_error(&error)))
 }
 
@@ -56,11 +54,9 @@ fn normalise(
 ) -> Result<Option<Vec<String>>, String> {
     // clap expects the program's name as the first argument.
     let (mut normalised, mut operands) = (vec![command.get_name().to_owned()], Vec::new());
-    let mut positionals = command.get_positionals();
-    let runs_program = positionals.any(Arg::is_trailing_var_arg_set);
-    let takes_value = command
-        .get_positionals()
-        .any(Arg::is_allow_hyphen_values_set);
+    let positionals = || command.get_positionals();
+    let runs_program = positionals().any(Arg::is_trailing_var_arg_set);
+    let takes_value = positionals().any(Arg::is_allow_hyphen_values_set);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         if argument == "--" {
@@ -131,16 +127,14 @@ fn strip_dashes(argument: &str) -> Option<&str> {
 }
 
 fn find<'a>(command: &'a Command, flag: &str) -> Option<&'a Arg> {
-    command
-        .get_arguments()
-        .find(|argument| argument.get_long() == Some(flag))
+    let mut arguments = command.get_arguments();
+    arguments.find(|argument| argument.get_long() == Some(flag))
 }
 
 /// Returns whether a flag may appear without a value, that is, has `num_args = 0..=1`.
 pub(super) fn is_boolean(argument: &Arg) -> bool {
-    argument
-        .get_num_args()
-        .is_some_and(|range| range.min_values() == 0)
+    let value_count = argument.get_num_args();
+    value_count.is_some_and(|range| range.min_values() == 0)
 }
 
 fn boolean(flag: &str, value: Option<&str>) -> Result<bool, String> {
@@ -184,14 +178,14 @@ fn go_style_error(error: &clap::Error) -> String {
         ErrorKind::MissingRequiredArgument => "a required argument is missing".to_owned(),
         ErrorKind::ArgumentConflict => {
             let argument = text(ContextKind::InvalidArg);
-            let operands = match error.get(ContextKind::PriorArg) {
+            let others = match error.get(ContextKind::PriorArg) {
                 Some(ContextValue::String(other)) => display_name(other),
-                Some(ContextValue::Strings(operands)) if !operands.is_empty() => {
-                    operands.iter().map(|it| display_name(it)).join(", ")
+                Some(ContextValue::Strings(others)) if !others.is_empty() => {
+                    others.iter().map(|it| display_name(it)).join(", ")
                 }
                 _ => "other flags".to_owned(),
             };
-            format!("{} cannot be used with {operands}", display_name(&argument))
+            format!("{} cannot be used with {others}", display_name(&argument))
         }
         _ => error.kind().to_string(),
     }
@@ -219,17 +213,13 @@ fn expected(error: &clap::Error) -> Option<String> {
 
 /// Renders the help text of a command.
 fn usage(name: &str, command: &Command) -> String {
-    let mut text = format!("Usage: herald {name} [options]");
-    for argument in command.get_positionals() {
-        write!(text, " [{}...]", argument.get_id().as_str().to_uppercase())
-            .expect("writing to a string does not fail");
-    }
-    let about = command.get_long_about().or(command.get_about());
-    write!(text, "\n\n{}\n", wrap(about, "  ")).expect("writing to a string does not fail");
-    let mut flags: Vec<&Arg> = command
-        .get_arguments()
-        .filter(|argument| argument.get_long().is_some() && !argument.is_hide_set())
-        .collect();
+    let positionals = command.get_positionals();
+    let mut names = positionals.map(|it| format!(" [{}...]", it.get_id().as_str().to_uppercase()));
+    let names = names.join("");
+    let about = wrap(command.get_long_about().or(command.get_about()), "  ");
+    let mut text = format!("Usage: herald {name} [options]{names}\n\n{about}\n");
+    let is_shown = |argument: &&Arg| argument.get_long().is_some() && !argument.is_hide_set();
+    let mut flags: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
     flags.sort_by_key(|argument| argument.get_long());
     for flag in flags {
         let name = flag.get_long().unwrap_or_default();
@@ -246,9 +236,7 @@ fn usage(name: &str, command: &Command) -> String {
 
 /// Returns help text without the backticks of doc comments.
 pub(super) fn strip_backticks(text: Option<&StyledStr>) -> String {
-    text.map(ToString::to_string)
-        .unwrap_or_default()
-        .replace('`', "")
+    text.map_or_else(String::new, |text| text.to_string().replace('`', ""))
 }
 
 /// Wraps text to the help width and prefixes each line with `margin`.

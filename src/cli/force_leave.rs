@@ -1,12 +1,12 @@
 //! `herald force-leave`: marks a failed member as left.
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use herald_client::http::encode;
 
+use super::block_on;
 use super::connection::{ConnectionFlags, with_query};
-use super::{Exit, block_on, flags};
 
 /// Marks a failed cluster member as left, so that the others stop waiting for it. A member that is
 /// still alive rejoins by itself.
@@ -25,19 +25,16 @@ pub(super) struct Options {
     node: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("force-leave", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let [node] = options.node.as_slice() else {
-        return Err(anyhow!("A single node name must be specified to force leave.").into());
+        bail!("A single node name must be specified to force leave.");
     };
     let client = options.connection.client()?;
     let switches = [("prune=1", options.prune), ("wan=1", options.wan)];
     let enabled = switches.iter().filter(|(_, is_set)| *is_set);
     let parameters: Vec<_> = enabled.map(|(text, _)| (*text).to_owned()).collect();
-    let path = with_query(
-        &format!("/v1/agent/force-leave/{}", encode(node)),
-        &parameters,
-    );
+    let path = format!("/v1/agent/force-leave/{}", encode(node));
+    let path = with_query(&path, &parameters);
     block_on(client.put(&path, &Value::Null))?.context("Error force leaving")?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ use herald_types::duration::{self, SignedDuration};
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::table::{row, table};
 use super::text::{Format, truncate_to_seconds};
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Lists recent status, registration, membership and leadership changes, oldest first. The servers
 /// retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so the command
@@ -60,16 +60,13 @@ struct Change {
     output: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("history", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let (client, error) = (options.connection.client()?, "Error reading the history");
     let path = options.path();
     let (headers, response) =
-        block_on(client.read::<Value>(Method::GET, &path, ""))?.context(error)?;
-    if headers
-        .get("x-consul-knownleader")
-        .is_some_and(|it| it == "false")
-    {
+        block_on(client.send_and_decode::<Value>(Method::GET, &path, ""))?.context(error)?;
+    let known_leader = headers.get("x-consul-knownleader");
+    if known_leader.is_some_and(|it| it == "false") {
         eprintln!("The server has no leader: changes since it lost the leader are missing.");
     }
     if let Format::Json = options.format {
@@ -81,25 +78,17 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     // The API returns the newest first, but a terminal is read from the bottom.
     rows.extend(changes.iter().rev().map(|it| {
         let output = it.output.lines().next().unwrap_or_default();
-        row![
-            truncate_to_seconds(&it.time),
-            it.service,
-            it.text,
-            it.from,
-            it.to,
-            output
-        ]
+        let time = truncate_to_seconds(&it.time);
+        row![time, it.service, it.text, it.from, it.to, output]
     }));
     print(&table(&rows));
+    let limit = options.limit.get();
     if changes.is_empty() {
         eprintln!(
             "No matching changes. During an upgrade, the history starts once the last server is upgraded."
         );
-    } else if changes.len() == options.limit.get() {
-        eprintln!(
-            "Showing the newest {}; raise -limit to see more.",
-            options.limit
-        );
+    } else if changes.len() == limit {
+        eprintln!("Showing the newest {limit}; raise -limit to see more.");
     }
     Ok(())
 }
@@ -108,11 +97,8 @@ impl Options {
     fn path(&self) -> String {
         // Clamp to 1, because a timestamp of 0 means no filter.
         let time = |age| {
-            clock::since_epoch()
-                .saturating_sub(age)
-                .as_millis()
-                .max(1)
-                .to_string()
+            let time = clock::since_epoch().saturating_sub(age);
+            time.as_millis().max(1).to_string()
         };
         let parameters = [
             parameter("service", self.service.as_slice()),

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
 use super::connection::ConnectionFlags;
 use super::text::escape;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Shows an agent's statistics by group. Exits with an error if the agent is a server on which Raft
 /// has stopped; such a server must be restarted. The container image uses this command as its
@@ -24,8 +24,7 @@ struct AgentSelf {
     stats: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("info", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     let agent: AgentSelf =
         block_on(client.get("/v1/agent/self"))?.context("Error querying agent")?;
@@ -39,9 +38,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     }
     // Fail only after printing, since the statistics help with the diagnosis.
     if has_stopped {
-        return Err(
-            anyhow!("Raft has stopped on this server: read its log, then restart it").into(),
-        );
+        bail!("Raft has stopped on this server: read its log, then restart it");
     }
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! `herald join`: makes an agent join a cluster.
 
-use anyhow::anyhow;
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 use herald_client::http::encode;
 
 use super::connection::ConnectionFlags;
 use super::text::escape_lines;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Makes an agent join the cluster of the agents at the given addresses.
 #[derive(Debug, clap::Parser)]
@@ -22,11 +22,10 @@ pub(super) struct Options {
     addresses: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("join", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     if options.addresses.is_empty() {
-        return Err(anyhow!("At least one address to join must be specified.").into());
+        bail!("At least one address to join must be specified.");
     }
     let mut reached = 0_usize;
     for address in &options.addresses {
@@ -41,9 +40,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
             }
         }
     }
-    if reached == 0 {
-        return Err(anyhow!("Failed to join any nodes.").into());
-    }
+    ensure!(reached > 0, "Failed to join any nodes.");
     print(&format!(
         "Successfully joined cluster by contacting {reached} nodes.\n"
     ));

@@ -1,11 +1,11 @@
 //! `herald keygen`: generates a gossip encryption key.
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use data_encoding::BASE64;
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use super::{Exit, flags, print};
+use super::print;
 
 /// Key length: the longest that the gossip protocol accepts (AES-256).
 const KEY_BYTES: usize = 32;
@@ -14,12 +14,10 @@ const KEY_BYTES: usize = 32;
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {}
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let Options {} = flags::parse("keygen", arguments)?;
+pub(super) fn run(_: &Options) -> Result<()> {
     let mut key = [0; KEY_BYTES];
-    SysRng
-        .try_fill_bytes(&mut key)
-        .context("Error reading random data")?;
+    let filled = SysRng.try_fill_bytes(&mut key);
+    filled.context("Error reading random data")?;
     print(&format!("{}\n", BASE64.encode(&key)));
     Ok(())
 }

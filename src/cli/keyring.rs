@@ -10,7 +10,7 @@ use herald_client::http::Method;
 
 use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 use crate::config::resolve_key_argument;
 
 const PATH: &str = "/v1/operator/keyring";
@@ -76,8 +76,7 @@ struct Pool {
     error: Option<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("keyring", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let action = options.action()?;
     let path = options.path(action)?;
     let client = options.connection.client()?;
@@ -99,7 +98,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     // Resolve `@file` before printing progress, so that an unreadable file is the only output.
     let key = resolve_key_argument(key).map_err(anyhow::Error::msg)?;
     print(&format!("==> {verb} gossip encryption key...\n"));
-    block_on(client.write(method, &path, &json!({"Key": key})))?.context("error")?;
+    block_on(client.send_json(method, &path, &json!({"Key": key})))?.context("error")?;
     Ok(())
 }
 
@@ -134,12 +133,11 @@ impl Options {
                 "Error parsing relay factor: Relay factor must be in range: [0, {MAX_RELAY_FACTOR}]"
             ),
         }
-        match (self.local_only, action) {
-            (true, Action::List | Action::ListPrimary) => {
-                parameters.push("local-only=true".to_owned());
+        if self.local_only {
+            if !matches!(action, Action::List | Action::ListPrimary) {
+                bail!("-local-only may only be provided with -list or -list-primary");
             }
-            (true, _) => bail!("-local-only may only be provided with -list or -list-primary"),
-            (false, _) => {}
+            parameters.push("local-only=true".to_owned());
         }
         Ok(with_query(PATH, &parameters))
     }
@@ -171,7 +169,7 @@ mod tests {
 
     fn options(line: &str) -> Options {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        flags::parse("keyring", &arguments).unwrap()
+        crate::cli::flags::parse("keyring", &arguments).unwrap()
     }
 
     #[test]

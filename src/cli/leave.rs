@@ -1,10 +1,10 @@
 //! `herald leave`: makes an agent leave its cluster and stop.
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::connection::ConnectionFlags;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Makes an agent leave its cluster gracefully and stop, so that it is not marked as failed.
 #[derive(Debug, clap::Parser)]
@@ -13,8 +13,7 @@ pub(super) struct Options {
     connection: ConnectionFlags,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("leave", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     block_on(client.put("/v1/agent/leave", &Value::Null))?.context("Error leaving")?;
     print("Graceful leave complete\n");

@@ -11,7 +11,7 @@ use herald_types::{NODE_MAINTENANCE, maintained_service};
 
 use super::connection::ConnectionFlags;
 use super::text::escape;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Enables or disables maintenance mode for an agent's node or one of its services. DNS and health
 /// queries exclude whatever is in maintenance. Without -enable or -disable, shows what is in
@@ -45,16 +45,14 @@ struct Check {
     service_id: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("maint", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     options.validate()?;
     let client = options.connection.client()?;
     if options.enable || options.disable {
-        options.set_maintenance(&client)?;
+        options.set_maintenance(&client)
     } else {
-        show(&client)?;
+        show(&client)
     }
-    Ok(())
 }
 
 impl Options {

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, Result, bail};
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, italic, roman};
 
 use super::tree::tree;
-use super::{Exit, VERSION, flags, print};
+use super::{VERSION, print};
 
 /// `clap_mangen` writes this definition of the apostrophe before each section; once is
 /// enough.
@@ -21,10 +21,9 @@ pub(super) struct Options {
     directory: Vec<PathBuf>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("man", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let [directory] = options.directory.as_slice() else {
-        return Err(anyhow::anyhow!("man needs one directory to write to").into());
+        bail!("man needs one directory to write to");
     };
     std::fs::create_dir_all(directory)
         .with_context(|| format!("cannot create the directory {}", directory.display()))?;
@@ -32,28 +31,26 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     // Building gives each subcommand its full name, which the page's file name needs.
     root.build();
     let written = write(&root, directory)?;
-    print(&format!(
-        "Wrote {written} pages to {}\n",
-        directory.display()
-    ));
+    let directory = directory.display();
+    print(&format!("Wrote {written} pages to {directory}\n"));
     Ok(())
 }
 
 /// Writes the pages of a command and its subcommands, and returns how many it wrote.
-fn write(command: &clap::Command, directory: &Path) -> anyhow::Result<usize> {
+fn write(command: &clap::Command, directory: &Path) -> Result<usize> {
     let page = Man::new(command.clone()).source(format!("herald {VERSION}"));
     let path = directory.join(page.get_filename());
     std::fs::write(&path, render(command, &page)?)
         .with_context(|| format!("cannot write {}", path.display()))?;
-    command
-        .get_subcommands()
-        .try_fold(1, |written, subcommand| {
-            Ok(written + write(subcommand, directory)?)
-        })
+    let mut written = 1;
+    for subcommand in command.get_subcommands() {
+        written += write(subcommand, directory)?;
+    }
+    Ok(written)
 }
 
 /// Renders one page, rewriting the library's two-dash flags to one dash.
-fn render(command: &clap::Command, page: &Man) -> anyhow::Result<String> {
+fn render(command: &clap::Command, page: &Man) -> Result<String> {
     let mut text = Vec::new();
     page.render_title(&mut text)?;
     page.render_name_section(&mut text)?;
@@ -72,8 +69,7 @@ fn synopsis(command: &clap::Command) -> Roff {
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let mut line = vec![bold(name), roman(" ")];
     if command.has_subcommands() {
-        line.push(italic("command"));
-        line.push(roman(" "));
+        line.extend([italic("command"), roman(" ")]);
     }
     line.push(roman("[options]"));
     for argument in command.get_positionals() {

@@ -11,7 +11,7 @@ use herald_client::http::encode;
 use super::connection::ConnectionFlags;
 use super::table::{row, table};
 use super::text::format_pairs;
-use super::{Exit, block_on, flags, print};
+use super::{Exit, block_on, print};
 
 /// Lists the members of the cluster, as seen by an agent.
 #[derive(Debug, clap::Parser)]
@@ -46,8 +46,7 @@ pub(super) struct Member {
     protocol_cur: u8,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("members", arguments)?;
+pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let status_pattern =
         herald_types::Pattern::new(&options.status).context("Failed to compile status regexp")?;
     let client = options.connection.client()?;
@@ -116,11 +115,10 @@ impl Member {
     /// Replaces the segment tag with its display name: `<all>` for servers, and `<default>` for the
     /// unnamed segment.
     fn label_segment(&mut self) {
-        let is_server = self.tag("role") == "consul";
-        let name = match (is_server, self.tag("segment")) {
-            (true, _) => "<all>",
-            (false, "") => "<default>",
-            (false, _) => return,
+        let name = match (self.tag("role"), self.tag("segment")) {
+            ("consul", _) => "<all>",
+            (_, "") => "<default>",
+            _ => return,
         };
         self.tags.insert("segment".to_owned(), name.to_owned());
     }

@@ -50,7 +50,6 @@ mod watch;
 use std::io::Write as _;
 
 use anyhow::anyhow;
-use clap::CommandFactory as _;
 
 use crate::config::closest_match;
 
@@ -78,7 +77,8 @@ struct Command {
     name: &'static str,
     about: &'static str,
     definition: Definition,
-    run: fn(&[String]) -> Result<(), Exit>,
+    /// Runs the command, given its full name, such as `catalog nodes`, and its arguments.
+    run: fn(&str, &[String]) -> Result<(), Exit>,
 }
 
 /// What follows a command's name.
@@ -89,23 +89,46 @@ enum Definition {
     Below(&'static [Command]),
 }
 
-/// Builds a table of [`Command`]s. Each entry is `"name" => run(Options): "about"`, or
-/// `"name" => run[COMMANDS]: "about"` for a command with subcommands.
+/// Builds a table of [`Command`]s. Each entry has one of three forms:
+///
+/// - `"name" => run(Options): "about"` parses the arguments and passes the options to `run`.
+/// - `"name" => {run, Options}: "about"` passes the arguments to `run` unparsed.
+/// - `"name" => [COMMANDS, "heading of the help"]: "about"` has subcommands.
 macro_rules! commands {
-    ($($name:literal => $($run:ident)::+ $(($options:ty))? $([$below:path])?: $about:literal,)*) => {
-        [$(Command {
+    ($(
+        $name:literal =>
+            $($($run:ident)::+($options:ty))?
+            $({$run_unparsed:path, $unparsed:ty})?
+            $([$below:path, $heading:literal])?: $about:literal,
+    )*) => {{
+        use $crate::cli;
+        [$(cli::Command {
             name: $name,
             about: $about,
-            definition: $(Definition::Flags(<$options>::command))? $(Definition::Below(&$below))?,
-            run: $($run)::+,
+            $(
+                definition: cli::Definition::Flags(<$options as clap::CommandFactory>::command),
+                run: |name, arguments| {
+                    let options: $options = cli::flags::parse(name, arguments)?;
+                    $($run)::+(&options).map_err(cli::Exit::from)
+                },
+            )?
+            $(
+                definition: cli::Definition::Flags(<$unparsed as clap::CommandFactory>::command),
+                run: |_, arguments| $run_unparsed(arguments),
+            )?
+            $(
+                definition: cli::Definition::Below(&$below),
+                run: |name, arguments| cli::dispatch_subcommand(name, $heading, &$below, arguments),
+            )?
         }),*]
-    };
+    }};
 }
 use commands;
 
 const COMMANDS: [Command; 30] = commands! {
-    "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
-    "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
+    "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
+    "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog."]:
+        "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
     "container" => container::run(container::Options): "Runs a command as the first process of a container",
     "demo" => demo::run(demo::Options): "Starts an agent, registers services and queries them over DNS",
@@ -121,21 +144,22 @@ const COMMANDS: [Command; 30] = commands! {
     "join" => join::run(join::Options): "Makes an agent join a cluster",
     "keygen" => keygen::run(keygen::Options): "Generates a gossip encryption key",
     "keyring" => keyring::run(keyring::Options): "Manages gossip encryption keys",
-    "kv" => kv::run[kv::COMMANDS]: "Reads, writes and deletes keys",
+    "kv" => [kv::COMMANDS, "Reads, writes and deletes keys."]: "Reads, writes and deletes keys",
     "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
     "lock" => lock::run(lock::Options): "Runs a program while holding a lock",
     "maint" => maint::run(maint::Options): "Controls maintenance mode of a node or service",
     "man" => man::run(man::Options): "Writes manual pages",
     "members" => members::run(members::Options): "Lists the members of the cluster",
     "monitor" => monitor::run(monitor::Options): "Streams an agent's log",
-    "operator" => operator::run[operator::COMMANDS]: "Manages the cluster's servers",
+    "operator" => [operator::COMMANDS, "Cluster administration tools."]:
+        "Manages the cluster's servers",
     "reload" => reload::run(reload::Options): "Reloads an agent's configuration",
     "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
-    "services" => services::run[services::COMMANDS]:
+    "services" => [services::COMMANDS, "Registers, drains and deregisters services with an agent."]:
         "Registers and deregisters services with an agent",
     "status" => status::run(status::Options): "Shows what is down, why, and since when",
     "validate" => validate::run(validate::Options): "Validates configuration files",
-    "version" => version::run(version::Options): "Prints the version",
+    "version" => {version::run, version::Options}: "Prints the version",
     "watch" => watch::run(watch::Options):
         "Shows keys, services or events, or runs a program at each change",
 };
@@ -201,7 +225,7 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
         eprintln!("{}", unknown_command("herald", &COMMANDS, first));
         return Err(Exit::Code(127));
     };
-    (command.run)(rest)
+    (command.run)(first, rest)
 }
 
 /// Builds the one-line error for an unknown subcommand of `program`.
@@ -225,22 +249,18 @@ fn dispatch_subcommand(
         let about = format!("Usage: herald {name} <subcommand> [options]\n\n  {about}\n\n");
         about + "Subcommands:\n\n" + &list(commands)
     };
-    let first = arguments.first().map(String::as_str).unwrap_or_default();
-    if matches!(first, "-h" | "--h" | "-help" | "--help") {
+    // Without a subcommand the help is an error, so it goes to standard error.
+    let Some((first, rest)) = arguments.split_first() else {
+        eprint!("{}", help());
+        return Err(Exit::Code(1));
+    };
+    if matches!(first.as_str(), "-h" | "--h" | "-help" | "--help") {
         return Err(Exit::Help(help()));
     }
-    let known = commands.iter().find(|command| command.name == first);
-    match (known, arguments.split_first()) {
-        (Some(command), Some((_, rest))) => (command.run)(rest),
-        (None, Some(_)) => {
-            Err(anyhow!(unknown_command(&format!("herald {name}"), commands, first)).into())
-        }
-        // Without a subcommand the help is an error, so it goes to standard error.
-        (_, None) => {
-            eprint!("{}", help());
-            Err(Exit::Code(1))
-        }
-    }
+    let Some(command) = commands.iter().find(|command| command.name == first) else {
+        return Err(anyhow!(unknown_command(&format!("herald {name}"), commands, first)).into());
+    };
+    (command.run)(&format!("{name} {first}"), rest)
 }
 
 fn overview() -> String {

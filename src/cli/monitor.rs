@@ -7,10 +7,10 @@ use anyhow::{Context, Result, bail};
 
 use herald_client::http::{HttpClient, encode};
 
+use super::block_on;
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
 use super::text::StreamEscaper;
-use super::{Exit, block_on, flags};
 
 /// Streams an agent's log until interrupted.
 #[derive(Debug, clap::Parser)]
@@ -26,14 +26,12 @@ pub(super) struct Options {
     log_level: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("monitor", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     let json = if options.log_json { "&logjson" } else { "" };
     let level = encode(&options.log_level.to_lowercase());
     let path = format!("/v1/agent/monitor?loglevel={level}{json}");
-    block_on(stream_log(&client, &path, options.log_json))??;
-    Ok(())
+    block_on(stream_log(&client, &path, options.log_json))?
 }
 
 /// Prints the log until interrupted or until standard output is closed.

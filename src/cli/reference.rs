@@ -41,12 +41,16 @@ fn cli_reference_is_current() {
     parts.extend(common.map(|(name, rows)| (name, table(["flag", "meaning"], rows))));
     let page = assert_sections("cli.md", &parts);
 
-    // Variables without a flag are described by hand, so the page could miss one.
-    let reads = Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
+    // Environment variables that have no flag are documented by hand. Check that the page mentions
+    // every variable that the source code reads.
+    let variable_lookup =
+        Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
     let code = [sources("src/cli"), sources("src/cli/agent")]
         .concat()
         .concat();
-    let names = reads.captures_iter(&code).map(|it| it.extract::<1>().1[0]);
+    let names = variable_lookup
+        .captures_iter(&code)
+        .map(|it| it.extract::<1>().1[0]);
     for name in names.chain([ADDRESS_FILE]) {
         assert!(
             page.contains(&format!("_{name}`")),
@@ -55,8 +59,9 @@ fn cli_reference_is_current() {
     }
 }
 
+/// Lists the commands that have no subcommands, at any depth. Each name is prefixed with `parent`.
 fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
-    let below = commands.iter().flat_map(|command| {
+    let nested = commands.iter().flat_map(|command| {
         let name = format!("{parent} {}", command.name);
         match command.definition {
             Definition::Below(commands) => leaves(&name, commands),
@@ -67,14 +72,17 @@ fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
             }],
         }
     });
-    below.collect()
+    nested.collect()
 }
 
-/// Lists a group of shared flags that the page documents only once.
+/// Returns `name` with the table rows of the flags in `T`. Several commands share these flags, so
+/// the page documents them only once.
 fn common<T: Args>(name: &'static str) -> (&'static str, Vec<Row>) {
     (name, rows(&T::augment_args(clap::Command::new(name))))
 }
 
+/// Renders the section of one command. `common` holds the name and rows of each group of shared
+/// flags.
 fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
     let (name, command) = (&leaf.name, &leaf.definition);
     let about = command.get_long_about().or(command.get_about());
@@ -104,6 +112,7 @@ fn rows(command: &clap::Command) -> Vec<Row> {
     sorted.map(|it| [usage(it), sentence(&help(it))]).collect()
 }
 
+/// Formats an argument as the user types it, such as `-flag <value>`.
 fn usage(argument: &Arg) -> String {
     let named = argument.get_value_names().and_then(<[_]>::first);
     let value = named.map_or(argument.get_id().as_str(), |name| name.as_str());

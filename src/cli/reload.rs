@@ -1,10 +1,10 @@
 //! `herald reload`: reloads an agent's configuration.
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::connection::ConnectionFlags;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Reloads an agent's configuration: services, checks, metadata, DNS settings, limits and log
 /// level.
@@ -14,8 +14,7 @@ pub(super) struct Options {
     connection: ConnectionFlags,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("reload", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     block_on(client.put("/v1/agent/reload", &Value::Null))?.context("Error reloading")?;
     print("Configuration reload triggered\n");

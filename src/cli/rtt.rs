@@ -1,6 +1,6 @@
 //! `herald rtt`: estimates the round-trip time between two nodes.
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
 use herald_client::http::HttpClient;
@@ -8,7 +8,7 @@ use herald_types::Coordinate;
 
 use super::connection::ConnectionFlags;
 use super::text::escape;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, print};
 
 /// Estimates the round-trip time between two nodes from their network coordinates, without
 /// contacting either. The second node defaults to the agent's own.
@@ -44,7 +44,7 @@ struct RawCoordinate {
 struct Area {
     datacenter: String,
     #[serde(rename = "AreaID")]
-    scope: String,
+    id: String,
     coordinates: Option<Vec<Entry>>,
 }
 
@@ -61,16 +61,14 @@ struct Config {
     datacenter: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("rtt", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let (first, second) = match options.nodes.as_slice() {
         [first] => (first, None),
         [first, second] => (first, Some(second)),
-        _ => return Err(anyhow!("One or two node names must be specified").into()),
+        _ => bail!("One or two node names must be specified"),
     };
     if options.wan && !options.nodes.iter().all(|node| node.contains('.')) {
-        let text = "Node names must be specified as <node name>.<datacenter> with -wan";
-        return Err(anyhow!(text).into());
+        bail!("Node names must be specified as <node name>.<datacenter> with -wan");
     }
     let client = options.connection.client()?;
     let second = match second {
@@ -105,7 +103,7 @@ fn local_node_name(client: &HttpClient, wan: bool) -> Result<String> {
 fn wan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
     let areas: Vec<Area> = block_on(client.get("/v1/coordinate/datacenters"))??;
     // Consul Enterprise has other network areas, whose coordinates are not comparable.
-    let areas = areas.into_iter().filter(|area| area.scope == "wan");
+    let areas = areas.into_iter().filter(|area| area.id == "wan");
     let entries = areas.flat_map(|area| {
         let entries = area.coordinates.unwrap_or_default().into_iter();
         entries.map(move |entry| Entry {
@@ -117,10 +115,8 @@ fn wan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
 }
 
 fn find(coordinates: &[Entry], node: &str) -> Result<Coordinate> {
-    let entry = coordinates
-        .iter()
-        .find(|entry| entry.node.eq_ignore_ascii_case(node));
-    let Some(Entry { coord, .. }) = entry else {
+    let is_node = |entry: &&Entry| entry.node.eq_ignore_ascii_case(node);
+    let Some(Entry { coord, .. }) = coordinates.iter().find(is_node) else {
         bail!("Could not find a coordinate for node {node:?}");
     };
     Coordinate::new(&coord.vec, coord.error, coord.adjustment, coord.height)

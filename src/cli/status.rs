@@ -14,7 +14,7 @@ use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
 use super::table::{row, table};
 use super::text::{Format, escape, format_since, truncate_to_seconds};
-use super::{Exit, block_on, flags, print};
+use super::{Exit, block_on, print};
 
 /// Blocking query wait time for `-watch`. It is short because voter changes do not wake the query.
 const WATCH_WAIT: &str = "3s";
@@ -99,8 +99,7 @@ struct Service {
     output: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("status", arguments)?;
+pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
     if options.watch {
         return Ok(block_on(watch(&client, options.format))??);
@@ -119,7 +118,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 /// Fetches the overview and its index. Any server can answer this read, so it needs no leader.
 async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
     let path = format!("/v1/internal/ui/overview?stale&wait={WATCH_WAIT}&index={index}");
-    let (headers, response) = client.read(Method::GET, &path, "").await?;
+    let (headers, response) = client.send_and_decode(Method::GET, &path, "").await?;
     let index = headers.get("x-consul-index");
     let index = index.and_then(|it| it.to_str().ok()?.parse().ok());
     Ok((index.unwrap_or_default(), response))
@@ -129,9 +128,8 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
     let watch_loop = async {
         // The first read is not retried: its failure most likely means the command is wrong.
-        let mut response = Ok(fetch_overview(client, 0)
-            .await
-            .context("Error reading the status")?);
+        let first = fetch_overview(client, 0).await;
+        let mut response = Ok(first.context("Error reading the status")?);
         let mut last = String::new();
         loop {
             let (index, text) = match response {
@@ -144,7 +142,8 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
             if text != last {
                 // JSON needs no separator, since programs read one value after another.
                 if format == Format::Text {
-                    print(&format!("--- {}\n", truncate_to_seconds(&now())));
+                    let now = clock::Utc::new(clock::since_epoch()).to_string();
+                    print(&format!("--- {}\n", truncate_to_seconds(&now)));
                 }
                 print(&text);
                 last = text;
@@ -157,10 +156,6 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         failure = watch_loop => failure,
         () = interruption.wait() => Ok(()),
     }
-}
-
-fn now() -> String {
-    clock::Utc::new(clock::since_epoch()).to_string()
 }
 
 fn describe_error(error: &RequestError, format: Format) -> String {
@@ -178,13 +173,10 @@ fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
         Format::Text if overview.servers.is_empty() => {
             escape(&overview.headline).to_string() + "\n"
         }
-        Format::Text => [
-            overview.summary(),
-            overview.causes(),
-            overview.services(),
-            overview.failovers(),
-        ]
-        .concat(),
+        Format::Text => {
+            let tables = [overview.causes(), overview.services(), overview.failovers()];
+            overview.summary() + &tables.concat()
+        }
         Format::Json => format!("{response:#}\n"),
     };
     Ok((overview, text))
@@ -192,13 +184,7 @@ fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
 
 impl Overview {
     fn summary(&self) -> String {
-        let HealthCounts {
-            all,
-            down,
-            degraded,
-            ..
-        } = self.services;
-        let (instances, nodes) = (&self.instances, &self.nodes);
+        let (services, instances, nodes) = (&self.services, &self.instances, &self.nodes);
         // Without a leader, health in the catalog is frozen. Node liveness still comes from gossip.
         let (instances, age) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
@@ -207,31 +193,19 @@ impl Overview {
         } else {
             (format!("{} of {} up", instances.up, instances.all), "")
         };
+        let (down, degraded, all) = (services.down, services.degraded, services.all);
+        let services = format!("{down} down, {degraded} degraded, {all} total{age}");
+        let nodes_up = nodes.all.saturating_sub(nodes.down);
         let mut rows = vec![
             row!["Servers:", self.quorum()],
-            row![
-                "Services:",
-                format!("{down} down, {degraded} degraded, {all} total{age}")
-            ],
+            row!["Services:", services],
             row!["Instances:", instances],
-            row![
-                "Nodes:",
-                format!(
-                    "{} of {} up",
-                    nodes.all.saturating_sub(nodes.down),
-                    nodes.all
-                )
-            ],
+            row!["Nodes:", format!("{nodes_up} of {} up", nodes.all)],
         ];
         if self.leader.is_empty() {
-            rows.push(row![
-                "Works:",
-                "DNS and stale reads, with the state shown here"
-            ]);
-            rows.push(row![
-                "Fails:",
-                "writes and other reads: catalog, keys, sessions, locks"
-            ]);
+            let works = "DNS and stale reads, with the state shown here";
+            let fails = "writes and other reads: catalog, keys, sessions, locks";
+            rows.extend([row!["Works:", works], row!["Fails:", fails]]);
         }
         format!("{}\n\n{}", escape(&self.headline), table(&rows))
     }
@@ -244,10 +218,8 @@ impl Overview {
             "" => "no leader".to_owned(),
             leader => format!("leader is {leader}"),
         };
-        let text = format!(
-            "{} of {all} alive, quorum is {needed}, {leader}",
-            all - not_alive.len()
-        );
+        let alive = all - not_alive.len();
+        let text = format!("{alive} of {all} alive, quorum is {needed}, {leader}");
         if not_alive.is_empty() {
             return text;
         }
@@ -260,31 +232,19 @@ impl Overview {
             if cause.more > 0 {
                 names = format!("{names} and {} more", cause.more);
             }
-            row![
-                cause.text,
-                cause.instances,
-                format_since(cause.since.as_deref()),
-                names
-            ]
+            let since = format_since(cause.since.as_deref());
+            row![cause.text, cause.instances, since, names]
         });
-        section(
-            row!["Cause", "Instances", "Since", "Services"],
-            rows,
-            self.cause_count,
-        )
+        let head = row!["Cause", "Instances", "Since", "Services"];
+        section(head, rows, self.cause_count)
     }
 
     fn services(&self) -> String {
         let rows = self.troubled.iter().map(|it| {
             let state = if it.up == 0 { "down" } else { "degraded" };
             let up = format!("{} of {}", it.up, it.all);
-            row![
-                it.name,
-                state,
-                up,
-                format_since(it.since.as_deref()),
-                it.output
-            ]
+            let since = format_since(it.since.as_deref());
+            row![it.name, state, up, since, it.output]
         });
         let all = self.services.down.saturating_add(self.services.degraded);
         section(row!["Service", "State", "Up", "Since", "Why"], rows, all)
@@ -292,17 +252,11 @@ impl Overview {
 
     fn failovers(&self) -> String {
         let rows = self.failing_over.iter().map(|it| {
-            row![
-                it.name,
-                it.answered_by.as_deref().unwrap_or("none"),
-                it.datacenters
-            ]
+            let answered_by = it.answered_by.as_deref().unwrap_or("none");
+            row![it.name, answered_by, it.datacenters]
         });
-        section(
-            row!["Failing over", "Answered by", "Datacenters"],
-            rows,
-            self.failing_over.len(),
-        )
+        let head = row!["Failing over", "Answered by", "Datacenters"];
+        section(head, rows, self.failing_over.len())
     }
 }
 

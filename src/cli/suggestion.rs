@@ -39,15 +39,11 @@ impl KnownNames {
         let services: Map<String, Value> = client.get("/v1/catalog/services?stale=").await?;
         let nodes: Vec<Value> = client.get("/v1/catalog/nodes?stale=").await?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_ascii_lowercase();
+        let domain = text(&agent["DebugConfig"]["DNSDomain"]);
         Ok(Self {
-            domain: text(&agent["DebugConfig"]["DNSDomain"])
-                .trim_end_matches('.')
-                .to_owned(),
+            domain: domain.trim_end_matches('.').to_owned(),
             datacenter: text(&agent["Config"]["Datacenter"]),
-            services: services
-                .keys()
-                .map(|name| name.to_ascii_lowercase())
-                .collect(),
+            services: services.keys().map(|it| it.to_ascii_lowercase()).collect(),
             nodes: nodes.iter().map(|node| text(&node["Node"])).collect(),
         })
     }
@@ -116,11 +112,8 @@ impl KnownNames {
             return Some(format!("_{}.{tag}", closest(service, &self.services)?));
         }
         let (service, tags) = labels.split_last()?;
-        Some(
-            [tags, &[closest(service, &self.services)?]]
-                .concat()
-                .join("."),
-        )
+        let service = closest(service, &self.services)?;
+        Some([tags, &[service]].concat().join("."))
     }
 }
 

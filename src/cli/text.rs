@@ -19,7 +19,7 @@ pub(super) enum Format {
 /// Drops the fractional seconds from an RFC 3339 time in UTC.
 pub(super) fn truncate_to_seconds(time: &str) -> String {
     match time.split_once('.') {
-        Some((buffer, _)) => format!("{buffer}Z"),
+        Some((whole_seconds, _)) => format!("{whole_seconds}Z"),
         None => time.to_owned(),
     }
 }

@@ -30,11 +30,10 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
 
 /// Builds a command with its flags as users type them: sorted, and booleans without a value.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
+    let long_about = strip_backticks(command.get_long_about().or(command.get_about()));
     let named = clap::Command::new(name)
         .about(about)
-        .long_about(strip_backticks(
-            command.get_long_about().or(command.get_about()),
-        ))
+        .long_about(long_about)
         .disable_help_flag(true)
         .arg(help());
     let mut arguments: Vec<&Arg> = command.get_arguments().collect();

@@ -1,8 +1,8 @@
 //! `herald validate`: validates configuration files without starting anything.
 
-use anyhow::Context;
+use anyhow::{Context, Result, bail};
 
-use super::{Exit, flags, print};
+use super::print;
 use crate::config::{Config, Flags, Format};
 
 /// Checks that an agent would start from these configuration files and directories. Files that
@@ -21,13 +21,12 @@ pub(super) struct Options {
     files: Vec<std::path::PathBuf>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("validate", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     if options.files.is_empty() {
-        return Err(anyhow::anyhow!("Must specify at least one config file or directory").into());
+        bail!("Must specify at least one config file or directory");
     }
     let flags = Flags {
-        files: options.files,
+        files: options.files.clone(),
         format: options.config_format,
         ..Flags::default()
     };

@@ -14,7 +14,7 @@ use herald_health::subprocess::{
 
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape;
-use super::{Exit, block_on, flags, print};
+use super::{block_on, flags, print};
 use crate::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
@@ -64,8 +64,7 @@ pub(super) struct Options {
     program: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("watch", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     let subject = options.subject()?;
     let client = options.connection.client()?;
     if options.program.is_empty() {
@@ -73,19 +72,14 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         print(&format!("{shown}\n"));
         return Ok(());
     }
-    let program = Program {
-        words: options.program,
-        shell: options.shell,
-    };
-    block_on(run_on_changes(Watcher::new(client, subject), &program))??;
-    Ok(())
+    block_on(run_on_changes(Watcher::new(client, subject), options))?
 }
 
 impl Options {
     fn subject(&self) -> Result<Subject> {
         let parse_flag = |text: &str| {
-            let parse_flag = flags::parse_bool(text);
-            parse_flag.with_context(|| format!("-passingonly={text}: expected true or false"))
+            flags::parse_bool(text)
+                .with_context(|| format!("-passingonly={text}: expected true or false"))
         };
         let selection = WatchOptions {
             kind: self.kind.clone(),
@@ -103,9 +97,9 @@ impl Options {
     }
 }
 
-/// Runs `program` with the current view and on every change, until it fails or the watch is
-/// interrupted.
-async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
+/// Runs the program with the current data and again on every change, until the program fails or
+/// the watch is interrupted.
+async fn run_on_changes(mut view: Watcher, options: &Options) -> Result<()> {
     let mut signals = Signals::listen()?;
     // The first read is not retried: its failure most likely means the command is wrong.
     let mut change = tokio::select! {
@@ -113,14 +107,11 @@ async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
         () = signals.interrupted() => None,
     };
     let report_error = |error: &ReadError, delay: Duration| {
-        let error = error.to_string();
-        eprintln!(
-            "Error querying agent: {}; retrying in {delay:?}",
-            escape(&error)
-        );
+        let error = escape(&error.to_string()).into_owned();
+        eprintln!("Error querying agent: {error}; retrying in {delay:?}");
     };
     while let Some(input) = change
-        && program.run(&input, &mut signals).await?
+        && options.run_program(&input, &mut signals).await?
     {
         change = tokio::select! {
             next = view.next_change(report_error) => Some(next),
@@ -130,30 +121,22 @@ async fn run_on_changes(mut view: Watcher, program: &Program) -> Result<()> {
     Ok(())
 }
 
-/// The program to run, as typed.
-struct Program {
-    words: Vec<String>,
-    shell: bool,
-}
-
-impl Program {
+impl Options {
     /// Runs the program to completion with `change` on its standard input. Returns `false` if the
     /// watch was interrupted, which terminates the program.
-    async fn run(&self, change: &WatchUpdate, signals: &mut Signals) -> Result<bool> {
-        let (line, index) = (self.words.join(" "), change.index.to_string());
+    async fn run_program(&self, change: &WatchUpdate, signals: &mut Signals) -> Result<bool> {
+        let (line, index) = (self.program.join(" "), change.index.to_string());
         let args = if self.shell {
             shell_command(&line)
         } else {
-            self.words.clone()
+            self.program.clone()
         };
         let variables = [(INDEX_ENV_VAR, index.as_str())];
         let mut program =
             ForegroundProcess::spawn(&args, &variables, StdinMode::Piped, SIGNAL_POLICY)
                 .with_context(|| format!("Error executing handler {line:?}"))?;
-        let stdin = program
-            .take_stdin()
-            .context("the handler has no standard input")?;
-        let mut stdin = ChildStdin::from_std(stdin)?;
+        let stdin = program.take_stdin();
+        let mut stdin = ChildStdin::from_std(stdin.context("the handler has no standard input")?)?;
         // Ignore write errors: the program need not read its input, and a daemon it spawned may
         // hold the pipe open.
         let feed = async move {

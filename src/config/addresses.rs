@@ -11,9 +11,8 @@ use super::{interfaces, template};
 
 /// Reads an IP address, or a template that yields one.
 pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
-    field
-        .non_empty()?
-        .parse("an IP address as a string", read_ip)
+    let expected = "an IP address as a string";
+    field.non_empty()?.parse(expected, read_ip)
 }
 
 /// Declares a port setting, where -1 means disabled.
@@ -62,12 +61,9 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
 
 fn read_ip(text: &str) -> Result<IpAddr, String> {
     let text = &expand(text)?;
-    let bare = text
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    bare.unwrap_or(text)
-        .parse()
-        .map_err(|_| format!("{text:?} is not an IP address"))
+    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let address = bare.unwrap_or(text).parse::<IpAddr>();
+    address.map_err(|_| format!("{text:?} is not an IP address"))
 }
 
 const NO_ADDRESS: &str = "no address of this machine matches";

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use itertools::Itertools as _;
+
 use super::error::ConfigError;
 use super::interfaces;
 
@@ -11,12 +13,7 @@ use super::interfaces;
 /// # Errors
 /// Fails if there is no private address or more than one. The message lists the candidates.
 pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, ConfigError> {
-    match advertise {
-        Some(address) if address.is_unspecified() => Err(ConfigError::Advertise {
-            reason: format!(
-                "advertise_addr {address} is a wildcard address: specify a single address"
-            ),
-        }),
+    match reject_wildcard("advertise_addr", advertise)? {
         Some(address) => Ok(address),
         None if !bind.is_unspecified() => Ok(bind),
         None => only_private(&candidates()),
@@ -32,15 +29,16 @@ type Candidate = (Ipv4Addr, String);
 /// # Errors
 /// Fails if `advertise` is the unspecified address.
 pub(super) fn choose_wan(advertise: Option<IpAddr>, lan: IpAddr) -> Result<IpAddr, ConfigError> {
-    match advertise {
-        Some(address) if address.is_unspecified() => Err(ConfigError::Advertise {
-            reason: format!(
-                "advertise_addr_wan {address} is a wildcard address: specify a single address"
-            ),
-        }),
-        Some(address) => Ok(address),
-        None => Ok(lan),
+    Ok(reject_wildcard("advertise_addr_wan", advertise)?.unwrap_or(lan))
+}
+
+/// Returns `address`, the value of the setting `key`, unless it is a wildcard address.
+fn reject_wildcard(key: &str, address: Option<IpAddr>) -> Result<Option<IpAddr>, ConfigError> {
+    if let Some(address) = address.filter(IpAddr::is_unspecified) {
+        let reason = format!("{key} {address} is a wildcard address: specify a single address");
+        return Err(ConfigError::Advertise { reason });
     }
+    Ok(address)
 }
 
 fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
@@ -70,9 +68,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
 }
 
 fn list<'a>(candidates: impl Iterator<Item = &'a Candidate>) -> String {
-    let texts: Vec<String> = candidates
-        .map(|(address, name)| format!("{address} ({name})"))
-        .collect();
+    let mut texts = candidates.map(|(address, name)| format!("{address} ({name})"));
     texts.join(", ")
 }
 
@@ -84,13 +80,12 @@ fn is_shared(address: Ipv4Addr) -> bool {
 
 /// Returns this machine's non-loopback IPv4 addresses.
 fn candidates() -> Vec<Candidate> {
-    let result = interfaces::all().into_iter();
-    result
-        .filter_map(|interface| match interface.address {
-            IpAddr::V4(address) if !address.is_loopback() => Some((address, interface.name)),
-            _ => None,
-        })
-        .collect()
+    let candidate = |interface: interfaces::Interface| match interface.address {
+        IpAddr::V4(address) if !address.is_loopback() => Some((address, interface.name)),
+        _ => None,
+    };
+    let all = interfaces::all().into_iter();
+    all.filter_map(candidate).collect()
 }
 
 #[cfg(test)]

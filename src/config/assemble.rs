@@ -96,10 +96,8 @@ fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
         return Ok(None);
     }
     // Consul's convention for the name in a server's certificate.
-    let server_name = format!(
-        "server.{}.{}",
-        identity.datacenter, config.dns_options.domain
-    );
+    let domain = &config.dns_options.domain;
+    let server_name = format!("server.{}.{domain}", identity.datacenter);
     match Tls::load(&settings, &server_name) {
         // Report the setting under the spelling that the operator used, so that it has a location.
         Err(TlsError::MissingSetting { setting, lacking }) => {
@@ -123,12 +121,11 @@ fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
             address == *recursor || (is_wildcard && is_local && address.port() == recursor.port())
         })
     };
-    match config.dns_options.recursors.addresses.iter().find(is_self) {
-        Some(address) => Err(tree
-            .problem("recursors", &format!("{address} is this agent itself"))
-            .into()),
-        None => Ok(()),
+    if let Some(address) = config.dns_options.recursors.addresses.iter().find(is_self) {
+        let message = format!("{address} is this agent itself");
+        return Err(tree.problem("recursors", &message).into());
     }
+    Ok(())
 }
 
 /// Rejects domains that would shadow reverse lookups or each other.
@@ -136,18 +133,15 @@ fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
     // Configured domains have no trailing dot, but the default domain has one.
     let domain = options.domain.trim_end_matches('.');
     let alternative = options.alt_domain.as_deref();
-    let domains = [("domain", Some(domain)), ("alt_domain", alternative)];
-    let mut problems: Vec<Problem> = domains
-        .into_iter()
-        .filter_map(|(key, domain)| Some((key, domain?)))
-        .filter(|(_, domain)| domain.rsplit('.').next() == Some("arpa"))
-        .map(|(key, domain)| {
+    let mut problems = Vec::new();
+    for (key, domain) in [("domain", Some(domain)), ("alt_domain", alternative)] {
+        if let Some(domain) = domain.filter(|it| it.rsplit('.').next() == Some("arpa")) {
             let message = format!(
                 "domain {domain:?} is in the arpa zone, which is reserved for reverse lookups"
             );
-            Problem::for_key(key, message)
-        })
-        .collect();
+            problems.push(Problem::for_key(key, message));
+        }
+    }
     if alternative == Some(domain) {
         let message = format!("domain {domain:?} is the same as the domain setting");
         problems.push(Problem::for_key("alt_domain", message));

@@ -16,7 +16,6 @@ pub enum ConfigError {
         /// The path as given.
         path: PathBuf,
         /// The operating system's error.
-        #[source]
         source: io::Error,
     },
     /// A file exceeds the size limit.
@@ -59,7 +58,6 @@ pub enum ConfigError {
         /// The file.
         path: PathBuf,
         /// The parse error.
-        #[source]
         source: herald_types::NodeIdError,
     },
     /// The advertise address cannot be determined.

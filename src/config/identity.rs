@@ -129,12 +129,9 @@ impl HostSettings {
 
     /// Returns the default DNS configuration, or `None` if DNS is disabled.
     pub(super) fn dns(&self, identity: &Identity) -> Option<dns::Config> {
-        let addresses = self
-            .dns_addresses
-            .as_ref()
-            .unwrap_or(&identity.client_addresses);
+        let addresses = self.dns_addresses.as_ref();
         Some(dns::Config {
-            addresses: addresses.clone(),
+            addresses: addresses.unwrap_or(&identity.client_addresses).clone(),
             port: self.dns_port?,
             ..dns::Config::default()
         })
@@ -142,10 +139,8 @@ impl HostSettings {
 
     /// Returns the default HTTP configuration.
     pub(super) fn http(&self, identity: &Identity) -> http::Config {
-        let addresses = self
-            .http_addresses
-            .as_ref()
-            .unwrap_or(&identity.client_addresses);
+        let addresses = self.http_addresses.as_ref();
+        let addresses = addresses.unwrap_or(&identity.client_addresses);
         let with_port = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
         http::Config {
             listen: addresses.iter().filter_map(with_port).collect(),
@@ -226,18 +221,14 @@ pub(crate) fn raft_directory(data_dir: &Path) -> PathBuf {
 }
 
 fn host_name() -> Result<NodeName, Problem> {
-    let advice = "set a node name with -node";
-    let name = nix::unistd::gethostname().map_err(|error| {
-        Problem::for_key(
-            "node_name",
-            format!("cannot get the host name ({error}): {advice}"),
-        )
-    })?;
-    let name = name.to_string_lossy().into_owned();
-    name.parse().map_err(|error| {
-        Problem::for_key(
-            "node_name",
-            format!("the host name {name:?} is not a valid node name ({error}): {advice}"),
-        )
+    let problem = |reason: String| {
+        Problem::for_key("node_name", format!("{reason}: set a node name with -node"))
+    };
+    let name = nix::unistd::gethostname()
+        .map_err(|error| problem(format!("cannot get the host name ({error})")))?;
+    let name = name.to_string_lossy();
+    name.parse::<NodeName>().map_err(|error| {
+        let reason = format!("the host name {name:?} is not a valid node name ({error})");
+        problem(reason)
     })
 }

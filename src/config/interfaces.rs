@@ -72,11 +72,8 @@ fn prefix_length(mask: IpAddr) -> u8 {
 /// Returns the interface of the IPv4 default route, from the Linux routing table.
 fn default_interface() -> Option<String> {
     let mut routes = procfs::net::route().ok()?.into_iter();
-    Some(
-        routes
-            .find(|route| route.destination.is_unspecified())?
-            .iface,
-    )
+    let default = routes.find(|route| route.destination.is_unspecified())?;
+    Some(default.iface)
 }
 
 impl Interface {

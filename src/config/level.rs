@@ -1,49 +1,33 @@
 //! The log level setting.
 
-use std::str::FromStr;
+use strum::{Display, EnumString};
 
 use herald_base::document::from_field;
 
 /// A log level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
-#[strum(serialize_all = "UPPERCASE")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, EnumString)]
+#[strum(serialize_all = "UPPERCASE", ascii_case_insensitive)]
 pub enum Level {
-    /// Failures only.
+    /// Errors only.
+    #[strum(to_string = "ERROR", serialize = "err")]
     Error,
-    /// Also what needs attention.
+    /// Errors and warnings.
+    #[strum(to_string = "WARN", serialize = "warning")]
     Warn,
-    /// Also what happens in normal operation; the default.
+    /// Also events of normal operation. This is the default.
     Info,
-    /// Also details; the default with `-dev`.
+    /// Also details for debugging. This is the default with `-dev`.
     Debug,
     /// Everything.
     Trace,
 }
 
 from_field! {
-    Level => |field| field.non_empty()?.parse("a log level as a string", str::parse),
+    Level => |field| field.non_empty()?.parse("a log level as a string", parse),
 }
 
-/// A string is not a valid log level.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid log level {text:?}, expected one of trace, debug, info, warn, error")]
-pub struct LevelError {
-    /// The rejected string.
-    pub text: String,
-}
-
-impl FromStr for Level {
-    type Err = LevelError;
-    fn from_str(text: &str) -> Result<Self, LevelError> {
-        match text.to_ascii_lowercase().as_str() {
-            "error" | "err" => Ok(Self::Error),
-            "warn" | "warning" => Ok(Self::Warn),
-            "info" => Ok(Self::Info),
-            "debug" => Ok(Self::Debug),
-            "trace" => Ok(Self::Trace),
-            _ => Err(LevelError {
-                text: text.to_owned(),
-            }),
-        }
-    }
+fn parse(text: &str) -> Result<Level, String> {
+    text.parse().map_err(|_| {
+        format!("invalid log level {text:?}, expected one of trace, debug, info, warn, error")
+    })
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use herald_base::document::{Node, Problem, SourceLocation, Value};
+use herald_base::document::{Entry, Node, Problem, SourceLocation, Value};
 
 use super::error::ConfigError;
 use super::{assemble, deprecated, hcl, unsupported};
@@ -50,18 +50,14 @@ pub enum Format {
     Hcl,
 }
 
-/// A string is not a valid configuration format.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected hcl or json")]
-pub struct FormatError;
-
 impl FromStr for Format {
-    type Err = FormatError;
-    fn from_str(text: &str) -> Result<Self, FormatError> {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "json" => Ok(Self::Json),
             "hcl" => Ok(Self::Hcl),
-            _ => Err(FormatError),
+            _ => Err("expected hcl or json"),
         }
     }
 }
@@ -117,13 +113,10 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         merged = merged.merge(Node::parse("flag -dev", DEV_DEFAULTS)?);
     }
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
-    let files = find_files(&flags.files, flags.format)?
-        .into_iter()
-        .map(|(path, format)| read(&path, format));
-    let variable = flags
-        .variable
-        .iter()
-        .map(|(name, text)| Ok(Node::parse(name, text)?));
+    let files = find_files(&flags.files, flags.format)?.into_iter();
+    let files = files.map(|(path, format)| read(&path, format));
+    let variable = flags.variable.iter();
+    let variable = variable.map(|(name, text)| Ok(Node::parse(name, text)?));
     for node in files.chain(variable) {
         let node = deprecated::rename(node?, &mut warnings);
         // Validate each file on its own, so that an error counts even if a later file or flag
@@ -157,12 +150,8 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
     }
-    let is_definition = |key: &str| {
-        DEFINITION_KEYS
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(key))
-    };
-    let defaults = if tree.entries().iter().all(|it| is_definition(&it.key)) {
+    let is_definition = |entry: &Entry| has_key_in(entry, &DEFINITION_KEYS);
+    let defaults = if tree.entries().iter().all(is_definition) {
         // Definitions alone say nothing about the agent. Assume a loopback address, so that the
         // result does not depend on this machine's addresses.
         r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
@@ -173,6 +162,11 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
     };
     // The file's own values override the assumed ones.
     Ok(Node::parse("assumed defaults", defaults)?.merge(tree))
+}
+
+/// Returns whether the entry's key is one of `keys`, ignoring case.
+pub(super) fn has_key_in(entry: &Entry, keys: &[&str]) -> bool {
+    keys.iter().any(|key| key.eq_ignore_ascii_case(&entry.key))
 }
 
 /// Normalises a file for merging, and appends its warnings to `warnings`.
@@ -213,13 +207,9 @@ fn find_files(
 ) -> Result<Vec<(PathBuf, Format)>, ConfigError> {
     let mut files = Vec::new();
     for path in paths {
-        let cannot_read = |source: io::Error| ConfigError::Read {
-            path: path.clone(),
-            source,
-        };
         // A file that is named explicitly must have a known format. In a directory, files of
         // unknown format are skipped.
-        if !fs::metadata(path).map_err(cannot_read)?.is_dir() {
+        if !fs::metadata(path).map_err(cannot_read(path))?.is_dir() {
             let path = path.clone();
             match format.or_else(|| Format::from_extension(&path)) {
                 Some(format) => files.push((path, format)),
@@ -228,18 +218,14 @@ fn find_files(
             continue;
         }
         let mut found = Vec::new();
-        for entry in fs::read_dir(path).map_err(cannot_read)? {
-            let path = entry.map_err(cannot_read)?.path();
+        for entry in fs::read_dir(path).map_err(cannot_read(path))? {
+            let path = entry.map_err(cannot_read(path))?.path();
             let Some(format) = format.or_else(|| Format::from_extension(&path)) else {
                 continue;
             };
             // A dangling link or an inaccessible file is an error. Skipping it would silently
             // remove its services from the catalog.
-            let metadata = fs::metadata(&path).map_err(|source| ConfigError::Read {
-                path: path.clone(),
-                source,
-            })?;
-            if metadata.is_file() {
+            if fs::metadata(&path).map_err(cannot_read(&path))?.is_file() {
                 found.push((path, format));
             }
         }
@@ -284,22 +270,12 @@ pub fn read_services_to_remove(path: &Path) -> Result<ServiceFile, ConfigError> 
 fn read_service_file(path: &Path) -> Result<Node, ConfigError> {
     let node = read(path, Format::from_extension(path).unwrap_or(Format::Json))?;
 
-    let is_known = |key: &str| {
-        SERVICE_KEYS
-            .iter()
-            .any(|known| known.eq_ignore_ascii_case(key))
-    };
-    let unexpected = node.entries().iter().find(|entry| !is_known(&entry.key));
-    match unexpected {
-        Some(entry) => {
-            let message = format!(
-                "invalid config key {}, expected service or services",
-                entry.key
-            );
-            Err(Problem::at(entry.location.clone(), message).into())
-        }
-        None => Ok(node),
+    let is_unexpected = |entry: &&Entry| !has_key_in(entry, &SERVICE_KEYS);
+    if let Some(Entry { key, location, .. }) = node.entries().iter().find(is_unexpected) {
+        let message = format!("invalid config key {key}, expected service or services");
+        return Err(Problem::at(location.clone(), message).into());
     }
+    Ok(node)
 }
 
 impl ServiceFile {
@@ -326,13 +302,17 @@ impl ServiceFile {
     }
 }
 
+/// Returns a function that converts an I/O error on `path` to a configuration error.
+fn cannot_read(path: &Path) -> impl FnOnce(io::Error) -> ConfigError {
+    move |source| {
+        let path = path.to_owned();
+        ConfigError::Read { path, source }
+    }
+}
+
 fn read(path: &Path, format: Format) -> Result<Node, ConfigError> {
-    let cannot_read = |source: io::Error| ConfigError::Read {
-        path: path.to_owned(),
-        source,
-    };
     // Check the size first, so that a wrong path cannot fill the memory.
-    let bytes = fs::metadata(path).map_err(cannot_read)?.len();
+    let bytes = fs::metadata(path).map_err(cannot_read(path))?.len();
     if bytes > MAX_FILE_BYTES {
         return Err(ConfigError::Size {
             path: path.to_owned(),
@@ -340,7 +320,6 @@ fn read(path: &Path, format: Format) -> Result<Node, ConfigError> {
             max: MAX_FILE_BYTES,
         });
     }
-    let text = fs::read_to_string(path).map_err(cannot_read)?;
-    let node = format.parse(&path.display().to_string(), &text);
-    node.map_err(Problem::into)
+    let text = fs::read_to_string(path).map_err(cannot_read(path))?;
+    Ok(format.parse(&path.display().to_string(), &text)?)
 }

@@ -132,9 +132,8 @@ fn file(host: &HostSettings, stem: &str, kind: &str) -> Option<PathBuf> {
 }
 
 fn gossip_key(field: &mut Field<'_>) -> Option<GossipKey> {
-    field
-        .non_empty()?
-        .parse("a key as a string of base64", read_key)
+    let expected = "a base64-encoded key as a string";
+    field.non_empty()?.parse(expected, read_key)
 }
 
 /// Parses a gossip key, or reads it from a file for `@path`.

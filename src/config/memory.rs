@@ -3,16 +3,18 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use procfs::ProcessCGroup;
+use procfs::process::Process;
+
 /// Returns the available memory in bytes, or `None` if it cannot be determined.
 pub(super) fn available_bytes() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = parse_mem_total(&read(Path::new("/proc/meminfo")));
-    let files = limit_files(&read(Path::new("/proc/self/cgroup")));
+    let groups = Process::myself().and_then(|process| process.cgroups());
+    let files = groups.iter().flatten().flat_map(limit_files);
     // A cgroup without a limit reports "max", or a number larger than physical memory.
-    let groups = files
-        .iter()
-        .filter_map(|file| read(file).trim().parse().ok());
-    machine.into_iter().chain(groups).min()
+    let limits = files.filter_map(|file| read(&file).trim().parse::<u64>().ok());
+    machine.into_iter().chain(limits).min()
 }
 
 /// Parses `MemTotal`, which is in KiB, and returns it in bytes. `procfs::Meminfo` is not used,
@@ -24,35 +26,32 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
     kibibytes.checked_mul(1_024)
 }
 
-/// Returns the memory limit files of the process's cgroups and their ancestors, all of which apply.
+/// Returns the files with the memory limits of a cgroup and its ancestors, all of which apply.
 /// Supports cgroup v1 and v2.
-fn limit_files(groups: &str) -> Vec<PathBuf> {
-    let files = groups.lines().filter_map(|line| {
-        let (_, rest) = line.split_once(':')?;
-        let (controllers, group) = rest.split_once(':')?;
-        // Lines are `id:controllers:path`. The cgroup v2 line lists no controllers.
-        let (root, file) = if controllers.is_empty() {
-            ("/sys/fs/cgroup", "memory.max")
-        } else if controllers.split(',').any(|name| name == "memory") {
-            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-        } else {
-            return None;
-        };
-        let group = Path::new(group.trim_start_matches('/'));
-        let ancestors = group.ancestors();
-        Some(ancestors.map(move |group| Path::new(root).join(group).join(file)))
-    });
-    files.flatten().collect()
+fn limit_files(group: &ProcessCGroup) -> Vec<PathBuf> {
+    // The cgroup v2 entry lists no controllers.
+    let (root, file) = if group.controllers.is_empty() {
+        (Path::new("/sys/fs/cgroup"), "memory.max")
+    } else if group.controllers.iter().any(|name| name == "memory") {
+        (Path::new("/sys/fs/cgroup/memory"), "memory.limit_in_bytes")
+    } else {
+        return Vec::new();
+    };
+    let ancestors = Path::new(group.pathname.trim_start_matches('/')).ancestors();
+    ancestors.map(|path| root.join(path).join(file)).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::{FromRead as _, ProcessCGroups};
+
     use super::*;
 
     #[test]
     fn limit_files_include_ancestor_cgroups() {
         let files = |groups: &str| -> Vec<String> {
-            let files = limit_files(groups).into_iter();
+            let groups = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
+            let files = groups.0.iter().flat_map(limit_files);
             files.map(|file| file.display().to_string()).collect()
         };
         assert_eq!(

@@ -11,8 +11,8 @@
 //!    values know their file and line. Flags and `-hcl` fragments override it.
 //! 2. Each component reads its own settings from that tree. Address templates (`template`) select
 //!    among this machine's `interfaces`. All errors are reported together, each with its location.
-//! 3. `assemble` validates what depends on several settings, and `warnings` adds what an operator
-//!    should know.
+//! 3. `assemble` validates the constraints between settings, and `warnings` collects warnings about
+//!    valid but risky settings.
 //! 4. Services and checks from files go to `local` as one set. It registers what is new, removes
 //!    what the files no longer define, and leaves alone what is unchanged or was registered over
 //!    HTTP.
@@ -95,10 +95,9 @@ pub(crate) use herald_base::document::closest_match;
 use identity::HostSettings;
 pub use identity::Identity;
 pub(crate) use identity::raft_directory;
-pub use level::{Level, LevelError};
+pub use level::Level;
 pub use load::{
-    Flags, Format, FormatError, ServiceFile, Setting, SettingValue, read_services,
-    read_services_to_remove,
+    Flags, Format, ServiceFile, Setting, SettingValue, read_services, read_services_to_remove,
 };
 pub(crate) use membership::resolve_key_argument;
 pub use membership::{Gossip, Join, Pool};

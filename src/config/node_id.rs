@@ -39,7 +39,6 @@ pub struct NodeIdFileError {
     /// The file.
     pub path: PathBuf,
     /// The operating system's error.
-    #[source]
     pub source: io::Error,
 }
 
@@ -64,8 +63,5 @@ pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
         file.sync_all()?;
         fs::rename(&temporary, &path)
     };
-    write().map_err(|source| NodeIdFileError {
-        path: path.clone(),
-        source,
-    })
+    write().map_err(|source| NodeIdFileError { path, source })
 }

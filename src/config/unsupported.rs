@@ -5,6 +5,8 @@
 use herald_base::document::keys::{UNSUPPORTED, is_no_op};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
 
+use super::load::has_key_in;
+
 /// The unsupported settings, by section.
 const UNSUPPORTED_KEYS: [(&str, &[&str]); 12] = [
     ("", &TOP_LEVEL),
@@ -221,9 +223,7 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
 /// Returns a warning for each top-level setting in `tree` that requests an effect but has none.
 pub(super) fn ignored_warnings(tree: &Node) -> Vec<Problem> {
     let entries = tree.entries().iter().filter(|entry| {
-        let mut keys = IGNORED_WITH_WARNING.iter();
-        keys.any(|key| key.eq_ignore_ascii_case(&entry.key))
-            && !is_no_op(&entry.key, &entry.node.value)
+        has_key_in(entry, &IGNORED_WITH_WARNING) && !is_no_op(&entry.key, &entry.node.value)
     });
     entries
         .map(|entry| Problem::at(entry.location.clone(), "has no effect").with_parent(&entry.key))

@@ -39,13 +39,13 @@ fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
     });
     let checks = definitions.checks.iter();
     let standalone = checks.map(|entry| (&entry.location, &entry.definition));
-    let errors = service_checks
+    let warnings = service_checks
         .chain(standalone)
         .filter_map(|(place, check)| {
             let error = check.validate_url().err()?;
             Some(format!("{place}: {error}. The check will stay critical."))
         });
-    errors.collect()
+    warnings.collect()
 }
 
 /// Warns about an even number of servers, which tolerates no more failures than the odd number

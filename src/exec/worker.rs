@@ -139,11 +139,10 @@ impl Worker {
         let code = match launch(&job) {
             // `_script` keeps the script file in place until the program has exited.
             Ok((program, _script)) => {
-                let heartbeat_interval =
-                    // The interval comes from the caller, so bound it.
-                    Duration::from_nanos(job.wait).clamp(FLUSH_DELAY, MAX_HEARTBEAT_INTERVAL);
-                self.stream_output(program, &location, heartbeat_interval)
-                    .await?
+                // The interval comes from the caller, so bound it.
+                let interval = Duration::from_nanos(job.wait);
+                let interval = interval.clamp(FLUSH_DELAY, MAX_HEARTBEAT_INTERVAL);
+                self.stream_output(program, &location, interval).await?
             }
             // Report a failure to start as output, so that the caller sees the reason.
             Err(reason) => {

@@ -41,12 +41,13 @@ impl WatchDefinition {
     /// Reads one definition or a list of them.
     pub(crate) fn read_all(field: &mut Field<'_>) -> Option<Vec<Self>> {
         let all = field.one_or_many(Self::read)?;
-        match all.len() {
-            ..=MAX_WATCHES => Some(all),
-            count => field.reject(format!(
+        let count = all.len();
+        if count > MAX_WATCHES {
+            return field.reject(format!(
                 "{count} watches, at most {MAX_WATCHES} are allowed"
-            )),
+            ));
         }
+        Some(all)
     }
 
     fn read(field: &mut Field<'_>) -> Option<Self> {
@@ -129,10 +130,8 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
     }
     let header = &mut settings.header;
     for (name, value) in DEFAULT_HEADERS {
-        if !header
-            .iter()
-            .any(|(existing, _)| existing.eq_ignore_ascii_case(name))
-        {
+        let mut names = header.iter().map(|(existing, _)| existing);
+        if !names.any(|existing| existing.eq_ignore_ascii_case(name)) {
             header.push((name.to_owned(), vec![value.to_owned()]));
         }
     }

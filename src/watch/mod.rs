@@ -65,12 +65,8 @@ pub fn start(
 ) -> Watches {
     let runner = CheckRunner::new(RunnerConfig::default());
     // Handlers may reach any network, since only the operator's own files define them.
-    runner.set_allowed_networks(
-        ["0.0.0.0/0", "::/0"]
-            .iter()
-            .flat_map(|all| all.parse())
-            .collect(),
-    );
+    let networks = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse());
+    runner.set_allowed_networks(networks.collect());
     let watches = Watches {
         shared: Arc::new(Shared {
             client: client.clone(),
@@ -100,12 +96,10 @@ impl Watches {
     }
 
     fn spawn(&self, definition: WatchDefinition) -> DropGuard {
-        let (shared, cancel) = (
-            Arc::clone(&self.shared),
-            self.tasks.stopping().child_token(),
-        );
-        self.tasks
-            .spawn(run_watch(definition, shared, cancel.clone()));
+        let shared = Arc::clone(&self.shared);
+        let cancel = self.tasks.stopping().child_token();
+        let watch = run_watch(definition, shared, cancel.clone());
+        self.tasks.spawn(watch);
         cancel.drop_guard()
     }
 }

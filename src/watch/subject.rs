@@ -165,11 +165,9 @@ impl Subject {
             Resource::Prefix(prefix) => {
                 let Indexed { index, content } = keys().list(prefix, blocking).await?;
                 let entries: Vec<_> = content.into_iter().map(HandlerKvEntry::from).collect();
-                // Handlers know `null` from Consul for a prefix without keys.
-                (
-                    index,
-                    to_pretty_json(&Some(entries).filter(|it| !it.is_empty()))?,
-                )
+                // As in Consul, handlers receive `null` rather than `[]` for a prefix without keys.
+                let entries = Some(entries).filter(|it| !it.is_empty());
+                (index, to_pretty_json(&entries)?)
             }
             Resource::Catalog(path) => self.read_path(client, path, index).await?,
             Resource::Events => self.read_path(client, "/v1/event/list", index).await?,
@@ -193,13 +191,12 @@ impl Subject {
         }
         let path = with_query(path, &parameters);
         // Keep the JSON as sent, so that handlers see every field in the agent's order.
-        let (headers, content): (_, Box<RawValue>) = client.read(Method::GET, &path, "").await?;
+        let (headers, content): (_, Box<RawValue>) =
+            client.send_and_decode(Method::GET, &path, "").await?;
         let index = headers.get("x-consul-index");
         let index = index.and_then(|value| value.to_str().ok()?.parse().ok());
-        Ok((
-            index.ok_or(ReadError::MissingIndex)?,
-            content.get().to_owned(),
-        ))
+        let index = index.ok_or(ReadError::MissingIndex)?;
+        Ok((index, content.get().to_owned()))
     }
 }
 

@@ -56,14 +56,12 @@ impl Watcher {
                     // backoff does not grow for them, because that would delay changes by up to a
                     // minute.
                     let message = error.to_string();
-                    let is_transient = ["No cluster leader", "agent is stopping"]
-                        .iter()
-                        .any(|it| message.contains(it));
-                    failures = if is_transient {
-                        1
-                    } else {
-                        failures.saturating_add(1)
-                    };
+                    if message.contains("No cluster leader")
+                        || message.contains("agent is stopping")
+                    {
+                        failures = 0;
+                    }
+                    failures = failures.saturating_add(1);
                     on_error(&error, backoff(failures));
                     tokio::time::sleep(backoff(failures)).await;
                 }
@@ -114,9 +112,7 @@ fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
 
 /// Returns the backoff after this many consecutive failures.
 fn backoff(failures: u32) -> Duration {
-    let doubled = 1_u32
-        .checked_shl(failures.saturating_sub(1))
-        .unwrap_or(u32::MAX);
+    let doubled = 2_u32.saturating_pow(failures.saturating_sub(1));
     INITIAL_BACKOFF.saturating_mul(doubled).min(MAX_BACKOFF)
 }
 

@@ -19,9 +19,11 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/socket_pa
 /// A dedicated address, so that no other program holds a port on it.
 const HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 88);
 
-/// `web.service.consul A`.
+/// A DNS query for `web.service.consul A`, in wire format.
 const QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x03web\x07service\x06consul\0\0\x01\0\x01";
 
+/// The running `socket_parent.py`, which holds the DNS and HTTP sockets and starts agents on
+/// request.
 struct Parent {
     _child: Child,
     input: ChildStdin,
@@ -80,13 +82,14 @@ impl Parent {
         self.line().await.parse().unwrap()
     }
 
+    /// Reads the next line that the parent prints.
     async fn line(&mut self) -> String {
         let line = timeout(PROCESS_TIMEOUT, self.output.next_line()).await;
         line.expect("the parent responds in time").unwrap().unwrap()
     }
 }
 
-/// Asserts that `answer` has one record and no error.
+/// Asserts that the wire-format response `answer` has RCODE NOERROR and one answer record.
 fn assert_found(answer: &[u8]) {
     assert_eq!(
         (answer[3] & 0x0f, &answer[6..8]),
@@ -100,7 +103,7 @@ fn assert_found(answer: &[u8]) {
 async fn requests_sent_between_agents_are_served_by_the_next_agent() {
     let mut parent = Parent::start().await;
     for _ in 0..2 {
-        // No agent is running, so all of this queues in the sockets.
+        // No agent is running, so these three requests wait in the sockets' queues.
         let datagram = UdpSocket::bind((HOST, 0)).await.unwrap();
         datagram.connect(parent.dns).await.unwrap();
         datagram.send(QUERY).await.unwrap();
@@ -137,7 +140,8 @@ async fn requests_sent_between_agents_are_served_by_the_next_agent() {
 async fn server_without_quorum_reports_readiness_before_joining() {
     let directory = Directory::new();
     let path = directory.0.join("notify");
-    let manager = tokio::net::UnixDatagram::bind(&path).unwrap();
+    let notify_socket = tokio::net::UnixDatagram::bind(&path).unwrap();
+    // The join target never responds, so the join does not complete.
     let silent = std::net::TcpListener::bind((HOST, 0)).unwrap();
     let mut agent = command(
         program(),
@@ -153,7 +157,7 @@ async fn server_without_quorum_reports_readiness_before_joining() {
     let _agent = agent.stdout(Stdio::null()).spawn().unwrap();
 
     let mut message = [0; 64];
-    let length = timeout(PROCESS_TIMEOUT, manager.recv(&mut message))
+    let length = timeout(PROCESS_TIMEOUT, notify_socket.recv(&mut message))
         .await
         .unwrap()
         .unwrap();

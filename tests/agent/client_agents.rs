@@ -14,14 +14,16 @@ async fn start() -> TestAgent {
     TestAgent::with_config(r#"{"server": false}"#).await
 }
 
+/// Asserts that `reply` is the 500 response of an agent that knows no server. `indexed` says
+/// whether the endpoint must also send `X-Consul-Index` and the leader headers.
 fn assert_no_servers(reply: &Reply, path: &str, indexed: bool) {
     assert_eq!(
         (reply.status, reply.text().as_str()),
         (500, NO_SERVERS),
         "{path}"
     );
-    let media = "text/plain; charset=utf-8";
-    assert_eq!(reply.header("Content-Type"), Some(media), "{path}");
+    let content_type = "text/plain; charset=utf-8";
+    assert_eq!(reply.header("Content-Type"), Some(content_type), "{path}");
     assert_eq!(reply.header("Vary"), Some("Accept-Encoding"), "{path}");
     assert_eq!(reply.header("Retry-After"), Some("1"), "{path}");
     let expected = indexed.then_some(["1", "false", "0"]);
@@ -180,7 +182,8 @@ mod dns {
             let answer = agent.query(question).await;
             let expected = ("SERVFAIL".to_owned(), 0, vec![14]);
             assert_eq!(summary(&answer), expected, "{question}");
-            // The agent waits because a server may appear meanwhile, and resolvers cache failures.
+            // The agent waits before it fails the query, because a server may appear in the
+            // meantime and resolvers cache failures.
             assert!(answer.elapsed > Duration::from_millis(500), "{question}");
         }
         agent.stop().await;

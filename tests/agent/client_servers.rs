@@ -118,7 +118,8 @@ fn comparable(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
 async fn client_returns_the_same_response_as_the_server_for_every_read() {
     let pair = Pair::start().await;
     pair.populate().await;
-    // On a client agent, only the second read is a cache hit.
+    // Fill the client's cache, because its first `?cached` read is a miss and would differ from the
+    // server's response.
     pair.get_from_client("catalog/service/web?cached").await;
     for path in [
         "catalog/nodes",
@@ -316,7 +317,7 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
         let name = path.replace(['/', '?', '=', ':'], "-");
         let mut waiting = std::pin::pin!(pair.get_from_client(&blocking));
         let early = tokio::time::timeout(Duration::from_millis(300), waiting.as_mut()).await;
-        assert!(early.is_err(), "{path} does not wait");
+        assert!(early.is_err(), "{path} returned without blocking");
         let body = json!({
             "Node": name, "Address": "10.0.0.7", "NodeMeta": {"rack": "7"},
             "Service": {"Service": "new", "ID": name}
@@ -334,9 +335,9 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
     pair.stop().await;
 }
 
-/// Programs that reject `_` in host names use `-` instead.
+/// Some programs reject `_` in host names, so they query such a service with `-` instead.
 #[tokio::test]
-async fn client_resolves_hyphens_to_underscores_even_without_a_server() {
+async fn client_resolves_hyphenated_form_of_underscore_names_even_without_a_server() {
     let pair = Pair::start().await;
     for service in ["first_app", "other_app"] {
         let body = json!({
@@ -348,10 +349,11 @@ async fn client_resolves_hyphens_to_underscores_even_without_a_server() {
         let question = format!("{service}.service.consul A");
         pair.client.query(&question).await.data()
     };
-    // Not cached yet under either spelling.
+    // The client has not cached these services under either spelling.
     assert_eq!(resolve("first-app").await, ["10.0.0.1"]);
     assert_eq!(resolve("no-app").await, [""; 0]);
-    // Cache it under its real name only; the hyphenated query comes after the server has stopped.
+    // Cache `other_app` under its real name only. It is queried with a hyphen after the server has
+    // stopped.
     assert_eq!(resolve("other_app").await, ["10.0.0.1"]);
     pair.server.stop().await;
     assert_eq!(resolve("other-app").await, ["10.0.0.1"]);

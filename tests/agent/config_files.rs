@@ -14,7 +14,8 @@ use crate::support::cluster::TestCluster;
 use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
 
-/// A service definition as tutorials show it, with a check whose result the test can control.
+/// A service definition in the style of Consul tutorials, with an HTTP check that starts as
+/// passing.
 const TUTORIAL: &str = r#"{
   "services": [
     {
@@ -132,7 +133,7 @@ async fn a_check_without_service_belongs_to_the_node() {
         (String::new(), String::new())
     );
     assert_eq!(text("web", "Type"), "ttl");
-    // A critical check of the node takes its services out of the answers.
+    // A critical node check removes the node's services from DNS answers.
     agent.put("/v1/agent/check/fail/mem", Value::Null).await;
     eventually(async || {
         agent
@@ -250,7 +251,8 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
     })
     .await;
     wait_for_answer(&agent, "web.service.consul A", "\t42\t").await;
-    // With this interval, a change of output alone reaches the catalog immediately.
+    // With `check_update_interval` at 0, a change of only the check's output reaches the catalog
+    // immediately.
     agent
         .put("/v1/agent/check/pass/web?note=fine", Value::Null)
         .await;
@@ -280,23 +282,26 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
 async fn checks_reach_link_local_addresses_once_a_reload_allows_it() {
     let directory = Directory::new();
     let agent = TestAgent::with_config_dir(&directory).await;
-    // Without an interface the system refuses to connect there, and sends nothing.
+    // A link-local address without an interface cannot be connected to, so the check never sends a
+    // packet.
     agent
         .register(json!({"Name": "web", "Check":
             {"CheckID": "web", "TCP": "[fe80::1]:80", "Interval": "1s", "Timeout": "1s"}}))
         .await;
-    let is_closed = async || {
+    // Returns whether the check's address is blocked by `check_allowed_networks`, or `None` before
+    // the check's first result.
+    let is_blocked = async || {
         let (_, output) = check(&agent, "web").await;
         (!output.is_empty()).then(|| output.contains("check_allowed_networks"))
     };
-    eventually(async || is_closed().await == Some(true)).await;
+    eventually(async || is_blocked().await == Some(true)).await;
     let text = r#"{"check_allowed_networks": ["fe80::/10"]}"#;
     directory.write("allowed.json", text);
     reload(&agent).await;
-    eventually(async || is_closed().await == Some(false)).await;
+    eventually(async || is_blocked().await == Some(false)).await;
     directory.write("allowed.json", "{}");
     reload(&agent).await;
-    eventually(async || is_closed().await == Some(true)).await;
+    eventually(async || is_blocked().await == Some(true)).await;
     agent.stop().await;
 }
 
@@ -348,6 +353,7 @@ async fn reload_changes_the_catalog_memory_limit() {
     assert_eq!(register("10.0.0.1").await.status, 200);
     set_limit(1);
     reload(&agent).await;
+    // The catalog is full again, but changing an address does not make it grow.
     assert_eq!(register("10.0.0.2").await.status, 200);
     wait_for_answer(&agent, "other.node.consul A", "10.0.0.2").await;
     agent.stop().await;
@@ -362,7 +368,8 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
         directory.write("limits.json", &text);
         reload(&agent).await;
     };
-    // A connection over the limit is closed immediately; the others stay open for calls.
+    // Opens a connection and returns whether the server closes it, which it does immediately if the
+    // connection is over the limit.
     let is_closed = async || {
         let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
         stream.write_all(&[0]).await.unwrap();
@@ -398,7 +405,8 @@ async fn low_file_limit_caps_connections_per_client() {
     };
     let expected = Some([Some(288), Some(192)]);
     eventually(async || effective_limits().await == expected).await;
-    // Startup log lines follow the banner, and HTTP responds before the banner is printed.
+    // Wait for the log line: it is printed after the banner, and HTTP already responds before the
+    // banner.
     let message =
         "256 RPC connections, 384 HTTP connections and 128 DNS connections; raise LimitNOFILE";
     eventually(async || server.log().contains(message)).await;

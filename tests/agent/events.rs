@@ -10,7 +10,9 @@ use crate::support::eventually;
 use crate::support::http::get;
 use crate::support::node::Node;
 
-/// Builds a gossiped user event with these fields and an ID that ends in `number`.
+/// Builds a gossiped user event whose Lamport time is `number` and whose ID ends in `number`.
+/// `fields` uses the wire keys: `p` for the payload, and `nf`, `sf` and `tf` for the node, service
+/// and tag filters.
 fn user_event(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
     let mut payload = Vec::new();
     let mut writer = Writer::new(&mut payload);
@@ -34,6 +36,7 @@ fn id(number: u8) -> String {
 }
 
 impl Node {
+    /// Passes `event` to the node as if it had arrived by gossip.
     fn deliver(&self, event: UserEvent) {
         assert_eq!(self.event_sender.send(event).unwrap(), 1);
     }
@@ -125,7 +128,8 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
         (first.json()[0]["Name"].clone(), first.index()),
         (json!("one"), 9)
     );
-    // An event with another name does not wake the query, and indexes are not monotonic.
+    // An event with another name does not wake the query. A matching event does, even though its
+    // index is lower.
     let waiting = get(address, "/v1/event/list?name=one&index=9");
     let (second, ()) = tokio::join!(waiting, async {
         node.deliver(user_event(200, "two", &[]));
@@ -136,7 +140,8 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
         (second.json()[1]["LTime"].clone(), second.index()),
         (json!(3), 3)
     );
-    // Any other index returns immediately; the current one returns after the timeout.
+    // A query returns immediately if its index differs from the current one. With the current
+    // index, it returns after the timeout.
     let other = node.get("/v1/event/list?index=4000").await;
     assert_eq!(
         (other.json().as_array().unwrap().len(), other.index()),
@@ -181,7 +186,7 @@ async fn invalid_events_are_rejected_with_400() {
         let reply = node.put(&format!("/v1/event/fire/dep?{query}"), "").await;
         let expected = format!("Invalid {filter_kind} filter: error parsing regexp: ");
         let text = reply.text();
-        // Consul's server rejects these with 500, but they are client errors all the same.
+        // Consul rejects these filters with 500. herald uses 400, because they are client errors.
         assert!(reply.status == 400 && text.starts_with(&expected), "{text}");
     }
     assert_eq!(node.get("/v1/event/list").await.text(), "[]");
@@ -215,7 +220,7 @@ async fn agents_receive_new_leader_events() {
     client.stop().await;
 }
 
-/// A new leader's state may differ from the old leader's.
+/// The new leader's catalog may differ from the old leader's, so agents sync again.
 #[tokio::test]
 async fn agent_resyncs_its_services_after_an_election() {
     let agent = TestAgent::start_registered().await;

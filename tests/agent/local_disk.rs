@@ -14,6 +14,8 @@ use crate::cli::program;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
+/// Starts a client agent whose data directory is in `directory`. Returns the process and its HTTP
+/// address.
 async fn start(program: &Path, directory: &Directory) -> (AgentProcess, SocketAddr) {
     let data_dir = format!("-data-dir={}", directory.0.join("data").display());
     let arguments = ["-bind=127.0.0.1", &data_dir];
@@ -27,6 +29,7 @@ async fn kill(mut running: AgentProcess) {
     running.child.kill().await.unwrap();
 }
 
+/// Returns the IDs of the agent's local services.
 async fn names(http: SocketAddr) -> Vec<String> {
     let services = get(http, "/v1/agent/services").await.json();
     let services = services.as_object().unwrap();
@@ -280,14 +283,18 @@ async fn a_second_agent_on_the_same_directory_does_not_start() {
 
 #[tokio::test]
 async fn data_dir_errors_are_reported_before_joining_gossip() {
-    // If the agent started gossip first, it would fail on this port instead of on the directory.
-    let accepted = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let port = format!("-serf-lan-port={}", accepted.local_addr().unwrap().port());
+    // Occupy the gossip port. If the agent started gossip first, it would report this port instead
+    // of the data directory.
+    let occupied_port = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let port = format!(
+        "-serf-lan-port={}",
+        occupied_port.local_addr().unwrap().port()
+    );
     for role_flags in [&[][..], &["-server", "-bootstrap"]] {
         let directory = Directory::new();
         let data_dir = format!("-data-dir={}", directory.0.join("data").display());
         let arguments = [&["-bind=127.0.0.1", &data_dir][..], role_flags].concat();
-        let rejected = async || {
+        let failed_start_output = async || {
             let ports = [
                 "-dns-port=0",
                 "-http-port=0",
@@ -300,13 +307,13 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
             format!("{}{}", finished.out, finished.err)
         };
         let agent = AgentProcess::start(program(), &arguments).await;
-        let output = rejected().await;
+        let output = failed_start_output().await;
         assert!(output.contains("is in use by another"), "{output}");
         kill(agent).await;
         if !role_flags.is_empty() {
             let log = directory.0.join("data/raft/log.redb");
             std::fs::write(&log, "nothing of the kind").unwrap();
-            let output = rejected().await;
+            let output = failed_start_output().await;
             assert!(
                 output.contains("log.redb") && output.contains("damaged"),
                 "{output}"

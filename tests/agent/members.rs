@@ -17,7 +17,8 @@ use crate::support::http::{get, put};
 /// Two gossip encryption keys.
 const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="];
 
-/// Returns the name and status of each member, sorted by name.
+/// Returns `NAME STATUS` for each member listed at `path`, sorted by name. Status 1 is alive, 3 is
+/// left and 4 is failed.
 async fn members(agent: &TestAgent, path: &str) -> Vec<String> {
     let body = get(agent.http_address(), path).await.json();
     let members = body.as_array().unwrap().iter();
@@ -28,6 +29,7 @@ async fn members(agent: &TestAgent, path: &str) -> Vec<String> {
     members
 }
 
+/// Like `members`, for the LAN pool.
 async fn lan(agent: &TestAgent) -> Vec<String> {
     members(agent, "/v1/agent/members").await
 }
@@ -90,9 +92,9 @@ async fn startup_fails_if_no_join_target_is_reachable() {
         .err()
         .unwrap()
         .to_string();
-    let start = "cannot join the LAN pool: 127.0.0.1:1: ";
+    let error_prefix = "cannot join the LAN pool: 127.0.0.1:1: ";
     assert!(
-        error.starts_with(start) && error.contains("connection refused"),
+        error.starts_with(error_prefix) && error.contains("connection refused"),
         "{error}"
     );
 }
@@ -177,8 +179,8 @@ async fn second_signal_aborts_a_graceful_leave() {
     let mut process = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let id = process.child.id().unwrap();
-    // Signals right after the first count as the same one, so keep sending until one counts as a
-    // second.
+    // The agent treats signals that arrive right after the first as duplicates, so keep sending
+    // until it exits.
     eventually(async || {
         signal(id, "INT");
         process.child.try_wait().unwrap().is_some()
@@ -186,8 +188,8 @@ async fn second_signal_aborts_a_graceful_leave() {
     .await;
     let (code, _, lines) = process.wait_for_exit().await;
     assert_eq!(code, 1, "{lines:?}");
-    let second = |line: &String| line.contains("Caught second signal");
-    assert!(lines.iter().any(second), "{lines:?}");
+    let is_second_signal = |line: &String| line.contains("Caught second signal");
+    assert!(lines.iter().any(is_second_signal), "{lines:?}");
     agent.stop().await;
 }
 
@@ -225,7 +227,7 @@ async fn a_restart_keeps_id_keys_and_members() {
     let encrypted = |line: &String| line.contains("Encrypt: Gossip: true, ");
     assert!(process.banner.iter().any(encrypted), "{:?}", process.banner);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
-    let first = id(&process);
+    let original_id = id(&process);
     assert_eq!(process.stop_with("TERM").await.0, 0);
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
     // Restart without a join address, and with a key that differs from the one in its keyring.
@@ -234,7 +236,7 @@ async fn a_restart_keeps_id_keys_and_members() {
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];
     let extra = [&other, no_leave];
     let restarted = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
-    assert_eq!(id(&restarted), first);
+    assert_eq!(id(&restarted), original_id);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let warned = |line: &String| line.contains("the LAN keyring does not contain the key");
     assert!(
@@ -283,8 +285,8 @@ async fn ui_shows_ipv6_member_addresses_in_brackets() {
     agent.stop().await;
 }
 
-/// Consul agents from 1.10 on use the streaming backend for blocking queries, which herald does not
-/// implement.
+/// Consul 1.10 and later use the streaming backend for blocking queries. herald does not implement
+/// that backend.
 #[tokio::test]
 async fn server_warns_about_agents_that_use_the_streaming_backend() {
     let mut server = AgentProcess::start(program(), &["-dev"]).await;

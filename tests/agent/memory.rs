@@ -7,7 +7,8 @@ use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
 use crate::support::in_process::{InProcessApi, config};
 
-/// Starts an agent with a small catalog limit, and returns it with a string that does not fit.
+/// Starts an agent with a small catalog limit. Also returns a string that is too long to fit into
+/// that catalog.
 async fn small_catalog() -> (TestAgent, String) {
     let agent = TestAgent::with_config(r#"{"limits": {"catalog_max_bytes": 30000}}"#).await;
     (agent, "x".repeat(30_000))
@@ -44,6 +45,7 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
         register(json!({"Service": {"Service": "web", "Tags": ["cd"]}})).await,
         200
     );
+    // The status change is accepted, but the output is cut to the length of the previous output.
     assert_eq!(register(check("critical", &long)).await, 200);
     let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
     assert_eq!(
@@ -86,7 +88,7 @@ async fn unread_responses_use_bounded_memory() {
     let mut config = config();
     config.max_response_bytes = 2 << 20;
     let api = InProcessApi::start_with(config, false).await;
-    // In total, more than both sockets can buffer.
+    // Store 8 MiB in total, which is more than the client's and the server's socket can buffer.
     let value = "v".repeat(524_288);
     for key in 0..16 {
         put(api.address, &format!("/v1/kv/{key}"), &value).await;

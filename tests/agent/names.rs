@@ -1,5 +1,5 @@
-//! Ownership of a node name: an agent that returns at another address, a replacement machine, and
-//! an accidental duplicate.
+//! Which agent owns a node name when an agent returns at another address, a machine is replaced, or
+//! two agents accidentally use the same name.
 
 use serde_json::json;
 
@@ -86,7 +86,7 @@ async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
         names.cloned().collect::<Vec<_>>()
     };
     assert_eq!(services().await, ["web"]);
-    // The second agent's leave is not mistaken for the first one's.
+    // When the second agent leaves, the first agent must not be treated as having left.
     let (code, _, lines) = second.stop_with("TERM").await;
     assert_eq!(code, 0, "{lines:?}");
     assert_eq!(services().await, ["web"]);

@@ -1,4 +1,4 @@
-//! Generates the metrics reference page from what a server and a client agent register.
+//! Generates `metrics.md` from the metrics that a server and a client agent register.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ async fn metrics_page_is_current() {
     let mut metrics = BTreeMap::new();
     for (role, server) in [("servers", true), ("client agents", false)] {
         let directory = Directory::new();
-        // Not in development mode, which has no journal.
+        // Do not use development mode, which has no journal and so lacks the journal's metrics.
         let settings = json!({
             "server": server, "data_dir": directory.0.join("data"), "disable_remote_exec": false,
             "node_name": "n1", "bind_addr": "127.0.0.1",
@@ -44,9 +44,9 @@ async fn metrics_page_is_current() {
         }
         agent.stop().await;
     }
-    let heads = ["metric", "type", "on", "description"];
+    let headings = ["metric", "type", "on", "description"];
     assert_sections(
         "metrics.md",
-        &[("metrics", table(heads, metrics.into_values()))],
+        &[("metrics", table(headings, metrics.into_values()))],
     );
 }

@@ -16,13 +16,14 @@ use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::http::get;
 use crate::support::proxy::TestCa;
 
-/// The first byte of a connection, which selects the protocol.
+/// The first byte of a connection selects the protocol. This value selects RPC calls.
 const CALLS: u8 = 0x00;
+/// The first byte that selects TLS.
 const TLS: u8 = 0x03;
 
 /// A call of `Status.Ping`: `{"ServiceMethod": "Status.Ping", "Seq": 7}` and an empty request.
 const PING: &[u8] = b"\x82\xadServiceMethod\xabStatus.Ping\xa3Seq\x07\x80";
-/// The response to that call.
+/// The response to [`PING`].
 const PONG: &[u8] = b"\x83\xa5Error\xa0\xa3Seq\x07\xadServiceMethod\xabStatus.Ping\x80";
 
 /// Calls `Status.Ping` and returns the response, which is empty if the connection is closed.
@@ -152,6 +153,7 @@ async fn verify_incoming_accepts_only_clients_signed_by_the_ca() {
     );
     assert_eq!(ping_over_tls(&agent, &authority, None).await, b"");
     other_ca.sign("client");
+    // The client trusts the server's CA, but presents a certificate from another CA.
     std::fs::copy(authority.path("ca.pem"), other_ca.path("ca.pem")).unwrap();
     assert_eq!(ping_over_tls(&agent, &other_ca, Some("client")).await, b"");
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();

@@ -28,8 +28,8 @@ impl TestAgent {
         get(self.http_address(), path).await
     }
 
-    /// Waits until the metrics contain all of these lines. A request's metrics are updated after
-    /// its response is sent.
+    /// Waits until the metrics contain all of these lines. Waiting is necessary because a request
+    /// is counted only after its response has been sent.
     async fn wait_for_metrics(&self, lines: &[&str]) {
         let mut text = String::new();
         let found = tokio::time::timeout(Duration::from_secs(10), async {
@@ -91,10 +91,11 @@ mod metrics {
     }
 
     #[tokio::test]
-    async fn the_catalog_and_its_checks_are_gauges() {
+    async fn gauges_count_catalog_nodes_services_and_checks() {
         let agent = TestAgent::start().await;
         agent.register_web().await;
-        // The agent's own node and its health check, the `consul` service, and `web`.
+        // The catalog holds the agent's own node with `serfHealth`, the `consul` service, and `web`
+        // with its check.
         agent
             .wait_for_metrics(&[
                 "herald_catalog_nodes 1.0",
@@ -206,13 +207,13 @@ mod metrics {
         agent.stop().await;
     }
 
-    /// Panics on what a strict parser rejects: samples without a family, duplicate families or
-    /// series, and inconsistent buckets.
+    /// Panics on anything that a strict Prometheus parser rejects: samples without a metric family,
+    /// duplicate families or series, and inconsistent histogram buckets.
     fn check_format(text: &str) {
         let (mut families, mut series) = (BTreeSet::new(), BTreeSet::new());
         let (mut family, mut kind) = ("", "");
-        // State of the current histogram: its total count, the count of its last bucket, and
-        // whether that was the `+Inf` bucket.
+        // State of the current histogram. `count` is its total count. `bucket` holds the count of
+        // the last bucket seen, and whether that was the `+Inf` bucket.
         let (mut count, mut bucket) = (0.0, (0.0, true));
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -297,7 +298,7 @@ mod monitor {
     /// Timeout of each read from the stream.
     const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-    /// A streaming response.
+    /// A streaming response of `/v1/agent/monitor`, with the text received so far.
     struct LogStream {
         stream: TcpStream,
         text: String,
@@ -333,7 +334,7 @@ mod monitor {
             length > 0
         }
 
-        /// Reads until `text` has arrived.
+        /// Reads until `text` has arrived, and returns everything received so far.
         async fn read_until(&mut self, text: &str) -> &str {
             let mut seen = 0;
             while !self.text[seen..].contains(text) {
@@ -356,6 +357,7 @@ mod monitor {
         }
     }
 
+    /// Publishes an INFO log event to the monitor streams.
     fn publish(api: &InProcessApi, message: &str) {
         api.monitor.publish(&Event {
             time: Utc::new(Duration::ZERO),
@@ -367,7 +369,7 @@ mod monitor {
     }
 
     #[tokio::test]
-    async fn the_header_comes_before_any_line() {
+    async fn response_headers_are_sent_before_any_log_line() {
         let api = InProcessApi::start().await;
         let mut stream = LogStream::open(api.address, "").await;
         let head = stream.read_until("\r\n\r\n").await;
@@ -395,7 +397,7 @@ mod monitor {
     #[tokio::test]
     async fn slow_client_loses_lines_without_blocking_others() {
         let config = http::Config {
-            write_timeout: Duration::from_secs(600), // A busy machine may be slow, too.
+            write_timeout: Duration::from_secs(600), // Do not time out on a busy machine.
             ..in_process::config()
         };
         let api = InProcessApi::start_with(config, false).await;
@@ -404,17 +406,17 @@ mod monitor {
         let mut fast = LogStream::open(api.address, "").await;
         fast.read_until("\r\n\r\n").await;
         let long = "x".repeat(200_000);
-        // More than the sockets can buffer. The fast client reads each line before the next is
-        // published.
+        // Publish more than the sockets can buffer. The fast client reads each line before the next
+        // line is published.
         for number in 0..100 {
             publish(&api, &format!("{number} {long}"));
             fast.read_until(&format!("test: {number} ")).await;
             fast.text.clear();
         }
-        let gap = "lines were dropped: lines=";
-        slow.read_until(gap).await;
+        let dropped_notice = "lines were dropped: lines=";
+        slow.read_until(dropped_notice).await;
         let lost = loop {
-            let (_, rest) = slow.text.split_once(gap).unwrap();
+            let (_, rest) = slow.text.split_once(dropped_notice).unwrap();
             if let Some((lost, _)) = rest.split_once('\n') {
                 break lost.parse::<usize>().unwrap();
             }
@@ -447,10 +449,12 @@ mod monitor {
                 stream.read_until("200 OK").await;
                 streams.push(stream);
             }
-            // One address cannot take the slots of the others.
+            // Each address is limited to 8 streams, so that it cannot use up the slots of other
+            // addresses.
             let mut more = LogStream::open_from(source, api.address, "").await;
             more.read_until("429 Too Many Requests").await;
         }
+        // All 16 slots are now in use, so a third address is rejected too.
         let mut more = LogStream::open_from([127, 0, 0, 3], api.address, "").await;
         more.read_until("429 Too Many Requests").await;
         let reply = get(api.address, "/v1/agent/monitor").await;
@@ -490,14 +494,14 @@ mod monitor {
         info.read_until(line).await;
         trace.read_until(line).await;
         // A connection that sends garbage is only logged at trace level.
-        let mut runt = Connection::open(local(dns)).await;
-        runt.send(&[0, 1, 0]).await;
+        let mut connection = Connection::open(local(dns)).await;
+        connection.send(&[0, 1, 0]).await;
         trace.read_until("[TRACE] dns: DNS connection closed").await;
         let (_, _, printed) = agent.stop_with("TERM").await;
         assert_eq!(
             printed,
             Vec::<String>::new(),
-            "the agent's own log contains only errors"
+            "at level error, the agent's own log stays empty"
         );
         let seen = info.read_rest().await;
         assert!(!seen.contains("[TRACE]"), "{seen}");

@@ -27,6 +27,7 @@ async fn wait_for_runs(directory: &Directory, name: &str, count: usize) -> Vec<V
     lines.iter().map(|text| text.parse().unwrap()).collect()
 }
 
+/// Starts an agent with these watch definitions.
 async fn start(watches: Value) -> TestAgent {
     TestAgent::with_config(&json!({"watches": watches}).to_string()).await
 }
@@ -76,7 +77,7 @@ async fn key_handlers_run_at_startup_and_on_each_change() {
 }
 
 #[tokio::test]
-async fn catalog_watches_do_not_use_client_connections() {
+async fn catalog_watches_do_not_count_against_the_http_connection_limit() {
     let directory = Directory::new();
     let watches = [
         (json!({"type": "services"}), r#""web":["v1"]"#),
@@ -115,7 +116,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     let event = |name: &str, file| {
         with_recording_handler(json!({"type": "event", "name": name}), &directory, file)
     };
-    // Watches from different files are merged, not overridden.
+    // The watches of both files apply: the later file does not override the earlier one.
     let define =
         |file, watch: Value| directory.write(file, &json!({"watches": [watch]}).to_string());
     define("a.json", event("deploy", "kept"));
@@ -127,6 +128,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
             .await;
     };
     let reload = async || agent.http.put("/v1/agent/reload", &Value::Null).await;
+    // Each handler runs once at startup, and once more for the event.
     for count in [1, 2] {
         if count == 2 {
             fire("deploy").await;

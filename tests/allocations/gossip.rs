@@ -23,8 +23,9 @@ use herald_gossip::wire::{
 
 use super::ALLOCATOR;
 
-/// Numbers of warm-up packets and of measured packets.
+/// Number of rounds run before measuring starts.
 const WARM_UP: usize = 10;
+/// Number of rounds whose allocations are counted.
 const COUNTED: usize = 1_000;
 
 fn settings(label: &str) -> WireSettings {
@@ -36,6 +37,7 @@ fn settings(label: &str) -> WireSettings {
     }
 }
 
+/// Returns the allocation statistics of the process while `run` executes.
 fn measure(run: impl FnOnce()) -> Stats {
     let region = Region::new(ALLOCATOR);
     run();
@@ -78,6 +80,7 @@ pub(super) fn acking_a_ping_does_not_allocate() {
         }),
     });
     let from = address(2);
+    // Delivers `message` `count` times. Returns the number of packets sent for the last delivery.
     let mut receive = |message, count| {
         for _ in 0..count {
             actions.clear();
@@ -115,8 +118,9 @@ pub(super) fn probe_does_not_allocate() {
         meta: &[0xff; 200],
         versions: Versions::OWN,
     });
-    for bytes in [None, Some(16), Some(24), Some(32)] {
-        let keyring = bytes.map(|bytes| Keyring::new(Key::new(&vec![7; bytes]).unwrap()));
+    for key_length in [None, Some(16), Some(24), Some(32)] {
+        let keyring =
+            key_length.map(|key_length| Keyring::new(Key::new(&vec![7; key_length]).unwrap()));
         let keyring = Arc::new(ArcSwapOption::from_pointee(keyring));
         for label in ["", "blue"] {
             let mut codec = PacketCodec::new(settings(label), keyring.clone());
@@ -138,12 +142,13 @@ pub(super) fn probe_does_not_allocate() {
             probe(WARM_UP);
             let change = measure(|| probe(COUNTED));
             let allocations = change.allocations + change.reallocations;
-            assert_eq!(allocations, 0, "key of {bytes:?}, label {label:?}");
+            assert_eq!(allocations, 0, "key length {key_length:?}, label {label:?}");
         }
     }
 }
 
-/// Measures each hostile vector that must be rejected, excluding the setup of the pool's codec.
+/// Measures the memory allocated for each test vector in `hostile.json` that must be rejected. The
+/// setup of the packet codec is not counted.
 pub(super) fn hostile_input_allocates_little() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/gossip/hostile.json");
     let vectors: Vec<Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
@@ -182,7 +187,8 @@ pub(super) fn hostile_input_allocates_little() {
     assert!(rejected > 20, "{rejected}");
 }
 
-/// A large announced length reserves nothing: buffers grow only with the data received.
+/// A header that announces a large length must not reserve memory: buffers grow only with the data
+/// received.
 pub(super) fn push_pull_header_does_not_preallocate() {
     let mut header = vec![6, 0x83, 0xa5];
     header.extend_from_slice(b"Nodes\xcd\x03\xe8\xacUserStateLen\xcd\xff\xff");

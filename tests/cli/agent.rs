@@ -64,13 +64,18 @@ async fn validate_rejects_a_dangling_symlink() {
 async fn validate_rejects_unusable_zone_files() {
     let directory = Directory::new();
     let zones = directory.0.join("zones");
-    let configuration = |dns: u16| {
-        let port = if dns == 0 { json!(-1) } else { json!(dns) };
+    // Writes the configuration file and returns its path. Port 0 disables DNS.
+    let write_config = |dns_port: u16| {
+        let port = if dns_port == 0 {
+            json!(-1)
+        } else {
+            json!(dns_port)
+        };
         let text = json!({"data_dir": directory.0, "bind_addr": "127.0.0.1", "node_name": "n",
             "ports": {"dns": port, "http": 0}, "zones_dir": zones});
         directory.write("agent.json", &text.to_string())
     };
-    let file = configuration(8600);
+    let file = write_config(8600);
     let file = file.to_str().unwrap();
     let validate = async || herald(&["validate", file]).await;
     let valid = "Configuration is valid!\n";
@@ -85,12 +90,12 @@ async fn validate_rejects_unusable_zone_files() {
     let zone = zones.join("corp.example.zone");
     std::fs::write(&zone, "$TTL 60\n@ IN NONSENSE x\n").unwrap();
     let rejected = validate().await;
-    let start = format!(
+    let error_prefix = format!(
         "Config validation failed: zones_dir: bad zone file {}:2: ",
         zone.display()
     );
     assert!(
-        rejected.code == 1 && rejected.err.starts_with(&start),
+        rejected.code == 1 && rejected.err.starts_with(&error_prefix),
         "{}",
         rejected.err
     );
@@ -114,7 +119,7 @@ async fn validate_rejects_unusable_zone_files() {
     validate().await.assert_output(0, valid, "");
     // With DNS off, the zones are not read.
     std::fs::write(&zone, "nonsense").unwrap();
-    configuration(0);
+    write_config(0);
     validate().await.assert_output(0, valid, "");
 }
 
@@ -151,8 +156,8 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
         let file = directory.write("agent.json", &text);
         let finished = herald(&["validate", file.to_str().unwrap()]).await;
         let reported = expected_error.is_none_or(|expected_error| {
-            let start = format!("Config validation failed: {}:1: ", file.display());
-            finished.err.starts_with(&start) && finished.err.contains(expected_error)
+            let error_prefix = format!("Config validation failed: {}:1: ", file.display());
+            finished.err.starts_with(&error_prefix) && finished.err.contains(expected_error)
         });
         assert!(reported, "{}", finished.err);
         assert_eq!(finished.code, i32::from(expected_error.is_some()), "{text}");
@@ -160,8 +165,8 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
     assert!(!data.exists(), "validate writes nothing");
 }
 
-/// `config_all_keys.json` sets every Consul key, and `config_all_keys.unsupported` lists the
-/// expected errors. Remove a feature's lines when it is implemented.
+/// `config_all_keys.json` sets every Consul configuration key, and `config_all_keys.unsupported`
+/// lists the expected errors. When a feature is implemented, remove its errors from that list.
 #[tokio::test]
 async fn every_key_that_is_not_supported_yet_is_named() {
     let vectors = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors");
@@ -198,14 +203,14 @@ async fn startup_failures_report_their_cause() {
         agent.http_address().port().to_string(),
     );
     let start = async |arguments: &[&str]| {
-        let free = [
+        let common_arguments = [
             "agent",
             "-dev",
             "-serf-lan-port=0",
             "-serf-wan-port=0",
             "-server-port=0",
         ];
-        herald(&[&free[..], arguments].concat()).await
+        herald(&[&common_arguments[..], arguments].concat()).await
     };
     let finished = start(&["-dns-port", &dns, "-http-port=0"]).await;
     assert!(
@@ -304,7 +309,7 @@ impl AgentProcess {
         (self.port("HTTP"), self.port("DNS"))
     }
 
-    /// Returns the banner's port for an interface or a pool.
+    /// Returns the port that the banner shows for `name`: `HTTP`, `DNS`, `LAN` or `WAN`.
     pub(crate) fn port(&self, name: &str) -> u16 {
         let name = format!("{name}: ");
         let mut ports = self.banner.iter().filter_map(|line| {
@@ -338,10 +343,10 @@ impl AgentProcess {
         assert!(found == Ok(true), "no line has {parts:?}: {seen:?}");
     }
 
-    /// Reads the log until each entry of `all` has matched a line, in any order. Startup lines
-    /// count too.
-    pub(crate) async fn wait_for_lines(&mut self, all: &[&[&str]]) {
-        let mut missing = all.to_vec();
+    /// Reads the log until every pattern has matched a line, in any order. A pattern matches a line
+    /// that contains all of its strings. Lines that were read with the banner count too.
+    pub(crate) async fn wait_for_lines(&mut self, patterns: &[&[&str]]) {
+        let mut missing = patterns.to_vec();
         let mut seen = self.banner.clone();
         let read = async {
             loop {
@@ -360,8 +365,8 @@ impl AgentProcess {
         assert!(found.is_ok(), "no line has {missing:?}: {seen:?}");
     }
 
-    /// Sends a signal, and returns the exit code, the time until the exit, and the lines logged
-    /// after the banner.
+    /// Sends the signal `name`, such as `TERM`, and waits for the agent to exit. Returns the exit
+    /// code, the time until the exit, and the log lines that have not been read yet.
     pub(crate) async fn stop_with(self, name: &str) -> (i32, Duration, Vec<String>) {
         signal(self.child.id().unwrap(), name);
         self.wait_for_exit().await
@@ -396,7 +401,7 @@ async fn configured_services_and_initially_failing_checks_are_logged() {
     agent
         .wait_for_lines(&[
             &["[INFO]", "service registered", "my_app"],
-            &["[WARN]", "my_app", "finds it as my-app"],
+            &["[WARN]", "my_app", "use my-app instead"],
             &[
                 "[WARN]",
                 "alive",
@@ -419,7 +424,7 @@ async fn misspelt_field_in_a_catalog_registration_is_logged() {
         .wait_for_line(&[
             "[WARN]",
             "node \"n9\" by 127.0.0.1:",
-            "without Service.Prot (did you mean Port?)",
+            "the unknown field Service.Prot (did you mean Port?)",
         ])
         .await;
     agent.child.kill().await.unwrap();
@@ -477,7 +482,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     let template =
         "{{ GetAllInterfaces | include \"network\" \"127.0.0.0/8\" | attr \"address\" }}";
     let arguments = ["-server", "-data-dir", data, "-bind", template];
-    // A flag wins over the variable.
+    // The `-bind` flag overrides the environment variable.
     let variables = [("CONSUL_BIND_INTERFACE", "none0")];
     let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
     assert_banner_has(&agent, "Cluster Addr: 127.0.0.1 ");
@@ -525,7 +530,8 @@ async fn hcl_flag_and_config_format_are_honoured() {
 /// Maximum time from a signal to the agent's exit.
 const MAX_SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 
-/// Number of agents started per measurement: a busy machine may delay one, but not all.
+/// Number of times that the shutdown is timed. Only the shortest time counts, because a busy
+/// machine may delay a single attempt.
 const ATTEMPTS: usize = 3;
 
 #[tokio::test]
@@ -540,8 +546,8 @@ async fn signals_stop_a_server_cleanly_within_two_seconds() {
                 lines.last().unwrap().ends_with("agent: Exit code: code=0"),
                 "{lines:?}"
             );
-            let failed = lines.iter().find(|line| line.contains("[ERROR]"));
-            assert_eq!(failed, None, "no error is logged");
+            let error_line = lines.iter().find(|line| line.contains("[ERROR]"));
+            assert_eq!(error_line, None, "no error is logged");
             shortest = shortest.min(elapsed);
         }
         assert!(shortest < MAX_SHUTDOWN_TIME, "{shortest:?}");
@@ -589,7 +595,7 @@ async fn sighup_reloads_the_configuration() {
     directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.wait_for_line(&["[INFO]  agent: ", "hangup"]).await;
-    // The reload has lowered the log level, so the line above was the last one at INFO.
+    // The reload has set the log level to `error`, so no more INFO lines are logged.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent
@@ -606,7 +612,7 @@ async fn sighup_reloads_the_configuration() {
         .await;
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
-    // At this level, not even the agent's exit line is logged.
+    // At level `warn`, not even the agent's exit line is logged.
     assert!(
         !lines.iter().any(|line| line.contains("[INFO]")),
         "{lines:?}"
@@ -745,7 +751,8 @@ async fn server_warns_if_its_name_is_not_a_valid_host_name() {
             "{:?}",
             agent.banner
         );
-        // Once the server resolves its own service, it would also be listed as a name server.
+        // Wait until the server is in the catalog. From then on, only an invalid name keeps it out
+        // of the NS records.
         eventually(async || !agent.query("consul.service.consul A").await.is_empty()).await;
         assert_eq!(agent.query("consul NS").await.is_empty(), warned, "{name}");
         agent.stop_with("TERM").await;
@@ -753,7 +760,7 @@ async fn server_warns_if_its_name_is_not_a_valid_host_name() {
 }
 
 #[tokio::test]
-async fn the_program_behaves_the_same_under_another_name() {
+async fn binary_linked_as_consul_still_calls_itself_herald() {
     let directory = Directory::new();
     let link = directory.0.join("consul");
     std::os::unix::fs::symlink(program(), &link).unwrap();

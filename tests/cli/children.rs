@@ -19,12 +19,13 @@ const LOCK: &str = "$HERALD lock p";
 const WATCH: &str = "$HERALD watch -type=key -key=k";
 const CONTAINER: &str = "$HERALD container sh -c";
 
-/// A script that prompts for a password, as `sudo` and `ssh` do. Its final failure also stops a
-/// watch.
+/// A script that prompts for a password, as `sudo` and `ssh` do. It exits with 1, so that a `watch`
+/// that runs it exits too.
 const PROMPT: &str = "stty -echo </dev/tty; echo asking; read word </dev/tty; stty echo </dev/tty; \
                       echo got $word; exit 1";
 
-/// A running shell script, in which `$HERALD` is the program and `$SCRIPT` is another script.
+/// A running shell command line, in which `$HERALD` is the herald binary and `$SCRIPT` is the
+/// `script` argument of the constructor.
 struct Shell {
     child: Child,
     output: String,
@@ -35,7 +36,8 @@ impl Shell {
         Self::start_command(["sh", "-c", line], agent, script)
     }
 
-    /// Starts the script on its own terminal, which receives the input as keystrokes.
+    /// Like `start`, but runs the command line on a new pseudo-terminal, which receives stdin as
+    /// keystrokes.
     fn on_terminal(agent: &TestAgent, line: &str, script: &str) -> Self {
         Self::start_command(["script", "-qec", line, "/dev/null"], agent, script)
     }
@@ -72,6 +74,7 @@ impl Shell {
         );
     }
 
+    /// Writes `keys` to the shell's stdin.
     async fn press(&mut self, keys: &str) {
         let stdin = self.child.stdin.as_mut().unwrap();
         stdin.write_all(keys.as_bytes()).await.unwrap();
@@ -98,10 +101,11 @@ impl Shell {
 }
 
 #[tokio::test]
-async fn daemons_of_handlers_checks_and_exec_can_write_after_the_agent_stops() {
+async fn daemons_started_by_handlers_checks_or_exec_can_write_after_the_agent_stops() {
     let directory = Directory::new();
-    // For each file that the test creates, the daemon writes more than a pipe holds. It exits when
-    // the directory is removed.
+    // The daemon waits for the file `running`, and later for `stopped`. Each time, it writes more
+    // to stdout than a pipe holds and then records the step in the file named by `$1`. It exits
+    // early if the directory is removed.
     let daemon = r#"cd "$(dirname "$0")"; for step in running stopped; do
         until [ -e $step ]; do [ -e "$0" ] || exit; sleep 0.05; done
         head -c 200000 /dev/zero && echo $step >>$1; done"#;
@@ -130,21 +134,22 @@ async fn daemons_of_handlers_checks_and_exec_can_write_after_the_agent_stops() {
     })
     .await;
 
-    let all_wrote = async |step: &str| {
+    let run_step = async |step: &str| {
         directory.write(step, "");
         let has_written = |name: &&str| directory.lines(name).iter().any(|line| line == step);
         eventually(async || ["handler", "check", "exec"].iter().all(has_written)).await;
     };
-    all_wrote("running").await;
+    run_step("running").await;
     agent.stop_with("TERM").await;
-    all_wrote("stopped").await;
+    run_step("stopped").await;
 }
 
 #[tokio::test]
 async fn lock_and_container_forward_signals() {
     let agent = TestAgent::start_registered().await;
     let names = ["HUP", "QUIT", "USR1", "USR2", "ALRM", "WINCH"];
-    // The worker ignores the signals, and the shell waits again after each trap.
+    // The background `sleep` ignores the signals. The shell prints the name of each signal that it
+    // receives and then resumes waiting.
     let script = format!(
         "all='{}'; trap '' $all; sleep 60 & for name in $all; do trap \"echo $name\" $name; done; \
          echo ready; until wait; do :; done",
@@ -164,14 +169,15 @@ async fn lock_and_container_forward_signals() {
 }
 
 #[tokio::test]
-async fn no_worker_outlives_a_signalled_watch_or_container() {
+async fn no_descendant_outlives_a_signalled_watch_or_container() {
     let agent = TestAgent::start_registered().await;
     for runner in [WATCH, CONTAINER] {
         for name in ["TERM", "HUP", "KILL"] {
             let line = format!("exec {runner} \"$SCRIPT\"");
             let mut shell = Shell::start(&agent, &line, "sleep 60 & echo ready; wait");
             shell.expect("ready\n").await;
-            // The second child is the watchdog shell that waits for the command to die.
+            // Before sending SIGKILL, wait until herald has two children: the script, and the
+            // watchdog shell that kills the script if herald dies.
             let children = format!("/proc/{0}/task/{0}/children", shell.child.id().unwrap());
             let count = || {
                 std::fs::read_to_string(&children)
@@ -197,7 +203,8 @@ async fn child_inherits_ignored_sighup_and_no_blocked_signals() {
             .lines()
             .map(|line| u64::from_str_radix(&line[8..], 16).unwrap());
         let masks: Vec<u64> = masks.collect();
-        // Bit 0 is SIGHUP and bit 12 SIGPIPE, which herald itself ignores.
+        // The masks are the blocked and the ignored signals. SIGHUP (bit 0) must stay ignored.
+        // SIGPIPE (bit 12) must not be ignored, although herald itself ignores it.
         assert_eq!((masks[0], masks[1] & 0x1001), (0, 1), "{runner}: {output}");
     }
     agent.stop().await;
@@ -217,6 +224,7 @@ async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
 
 #[tokio::test]
 async fn container_exit_code_reflects_a_real_time_signal() {
+    // The exit code is 128 plus the signal number.
     let arguments = ["container", "sh", "-c", "kill -40 $$"];
     finish(command(program(), &arguments))
         .await
@@ -225,13 +233,14 @@ async fn container_exit_code_reflects_a_real_time_signal() {
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
-async fn child_can_prompt_on_the_terminal_which_then_returns_to_the_caller() {
+async fn child_can_prompt_on_the_terminal_and_the_caller_can_read_it_afterwards() {
     let agent = TestAgent::start_registered().await;
     for runner in [LOCK, "$HERALD lock -pass-stdin p", WATCH, CONTAINER] {
         let line = format!("{runner} \"$SCRIPT\"; read next; echo then $next");
         let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
         shell.expect("asking").await;
-        // ^Z must not leave the program stopped: no shell here could resume it.
+        // Ctrl-Z must not leave the child suspended, because this shell has no job control to
+        // resume it.
         shell.press("\x1a").await;
         shell.press("secret\n").await;
         shell.expect("got secret").await;
@@ -266,7 +275,7 @@ async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
-async fn a_background_lock_whose_program_needs_the_terminal_is_released() {
+async fn lock_in_a_background_job_is_released_if_its_child_needs_the_terminal() {
     let agent = TestAgent::start_registered().await;
     let line = format!("set -m; {LOCK} \"$SCRIPT\" & wait");
     let output = Shell::on_terminal(&agent, &line, PROMPT).finish().await;
@@ -299,7 +308,8 @@ async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
     let config = json!({"watches": [{"type": "nodes", "args": ["sh", "-c", PROMPT]}],
         "ports": {"dns": -1, "http": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
     let config = directory.write("agent.json", &config.to_string());
-    // SIGHUP only reloads an agent, so `timeout` stops it if the test fails.
+    // If the test fails, closing the terminal sends SIGHUP, which only reloads an agent. `timeout`
+    // makes sure that the agent exits anyway.
     let line = format!(
         "exec timeout --foreground 40 $HERALD agent -dev -config-file {}",
         config.display()
@@ -313,7 +323,7 @@ async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
 
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
-async fn a_program_gets_the_terminal_behind_a_wrapper_that_never_stops() {
+async fn child_gets_the_terminal_even_if_its_wrapper_is_never_suspended() {
     let agent = TestAgent::start_registered().await;
     let line = format!("{LOCK} 'exec timeout --foreground 600 sh -c \"$SCRIPT\"'; true");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);

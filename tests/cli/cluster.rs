@@ -3,8 +3,8 @@
 use super::{Finished, herald};
 use crate::support::script::{ScriptedServer, status};
 
-/// Runs a command against a server with these scripted responses. Also returns the request lines it
-/// received.
+/// Runs a command against a server that sends `responses` in order. Returns the result of the
+/// command, and the method and path of each request that the server received.
 async fn run_scripted(responses: &[String], arguments: &[&str]) -> (Finished, Vec<String>) {
     let mut script = ScriptedServer::start(responses.to_vec()).await;
     let address = format!("-http-addr={}", script.address);
@@ -20,6 +20,7 @@ async fn run_scripted(responses: &[String], arguments: &[&str]) -> (Finished, Ve
     (finished, requests)
 }
 
+/// Returns a `200 OK` response with this body.
 fn ok(body: &str) -> String {
     status("200 OK", body)
 }
@@ -37,7 +38,7 @@ const MEMBERS: &str = r#"[
 ]"#;
 
 #[tokio::test]
-async fn members_are_sorted_by_segment_and_name_including_unknown_types() {
+async fn members_of_any_type_are_sorted_by_segment_and_name() {
     let (finished, requests) = run_scripted(&[ok(MEMBERS)], &["members"]).await;
     let table = "\
 Node    Address         Status   Type     Build         Protocol  DC   Segment
@@ -276,7 +277,7 @@ async fn list_peers_accepts_read_flags() {
 }
 
 #[tokio::test]
-async fn list_peers_fails_on_a_server_without_a_cluster() {
+async fn list_peers_fails_on_a_server_that_is_not_in_a_cluster() {
     let script = ScriptedServer::start(vec![ok(r#"{"Servers": [], "Index": 0}"#)]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["operator", "raft", "list-peers", &address]).await;

@@ -21,10 +21,12 @@ fn members_output(agent: &TestAgent) -> String {
     )
 }
 
-/// Starts an agent behind a TLS proxy with a certificate for `name`.
-async fn behind_tls(name: &str, clients: Option<&TestCa>) -> (TestAgent, TestCa, Proxy) {
+/// Starts an agent behind a TLS proxy that has a certificate for `name`. If `client_ca` is given,
+/// the proxy requires a client certificate signed by that CA. The returned CA is the one that
+/// signed the proxy's certificate.
+async fn behind_tls(name: &str, client_ca: Option<&TestCa>) -> (TestAgent, TestCa, Proxy) {
     let (agent, authority) = (TestAgent::start().await, TestCa::new());
-    let proxy = Proxy::tls(agent.http_address(), &authority, name, clients).await;
+    let proxy = Proxy::tls(agent.http_address(), &authority, name, client_ca).await;
     (agent, authority, proxy)
 }
 
@@ -34,8 +36,8 @@ async fn command_connects_over_tls() {
     let address = format!("-http-addr=https://{}", proxy.address);
     let file = format!("-ca-file={}", authority.path("ca.pem").display());
     let directory = format!("-ca-path={}", authority.path("").display());
-    for trusted in [&file, &directory] {
-        let finished = herald(&["members", &address, trusted]).await;
+    for ca_flag in [&file, &directory] {
+        let finished = herald(&["members", &address, ca_flag]).await;
         finished.assert_output(0, &members_output(&agent), "");
     }
     agent.stop().await;
@@ -44,9 +46,9 @@ async fn command_connects_over_tls() {
 #[tokio::test]
 async fn untrusted_server_certificate_is_rejected() {
     let (agent, _, proxy) = behind_tls("127.0.0.1", None).await;
-    let other = TestCa::new();
+    let other_ca = TestCa::new();
     let address = format!("-http-addr=https://{}", proxy.address);
-    let file = format!("-ca-file={}", other.path("ca.pem").display());
+    let file = format!("-ca-file={}", other_ca.path("ca.pem").display());
     let text = format!(
         "Error querying agent: Get \"https://{}/v1/agent/self\": tls: certificate is signed by an \
          authority that is not trusted here\n",
@@ -88,15 +90,15 @@ async fn certificate_must_match_the_server_name() {
 
 #[tokio::test]
 async fn client_certificate_is_presented_when_required() {
-    let clients = TestCa::new();
-    clients.sign("operator");
-    let (agent, authority, proxy) = behind_tls("127.0.0.1", Some(&clients)).await;
+    let client_ca = TestCa::new();
+    client_ca.sign("operator");
+    let (agent, authority, proxy) = behind_tls("127.0.0.1", Some(&client_ca)).await;
     let address = format!("-http-addr=https://{}", proxy.address);
     let file = format!("-ca-file={}", authority.path("ca.pem").display());
     let finished = herald(&["members", &address, &file]).await;
     assert_eq!((finished.code, finished.out.as_str()), (1, ""));
-    let certificate = format!("-client-cert={}", clients.path("operator.pem").display());
-    let key = format!("-client-key={}", clients.path("operator.key").display());
+    let certificate = format!("-client-cert={}", client_ca.path("operator.pem").display());
+    let key = format!("-client-key={}", client_ca.path("operator.key").display());
     let finished = herald(&["members", &address, &file, &certificate, &key]).await;
     finished.assert_output(0, &members_output(&agent), "");
     let finished = herald(&["members", &address, &file, &certificate]).await;
@@ -107,9 +109,9 @@ async fn client_certificate_is_presented_when_required() {
 
 #[tokio::test]
 async fn environment_variables_are_equivalent_to_flags() {
-    let clients = TestCa::new();
-    clients.sign("operator");
-    let (agent, authority, proxy) = behind_tls("agent.internal", Some(&clients)).await;
+    let client_ca = TestCa::new();
+    client_ca.sign("operator");
+    let (agent, authority, proxy) = behind_tls("agent.internal", Some(&client_ca)).await;
     let address = proxy.address.to_string();
     let path = |authority: &TestCa, name| authority.path(name).display().to_string();
     for prefix in ["CONSUL_", "HERALD_"] {
@@ -118,8 +120,8 @@ async fn environment_variables_are_equivalent_to_flags() {
             ("HTTP_SSL", "true".to_owned()),
             ("CACERT", path(&authority, "ca.pem")),
             ("CAPATH", "/nowhere".to_owned()),
-            ("CLIENT_CERT", path(&clients, "operator.pem")),
-            ("CLIENT_KEY", path(&clients, "operator.key")),
+            ("CLIENT_CERT", path(&client_ca, "operator.pem")),
+            ("CLIENT_KEY", path(&client_ca, "operator.key")),
             ("TLS_SERVER_NAME", "agent.internal".to_owned()),
         ]
         .map(|(name, value)| (format!("{prefix}{name}"), value));
@@ -231,9 +233,9 @@ async fn credentials_are_sent_in_headers() {
             "x-consul-token: flag",
         ),
     ] {
-        let mut all = vec![("CONSUL_HTTP_ADDR", address.as_str())];
-        all.extend(variables);
-        let finished = herald_with(&all, &[&command[..], arguments].concat()).await;
+        let mut environment = vec![("CONSUL_HTTP_ADDR", address.as_str())];
+        environment.extend(variables);
+        let finished = herald_with(&environment, &[&command[..], arguments].concat()).await;
         finished.assert_output(0, "", "");
         let request = script.request().await;
         let found = request.lines().any(|line| line == expected);
@@ -244,7 +246,8 @@ async fn credentials_are_sent_in_headers() {
 #[tokio::test]
 async fn legacy_rpc_addr_flag_falls_back_to_http() {
     let agent = TestAgent::start().await;
-    // The port is fixed, so use an address that is unique to this process.
+    // The command always connects to port 8500, so listen on a loopback address that is derived
+    // from the process ID.
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = std::net::Ipv4Addr::new(127, 84, high, low.clamp(1, 254));
     let listen = SocketAddr::from((host, 8500));
@@ -260,9 +263,9 @@ async fn legacy_rpc_addr_flag_falls_back_to_http() {
     // The flag overrides the environment variable.
     let finished = run_cli(&agent, &format!("catalog datacenters {flag}")).await;
     finished.assert_output(0, "dc1\n", &notice);
-    let both = "Specify either -http-addr or -rpc-addr, not both.\n";
+    let conflict_error = "Specify either -http-addr or -rpc-addr, not both.\n";
     let finished = herald(&["members", &flag, "-http-addr=127.0.0.1:1"]).await;
-    finished.assert_output(1, "", both);
+    finished.assert_output(1, "", conflict_error);
     for address in ["", "a/b", "unix:///x"] {
         let finished = herald(&["members", &format!("-rpc-addr={address}")]).await;
         let text = format!("-rpc-addr {address:?} is not of the form host:port\n");

@@ -7,12 +7,12 @@ use super::agent::AgentProcess;
 use super::{command, herald, herald_with, program, signal};
 
 #[tokio::test]
-async fn an_agent_gets_directories_local_config_and_signals() {
+async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() {
     let (data, config) = (Directory::new(), Directory::new());
     config.write("z.hcl", r#"datacenter = "file""#);
     let address_file = config.0.join("address");
-    let mut entry = command(program(), &["container", "--", "agent"]);
-    entry
+    let mut entry_point = command(program(), &["container", "--", "agent"]);
+    entry_point
         .env("CONSUL_DATA_DIR", &data.0)
         .env("CONSUL_CONFIG_DIR", &config.0)
         .env(
@@ -21,7 +21,8 @@ async fn an_agent_gets_directories_local_config_and_signals() {
         )
         .env("HERALD_HTTP_ADDR_FILE", &address_file);
     let mut agent =
-        AgentProcess::start_command(entry, &["-server", "-bootstrap", "-bind=127.0.0.1"]).await;
+        AgentProcess::start_command(entry_point, &["-server", "-bootstrap", "-bind=127.0.0.1"])
+            .await;
 
     let variables = [("HERALD_HTTP_ADDR_FILE", address_file.to_str().unwrap())];
     let members = herald_with(&variables, &["container", "members"]).await;
@@ -29,7 +30,8 @@ async fn an_agent_gets_directories_local_config_and_signals() {
     agent.wait_for_line(&["signal=hangup"]).await;
     assert_eq!(agent.stop_with("TERM").await.0, 0);
 
-    // The variable overrides files, and flags override the variable.
+    // `CONSUL_LOCAL_CONFIG` overrides the file's datacenter, and the `-node` flag overrides the
+    // node name in `CONSUL_LOCAL_CONFIG`.
     assert!(
         members.out.contains("\nn1 ") && members.out.contains(" local "),
         "{members:?}"

@@ -10,12 +10,14 @@ use crate::support::http::put;
 const DRAINED: &str = "Drained service: web/1 (1 of 1 servers confirmed)\n";
 const UNDRAINED: &str = "Ended the drain of service: web/1 (1 of 1 servers confirmed)\n";
 
+/// Starts an agent with the service instance `web/1`.
 async fn start() -> TestAgent {
     let agent = TestAgent::start().await;
     register(&agent).await;
     agent
 }
 
+/// Registers the service instance `web/1` on port 80.
 async fn register(agent: &TestAgent) {
     agent
         .register(json!({"Name": "web", "ID": "web/1", "Port": 80}))
@@ -34,7 +36,7 @@ async fn is_in_dns(agent: &TestAgent) -> bool {
 #[tokio::test]
 async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
     let agent = start().await;
-    for _twice in 0..2 {
+    for _attempt in 0..2 {
         run_cli(&agent, "services drain web/1")
             .await
             .assert_output(0, DRAINED, "");
@@ -52,6 +54,7 @@ async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
     run_cli(&agent, "services drain web/1 -wait 30s")
         .await
         .assert_output(0, DRAINED, "");
+    // Registering again with the same port keeps the drain, but a different port ends it.
     register(&agent).await;
     assert!(!is_in_dns(&agent).await);
     let moved = json!({"Name": "web", "ID": "web/1", "Port": 81});
@@ -105,7 +108,7 @@ async fn drain_and_maintenance_are_independent() {
 }
 
 #[tokio::test]
-async fn an_undo_before_the_first_registration_succeeds() {
+async fn undo_succeeds_for_a_service_that_is_not_registered() {
     let agent = start().await;
     let text = "Service is not registered, so not drained: new\n";
     run_cli(&agent, "services drain -undo new")

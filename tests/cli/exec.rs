@@ -21,18 +21,21 @@ async fn agent_with_remote_exec() -> TestAgent {
     agent
 }
 
+/// Builds a `herald exec` command that connects to `agent`.
 fn exec(agent: &TestAgent, arguments: &[&str]) -> Command {
     let address = format!("-http-addr={}", agent.http_address());
     command(program(), &[&["exec", &address], arguments].concat())
 }
 
-/// Returns the expected output of a run on `n1` alone.
+/// Returns the expected output if only node `n1` runs the command, which prints `lines` and exits
+/// with `code`.
 fn expected_output(lines: &[&str], code: i32) -> String {
     let lines = lines.iter().flat_map(|line| ["    n1: ", line, "\n"]);
     let lines: String = lines.collect();
     format!("{lines}==> n1: finished with exit code {code}\n{COMPLETED}")
 }
 
+/// Asserts that no KV entry or session is left.
 async fn assert_cleaned_up(agent: &TestAgent) {
     let address = agent.http_address();
     assert_eq!(get(address, "/v1/kv/?recurse").await.status, 404);
@@ -44,8 +47,8 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
     let (agent, directory) = (agent_with_remote_exec().await, Directory::new());
     let run = async |arguments: &[&str]| finish(exec(&agent, arguments)).await;
     let script = directory.write("script", "#!/bin/sh\necho $0\n");
-    let mut from_input = exec(&agent, &["-"]);
-    from_input.stdin(File::open(script).unwrap());
+    let mut from_stdin = exec(&agent, &["-"]);
+    from_stdin.stdin(File::open(script).unwrap());
     let (shell, without_shell, missing, script, unmatched) = tokio::join!(
         run(&["printf a; sleep 0.3; echo b >&2; printf 'c\\033'; exit 3"]),
         run(&[
@@ -56,7 +59,7 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
             "$HOME;"
         ]),
         run(&["-shell=false", "/nowhere/x"]),
-        finish(from_input),
+        finish(from_stdin),
         run(&["-service=web", "true"]),
     );
     shell.assert_output(2, &expected_output(&["ab", "c\\u{1b}"], 3), "");
@@ -108,7 +111,7 @@ async fn interrupt_stops_the_command_on_the_agents() {
     signal(child.id().unwrap(), "INT");
     Finished::from(child.wait_with_output().await.unwrap()).assert_output(1, "", "Interrupted\n");
     let process = Path::new("/proc").join(&directory.lines("pid")[0]);
-    // A process without `exe` has exited, even if it has not been reaped yet.
+    // `/proc/PID/exe` disappears when a process exits, even if the process has not been reaped yet.
     eventually(async || !process.join("exe").exists()).await;
     assert_cleaned_up(&agent).await;
     agent.stop().await;

@@ -12,7 +12,7 @@ async fn forward_config(arguments: &str) -> Finished {
     herald(&line.split_whitespace().collect::<Vec<_>>()).await
 }
 
-/// Returns the printed lines that are not comments.
+/// Asserts that the command succeeded, and returns the printed lines that are not comments.
 #[track_caller]
 fn settings(finished: &Finished) -> Vec<&str> {
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
@@ -28,7 +28,8 @@ fn assert_rejected(finished: &Finished, reason: &str) {
 
 #[tokio::test]
 async fn address_and_domains_are_read_from_the_agent() {
-    // The command needs a fixed port, and another test may take a free one first.
+    // `forward-config` rejects an agent whose DNS port is 0, so pick a free port. Retry if another
+    // test binds that port first.
     let agent = loop {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
         let config = json!({

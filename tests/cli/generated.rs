@@ -1,17 +1,17 @@
-//! Completions and manual pages.
+//! Shell completion scripts and manual pages.
 
 use herald_testkit::Directory;
 
 use super::{command, finish, herald};
 
-/// Completes the last of `words` in bash.
+/// Returns the completions that bash offers for the last of `words`.
 async fn complete(words: &[&str]) -> Vec<String> {
     let script = herald(&["completion", "bash"]).await;
     assert_eq!((script.code, script.err.as_str()), (0, ""));
     let completion_call = "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1))\n\
                _herald herald \"${COMP_WORDS[COMP_CWORD]}\" \"${COMP_WORDS[COMP_CWORD-1]}\"\n\
                printf '%s\\n' \"${COMPREPLY[@]}\"\n";
-    // As an argument the script would be longer than Linux allows.
+    // Pass the script in a file, because it exceeds Linux's limit on the length of an argument.
     let directory = Directory::new();
     let file = directory.write("script", &(script.out + completion_call));
     let arguments = [&[file.to_str().unwrap()], words].concat();
@@ -21,7 +21,7 @@ async fn complete(words: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn bash_completes_commands_and_flags_with_one_dash() {
+async fn bash_completes_commands_and_single_dash_flags() {
     assert_eq!(complete(&["herald", "mem"]).await, ["members"]);
     assert_eq!(complete(&["herald", "catalog", "se"]).await, ["services"]);
     assert_eq!(
@@ -57,7 +57,7 @@ async fn zsh_and_fish_accept_their_completion_scripts() {
 
 #[tokio::test]
 #[ignore = "needs fish"]
-async fn fish_completes_flags_with_one_dash() {
+async fn fish_completes_single_dash_flags() {
     let script = herald(&["completion", "fish"]).await.out;
     let completion_call =
         script + "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";

@@ -24,7 +24,7 @@ const EXPORT: &str = "[
 ]
 ";
 
-/// Starts an agent with the keys of [`EXPORT`], and `z`.
+/// Starts an agent whose KV store holds the entries of [`EXPORT`] and the key `z`.
 async fn populated_agent() -> TestAgent {
     let agent = TestAgent::start().await;
     for (arguments, key) in [
@@ -38,24 +38,27 @@ async fn populated_agent() -> TestAgent {
     agent
 }
 
+/// Runs `herald kv` with `arguments`, and asserts that it succeeds and prints `out`.
 async fn assert_succeeds(agent: &TestAgent, arguments: &str, out: &str) {
     run_cli(agent, &format!("kv {arguments}"))
         .await
         .assert_output(0, out, "");
 }
 
+/// Runs `herald kv` with `arguments`, and asserts that it exits with 1 and prints `line` to stderr.
 async fn assert_fails(agent: &TestAgent, arguments: &str, line: &str) {
     let finished = run_cli(agent, &format!("kv {arguments}")).await;
     finished.assert_output(1, "", &format!("{line}\n"));
 }
 
+/// Returns the JSON field `name` of the KV entry `key`.
 async fn field(agent: &TestAgent, key: &str, name: &str) -> Value {
     let entries = get(agent.http_address(), &format!("/v1/kv/{key}")).await;
     entries.json()[0][name].clone()
 }
 
 #[tokio::test]
-async fn flags_of_put_may_follow_the_key_and_a_value_may_begin_with_a_dash() {
+async fn put_accepts_flags_after_the_key_and_values_that_begin_with_a_dash() {
     let agent = TestAgent::start().await;
     for (arguments, value, flags) in [
         ("a b -flags 3", "b", 3),
@@ -99,23 +102,23 @@ async fn get_shows_values_names_and_details() {
         assert_succeeds(&agent, arguments, out).await;
     }
     assert_fails(&agent, "get a", "Error! No key exists at: a").await;
-    let first = field(&agent, "a/b", "ModifyIndex").await;
-    let second = field(&agent, "a/c/d", "ModifyIndex").await;
+    let first_index = field(&agent, "a/b", "ModifyIndex").await;
+    let second_index = field(&agent, "a/c/d", "ModifyIndex").await;
     let details = format!(
         "\
-CreateIndex      {first}
+CreateIndex      {first_index}
 Flags            0
 Key              a/b
 LockIndex        0
-ModifyIndex      {first}
+ModifyIndex      {first_index}
 Session          -
 Value            hello
 
-CreateIndex      {second}
+CreateIndex      {second_index}
 Flags            18446744073709551615
 Key              a/c/d
 LockIndex        0
-ModifyIndex      {second}
+ModifyIndex      {second_index}
 Session          -
 Value
 "
@@ -179,12 +182,12 @@ async fn cas_writes_and_deletes_only_at_the_index_given() {
 #[tokio::test]
 async fn put_acquires_and_releases_a_lock() {
     let agent = TestAgent::start_registered().await;
-    let create = async || {
+    let create_session = async || {
         let response = agent.http.put("/v1/session/create", &json!({})).await;
         let response: Value = serde_json::from_slice(&response.unwrap().body).unwrap();
         response["ID"].as_str().unwrap().to_owned()
     };
-    let (holder, other) = (create().await, create().await);
+    let (holder, other) = (create_session().await, create_session().await);
     let put = |flag, session| format!("put -{flag} -session={session} k");
     let acquired = "Success! Lock acquired on: k\n";
     assert_succeeds(&agent, &put("acquire", &holder), acquired).await;

@@ -25,7 +25,8 @@ pub(crate) const TIMED_OUT: &str = "Shutdown triggered or timeout during lock ac
 const TERMINATED: &str = "Error running handler: signal: terminated\n";
 /// A script that runs until its stdin is closed.
 pub(crate) const HOLD: &str = "echo held; cat";
-/// A script with a second process in its group. Stdout stays open until both have exited.
+/// A script that starts a background process and waits for it. Stdout stays open until both
+/// processes have exited.
 const LINGER: &str = "sleep 60 & echo held; wait";
 
 /// Builds a `lock` command for the prefix `p`.
@@ -67,10 +68,12 @@ impl Contender {
     }
 }
 
+/// Runs `script` under `herald lock` to completion.
 async fn run(agent: &TestAgent, flags: &str, script: &str) -> Finished {
     finish(lock(program(), agent.http_address(), flags, script)).await
 }
 
+/// Starts `herald lock` in the background, and waits until `script` prints `held`.
 async fn holder(agent: SocketAddr, flags: &str, script: &str) -> Contender {
     let contender = Contender::start(program(), agent, flags, script);
     contender.wait_for_line("held").await
@@ -80,6 +83,7 @@ async fn sessions(agent: &TestAgent) -> Vec<Value> {
     agent.http.get("/v1/session/list").await.unwrap()
 }
 
+/// Destroys the session with this name.
 async fn destroy(agent: &TestAgent, name: &str) {
     let sessions = sessions(agent).await;
     let session = sessions.iter().find(|it| it["Name"] == name).unwrap();
@@ -88,7 +92,7 @@ async fn destroy(agent: &TestAgent, name: &str) {
 }
 
 /// Asserts that no key or session is left, and stops the agent.
-async fn stop_clean(agent: TestAgent) {
+async fn assert_cleaned_up_and_stop(agent: TestAgent) {
     run_cli(&agent, "kv get -recurse")
         .await
         .assert_output(0, "", "");
@@ -122,18 +126,18 @@ async fn program_runs_under_the_lock_which_is_then_cleaned_up() {
         command.stdin(File::open(directory.write("input", "input")).unwrap());
         finish(command).await.assert_output(0, out, "");
     }
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
-async fn a_long_command_runs_and_a_hangup_leaves_no_worker_behind() {
+async fn script_of_10_kb_runs_and_sighup_leaves_no_process_behind() {
     let agent = TestAgent::start_registered().await;
     let worker = "(trap '' HUP; echo held; exec sleep 60); true";
     let script = format!("{worker} # {}", "x".repeat(10_000));
     let holder = holder(agent.http_address(), "", &script).await;
     holder.signal("HUP");
     assert_eq!(holder.finish().await.code, 0);
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
@@ -146,7 +150,7 @@ async fn child_exit_code_is_used_only_on_request() {
     let text = "Error starting handler: exec: \"exit 7\": No such file or directory (os error 2)\n";
     let finished = run(&agent, "-child-exit-code -shell=false", "exit 7").await;
     finished.assert_output(2, "", text);
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
@@ -182,15 +186,16 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
             .assert_output(1, "", &text);
         holder.finish().await.assert_output(0, "", "");
     }
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
 async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
     let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
-    let setup_line = holder(address, "", HOLD).await;
+    let first = holder(address, "", HOLD).await;
     let entry = get(address, "/v1/kv/p/.lock").await.json()[0].clone();
+    // This is the flags value with which Consul marks a key as a lock.
     assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
     assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
     let finished = run(&agent, "-try=50ms", "echo ran").await;
@@ -202,14 +207,15 @@ async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
     let (interrupted, second) = (start_waiter().await, start_waiter().await);
     interrupted.signal("INT");
     interrupted.finish().await.assert_output(1, "", TIMED_OUT);
-    setup_line.finish().await.assert_output(0, "", "");
+    first.finish().await.assert_output(0, "", "");
     assert_eq!(second.wait_for_line("held").await.finish().await.code, 0);
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
 async fn contenders_never_run_together() {
     let (agent, directory) = (TestAgent::start_registered().await, Directory::new());
+    // `mkdir` fails if another contender is running the script at the same time.
     let script = format!(
         "cd {}; mkdir in && sleep 0.05 && rmdir in",
         directory.0.display()
@@ -218,14 +224,14 @@ async fn contenders_never_run_together() {
     for contender in [(); 8].map(start) {
         contender.finish().await.assert_output(0, "", "");
     }
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
 async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
     let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
-    let setup_line = holder(address, "-n=2 -name=first", LINGER).await;
+    let first = holder(address, "-n=2 -name=first", LINGER).await;
     let second = holder(address, "-n=2", HOLD).await;
     let finished = run(&agent, "-n=2 -timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
@@ -233,10 +239,10 @@ async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
     destroy(&agent, "first").await;
     let third = third.wait_for_line("held").await;
     let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
-    setup_line.finish().await.assert_output(0, "", &text);
+    first.finish().await.assert_output(0, "", &text);
     second.finish().await.assert_output(0, "", "");
     third.finish().await.assert_output(0, "", "");
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
@@ -248,7 +254,7 @@ async fn lost_lock_kills_the_process_group_and_lock_delay_blocks_others() {
     holder.finish().await.assert_output(2, "", &text);
     let finished = run(&agent, "-timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
@@ -259,7 +265,7 @@ async fn a_signal_ends_the_program_and_releases_the_lock() {
         holder.signal(name);
         holder.finish().await.assert_output(0, "", TERMINATED);
     }
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
@@ -271,14 +277,15 @@ async fn a_process_that_ignores_sigterm_is_killed_before_the_lock_is_released() 
     let finished = run(&agent, "-timeout=200ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
     holder.finish().await.assert_output(0, "", TERMINATED);
-    stop_clean(agent).await;
+    assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
-async fn the_program_does_not_outlive_a_killed_command() {
+async fn child_does_not_outlive_a_killed_lock_command() {
     let agent = TestAgent::start_registered().await;
     let holder = holder(agent.http_address(), "", LINGER).await;
-    // Its second child is the watchdog shell that waits for it to die.
+    // Wait until `herald lock` has two children: the script, and the watchdog shell that kills the
+    // script if `herald lock` dies.
     let id = holder.0.id().unwrap();
     let children = format!("/proc/{id}/task/{id}/children");
     let count = || {
@@ -303,7 +310,8 @@ async fn lock_is_lost_once_retries_to_the_agent_are_exhausted() {
     let finished = holder.finish().await;
     let lines: Vec<&str> = finished.err.split_inclusive('\n').collect();
     assert_eq!((finished.code, lines.len()), (1, 3), "{finished:?}");
-    // The blocking query was interrupted; only its retry finds the port closed.
+    // Dropping the proxy only interrupts the blocking query. `connection refused` therefore shows
+    // that the query was retried.
     assert!(lines[0].starts_with("Lock lost: ") && lines[0].ends_with("connection refused\n"));
     assert_eq!(lines[1], TERMINATED);
     assert!(lines[2].starts_with("Lock release failed: "));
@@ -329,16 +337,17 @@ async fn renewals_keep_a_session_until_it_is_destroyed_or_unreachable_for_a_ttl(
         create(&partitioned).await.unwrap(),
     );
     drop(proxy);
-    let outlive = async {
+    let expire_then_destroy = async {
         let Err(loss) = partitioned.keep_alive(&orphan).await;
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
-        // The holder gives up while the session still exists on the servers.
+        // The partitioned client gives up before the servers expire its session. The third session
+        // is the one that `eventually` created above.
         assert_eq!(sessions(&agent).await.len(), 3);
         eventually(async || sessions(&agent).await.len() == 1).await;
         assert_eq!(sessions(&agent).await[0]["ID"], renewed.id);
         direct.destroy(&renewed.id).await.unwrap();
     };
-    let (Err(loss), ()) = tokio::join!(direct.keep_alive(&renewed), outlive);
+    let (Err(loss), ()) = tokio::join!(direct.keep_alive(&renewed), expire_then_destroy);
     assert!(matches!(loss, SessionLoss::Ended), "{loss}");
     agent.stop().await;
 }

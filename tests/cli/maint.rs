@@ -20,7 +20,7 @@ async fn node_maintenance_is_enabled_and_disabled() {
 }
 
 #[tokio::test]
-async fn a_service_in_maintenance_leaves_dns() {
+async fn service_in_maintenance_is_removed_from_dns() {
     let agent = TestAgent::start().await;
     let service = json!({"Name": "web", "ID": "web/1", "Port": 80});
     agent.register(service).await;

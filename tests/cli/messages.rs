@@ -153,7 +153,7 @@ async fn a_lone_agent_leaves_without_waiting_for_others() {
             .status,
         200
     );
-    // Each of the two pools would otherwise wait 3 s for the leave to propagate.
+    // If the agent waited for its leave to propagate, the LAN and WAN pools would take 3 s each.
     assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());
     assert_eq!(agent.wait_for_exit().await.0, 0);
 }

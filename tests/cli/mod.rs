@@ -31,6 +31,7 @@ use crate::support::agent::TestAgent;
 /// Maximum run time of a program that a test starts.
 pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Builds a command that runs `program`. Its process is killed when the handle is dropped.
 pub(crate) fn command(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::from(herald_testkit::command(program));
     command.args(arguments).kill_on_drop(true);
@@ -58,6 +59,7 @@ impl From<Output> for Finished {
     }
 }
 
+/// Runs `command` to completion, and panics if that takes longer than [`PROCESS_TIMEOUT`].
 pub(crate) async fn finish(mut command: Command) -> Finished {
     let output = tokio::time::timeout(PROCESS_TIMEOUT, command.output()).await;
     output.expect("the program exits in time").unwrap().into()
@@ -84,7 +86,7 @@ impl Finished {
     }
 }
 
-/// Runs a client command against `agent`.
+/// Runs a client command against `agent`. `arguments` is split at whitespace.
 pub(crate) async fn run_cli(agent: &TestAgent, arguments: &str) -> Finished {
     let arguments: Vec<&str> = arguments.split_whitespace().collect();
     let mut command = command(program(), &arguments);
@@ -92,12 +94,13 @@ pub(crate) async fn run_cli(agent: &TestAgent, arguments: &str) -> Finished {
     finish(command).await
 }
 
-/// Sends the signal `name` to the process `id`, which the test started.
+/// Sends the signal `name`, such as `TERM`, to the process `id`, which the test must have started.
 pub(crate) fn signal(id: u32, name: &str) {
     let signal: Signal = format!("SIG{name}").parse().unwrap();
     kill(Pid::from_raw(id.cast_signed()), signal).unwrap();
 }
 
+/// Returns the path of the `herald` binary under test.
 pub(crate) fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_herald"))
 }

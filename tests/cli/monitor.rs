@@ -12,14 +12,16 @@ use crate::support::eventually;
 use crate::support::http::get;
 use crate::support::script::{ScriptedServer, read_head, status};
 
+/// The status line and headers of a chunked HTTP response.
 const HEAD: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
 
+/// Encodes `line` as one HTTP chunk.
 fn chunk(line: &str) -> String {
     format!("{:x}\r\n{line}\r\n", line.len())
 }
 
 /// Starts `monitor` against a server that keeps the stream open, and waits until the first line is
-/// printed.
+/// printed. Returns the process, the server's end of the connection, and the process's stdout.
 async fn start_monitor() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("-http-addr={}", listener.local_addr().unwrap());
@@ -78,7 +80,7 @@ async fn server_logs_rejected_rpc_connections_with_the_limit_setting() {
 }
 
 #[tokio::test]
-async fn flags_become_parameters() {
+async fn flags_are_sent_as_query_parameters() {
     for (arguments, expected) in [
         (&[][..], "GET /v1/agent/monitor?loglevel=info HTTP/1.1"),
         (
@@ -98,7 +100,7 @@ async fn flags_become_parameters() {
 }
 
 #[tokio::test]
-async fn signal_exits_with_0() {
+async fn monitor_exits_with_0_on_a_signal() {
     for name in ["INT", "TERM"] {
         let (child, stream, mut out) = start_monitor().await;
         signal(child.id().unwrap(), name);
@@ -148,7 +150,7 @@ async fn a_connection_that_breaks_is_an_error() {
 }
 
 #[tokio::test]
-async fn real_agents_log_is_streamed_at_the_requested_level() {
+async fn log_of_a_real_agent_is_streamed_at_the_requested_level() {
     let agent = AgentProcess::start(program(), &["-dev", "-log-level=error"]).await;
     let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
     let mut child = command(program(), &["monitor", &address, "-log-level=info"])
@@ -157,7 +159,8 @@ async fn real_agents_log_is_streamed_at_the_requested_level() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    // A request may come before the monitor has subscribed, so repeat until one is logged.
+    // Registering this service name logs a warning. The monitor may not have subscribed yet, so
+    // repeat the registration until the monitor prints the warning.
     let line = tokio::time::timeout(PROCESS_TIMEOUT, async {
         loop {
             let name = "-name=a_b.c";

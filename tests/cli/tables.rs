@@ -35,7 +35,7 @@ async fn members_prints_a_table() {
 }
 
 #[tokio::test]
-async fn members_show_their_tags_in_order() {
+async fn members_detailed_prints_sorted_tags() {
     let agent = TestAgent::start().await;
     let members: serde_json::Value = agent.http.get("/v1/agent/members").await.unwrap();
     let tags: Vec<String> = members[0]["Tags"]
@@ -62,7 +62,7 @@ async fn members_show_their_tags_in_order() {
 }
 
 #[tokio::test]
-async fn members_without_a_match_exit_with_2() {
+async fn members_exits_with_2_if_nothing_matches() {
     let agent = TestAgent::start().await;
     run_cli(&agent, "members -status failed")
         .await
@@ -156,7 +156,7 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let file = directory.write("web.json", text);
     run_cli(&agent, "services register -name db").await;
     let finished = run_cli(&agent, &format!("services deregister {}", file.display())).await;
-    // Services after a missing one are still deregistered.
+    // The unknown ID `gone` does not prevent the next service in the file from being deregistered.
     let text = "This agent has no service with ID \"gone\". Only the agent that registered a \
                 service can remove it: see -http-addr.\n";
     finished.assert_output(1, "Deregistered service: db\n", text);
@@ -279,7 +279,7 @@ async fn control_characters_in_members_stats_and_errors_are_escaped() {
 }
 
 #[tokio::test]
-async fn services_of_a_file_are_registered() {
+async fn services_are_registered_from_a_json_file() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
     let file = directory.write(
@@ -305,7 +305,7 @@ async fn services_of_a_file_are_registered() {
 }
 
 #[tokio::test]
-async fn services_of_a_file_in_hcl_are_registered() {
+async fn services_are_registered_from_an_hcl_file() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
     let file = directory.write(
@@ -408,13 +408,13 @@ async fn the_catalog_is_listed() {
             "TaggedAddresses": {"lan": "10.0.0.7", "wan": "1.2.3.4"},
             "Service": {"Service": "db"}}))
         .await;
-    let agent_json: serde_json::Value = agent.http.get("/v1/catalog/node/n1").await.unwrap();
-    let agent_json = agent_json["Node"]["ID"].as_str().unwrap();
+    let node: serde_json::Value = agent.http.get("/v1/catalog/node/n1").await.unwrap();
+    let node_id = node["Node"]["ID"].as_str().unwrap();
     let nodes = format!(
         "Node   ID        Address    DC\n\
          n1     {}  127.0.0.1  dc1\n\
          other  11111111  10.0.0.7   dc1\n",
-        &agent_json[..8]
+        &node_id[..8]
     );
     let other = "Node   ID        Address   DC\nother  11111111  10.0.0.7  dc1\n";
     let detailed = format!(
@@ -480,7 +480,7 @@ async fn info_prints_stats_in_groups() {
     let finished = run_cli(&agent, "info").await;
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
     let groups = agent_json["Stats"].as_object().unwrap();
-    let shape = groups.iter().flat_map(|(group, stats)| {
+    let expected_keys = groups.iter().flat_map(|(group, stats)| {
         let keys = stats.as_object().unwrap().keys();
         let lines = keys.map(|key| format!("\t{key} = "));
         std::iter::once(format!("{group}:")).chain(lines)
@@ -493,7 +493,7 @@ async fn info_prints_stats_in_groups() {
             Some((key, _)) => format!("{key}= "),
             None => line.to_owned(),
         });
-    assert!(printed.eq(shape), "{}", finished.out);
+    assert!(printed.eq(expected_keys), "{}", finished.out);
     for line in ["\nconsul:\n\tacl = disabled\n", "\tserver = true\n"] {
         assert!(finished.out.contains(line), "{}", finished.out);
     }

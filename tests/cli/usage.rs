@@ -3,7 +3,7 @@
 use super::herald;
 
 #[tokio::test]
-async fn without_a_command_usage_goes_to_stderr_and_127_is_the_exit_code() {
+async fn missing_command_prints_usage_to_stderr_and_exits_with_127() {
     let finished = herald(&[]).await;
     assert_eq!((finished.code, finished.out.as_str()), (127, ""));
     let usage = finished.err;
@@ -46,7 +46,7 @@ async fn help_exits_with_0() {
 }
 
 #[tokio::test]
-async fn a_parent_without_subcommand_prints_its_help_and_fails() {
+async fn missing_subcommand_prints_help_and_fails() {
     let catalog = "\
 Usage: herald catalog <subcommand> [options]
 

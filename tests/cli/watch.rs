@@ -12,6 +12,7 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::script::{ScriptedServer, indexed, status};
 
+/// Starts `herald watch` in the background, against the agent at `address`.
 fn start(address: &str, arguments: &[&str]) -> Child {
     let address = format!("-http-addr={address}");
     command(program(), &[&["watch", &address], arguments].concat())
@@ -69,19 +70,20 @@ async fn handler_runs_initially_and_on_each_change() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
     let (input_file, indexes) = (directory.0.join("seen"), directory.0.join("indexes"));
-    let program = format!(
+    let handler = format!(
         "cat >>{}; echo $CONSUL_INDEX >>{}",
         input_file.display(),
         indexes.display()
     );
-    // An empty catalog and the first entry, the agent itself, have the same index.
+    // Wait until the agent has registered itself. That first entry does not change the catalog's
+    // index, so a watch that started earlier would not notice it.
     eventually(async || run_cli(&agent, "catalog services").await.out == "consul\n").await;
     let address = agent.http_address().to_string();
-    let child = start(&address, &["-type=services", &program]);
-    let last = || directory.lines("seen").pop().unwrap_or_default();
-    eventually(async || last() == "{\"consul\":[]}").await;
+    let child = start(&address, &["-type=services", &handler]);
+    let last_input = || directory.lines("seen").pop().unwrap_or_default();
+    eventually(async || last_input() == "{\"consul\":[]}").await;
     agent.register(json!({"Name": "web", "Tags": ["v1"]})).await;
-    eventually(async || last() == "{\"consul\":[],\"web\":[\"v1\"]}").await;
+    eventually(async || last_input() == "{\"consul\":[],\"web\":[\"v1\"]}").await;
     eventually(async || directory.lines("indexes").len() == directory.lines("seen").len()).await;
     let indexes = directory.lines("indexes");
     let indexes: Vec<u64> = indexes.iter().map(|line| line.parse().unwrap()).collect();
@@ -100,9 +102,9 @@ async fn key_watches_print_and_track_changes() {
     run_cli(&agent, "watch -type=key -key=a/b")
         .await
         .assert_output(0, "null\n", "");
-    let program = format!("cat >>{}/seen", directory.0.display());
+    let handler = format!("cat >>{}/seen", directory.0.display());
     let address = agent.http_address().to_string();
-    let child = start(&address, &["-type=keyprefix", "-prefix=a/", &program]);
+    let child = start(&address, &["-type=keyprefix", "-prefix=a/", &handler]);
     eventually(async || directory.lines("seen") == ["null"]).await;
     agent
         .put("/v1/kv/a/b?flags=18446744073709551615", json!(1))
@@ -143,10 +145,10 @@ async fn handler_gets_each_event_once() {
     .await;
     let directory = Directory::new();
     let input_file = directory.0.join("seen");
-    let program = format!("cat >>{}", input_file.display());
+    let handler = format!("cat >>{}", input_file.display());
     let child = start(
         &script.address.to_string(),
-        &["-type=event", "-name=deploy", &program],
+        &["-type=event", "-name=deploy", &handler],
     );
     for query in [
         "",
@@ -184,8 +186,8 @@ async fn watch_restarts_when_the_index_goes_backwards() {
     .await;
     let directory = Directory::new();
     let input_file = directory.0.join("seen");
-    let program = format!("echo $CONSUL_INDEX $(cat) >>{}", input_file.display());
-    let child = start(&script.address.to_string(), &["-type=services", &program]);
+    let handler = format!("echo $CONSUL_INDEX $(cat) >>{}", input_file.display());
+    let child = start(&script.address.to_string(), &["-type=services", &handler]);
     for query in [
         "",
         "?index=10&wait=300s",
@@ -231,7 +233,7 @@ async fn without_a_shell_arguments_are_passed_verbatim() {
     let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);
     let watch = ["watch", &address, "-type=services", "-shell=false"];
-    let program = [
+    let handler = [
         "sh",
         "-c",
         "printf '%s|' \"$@\"; exit 3",
@@ -239,7 +241,7 @@ async fn without_a_shell_arguments_are_passed_verbatim() {
         "a b",
         "$HOME",
     ];
-    let finished = herald(&[&watch[..], &program].concat()).await;
+    let finished = herald(&[&watch[..], &handler].concat()).await;
     finished.assert_output(1, "a b|$HOME|", "Error executing handler: exit status: 3\n");
     let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);

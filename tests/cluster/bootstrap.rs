@@ -18,7 +18,7 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     for (service, server) in ["one", "two", "three"].iter().zip(&cluster.servers) {
         server.register(service, WEB).await.unwrap();
-        // The server that acknowledges a write shows it immediately.
+        // The server that acknowledged the write returns it in DNS answers immediately.
         assert_eq!(server.addresses(service).await, ["10.0.0.1"], "{service}");
         cluster.wait_for_addresses(service, &[WEB]).await;
     }
@@ -40,7 +40,7 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
 }
 
 #[tokio::test]
-async fn a_bootstrap_logs_no_warning_even_if_the_first_server_has_to_wait() {
+async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_first_server_waits() {
     let (mut cluster, flags) = (
         TestCluster::empty(),
         ["-bootstrap-expect=3", SLOW_SUSPICION],
@@ -51,7 +51,7 @@ async fn a_bootstrap_logs_no_warning_even_if_the_first_server_has_to_wait() {
     cluster.add(3, &flags);
     cluster.wait_for_leader().await;
     for server in &cluster.servers {
-        // A busy machine may cause other warnings.
+        // Check only for these two warnings, because a busy machine may cause others.
         let log = server.log();
         let warnings = [
             "syncing to the catalog failed",
@@ -64,19 +64,19 @@ async fn a_bootstrap_logs_no_warning_even_if_the_first_server_has_to_wait() {
 #[tokio::test]
 async fn commands_from_common_guides_form_a_cluster_with_a_client() {
     let ip = |number| loopback(number);
-    let spawn = |number: u8, server: bool, extra: String| {
+    let spawn = |number: u8, server: bool, extra_flag: String| {
         let (name, directory) = (format!("guide{number}"), Directory::new());
         let data = directory.0.join("data");
         let arguments = [
             "agent".to_owned(),
             format!("--server={server}"),
-            extra,
+            extra_flag,
             format!("--node={name}"),
             format!("--bind={}", ip(number)),
             format!("--client={}", ip(number)),
             format!("--data-dir={}", data.display()),
         ];
-        // `--join ADDRESS` is typed as two arguments.
+        // Split at spaces, so that `--join ADDRESS` becomes two arguments.
         let argv = arguments.iter().flat_map(|text| text.split(' '));
         let argv: Vec<_> = argv.map(str::to_owned).collect();
         Server::spawn(&name, ip(number), directory, &argv)
@@ -117,7 +117,7 @@ async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
     for server in &cluster.servers {
         assert_eq!(server.leader().await, "");
         assert_eq!(server.voters().await, []);
-        // No state was ever loaded, so the error is Not Ready (RFC 8914 §4.15).
+        // No state was ever loaded, so the extended DNS error is 14, "Not Ready" (RFC 8914 §4.15).
         assert_eq!(server.extended_errors("web").await, [14]);
     }
 }
@@ -143,7 +143,7 @@ async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
 }
 
 #[tokio::test]
-async fn server_with_a_log_does_not_bootstrap_again() {
+async fn server_with_a_raft_log_does_not_bootstrap_again() {
     let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap-expect=1"]);
     cluster.wait_for_leader().await;

@@ -1,4 +1,4 @@
-//! Client agents of a cluster: their DNS answers while agents and servers fail.
+//! DNS answers of client agents while other agents and servers fail.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 use crate::support::network::Network;
 
-const SERVICE: &str = "/v1/agent/service/register";
+const REGISTER_SERVICE_PATH: &str = "/v1/agent/service/register";
 
-/// Registers `web` with a check at the agent.
+/// Registers the service `web`, with a TTL check, at `agent`.
 async fn register_web(agent: &Server) {
     let web = json!({"Name": "web", "Port": 80, "Check": {"TTL": "1h"}});
-    wait_until(async || agent.put(SERVICE, &web).await.is_ok()).await;
+    wait_until(async || agent.put(REGISTER_SERVICE_PATH, &web).await.is_ok()).await;
 }
 
 /// Waits until these agents resolve `web` to exactly these addresses.
@@ -54,14 +54,15 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let warn = "/v1/agent/check/warn/service:web?note=slow";
     wait_until(async || first.put(warn, &json!({})).await.is_ok()).await;
     wait_until(async || second.voters().await.len() == 3).await;
-    // For data that only servers have, the client names a server to query.
+    // Only servers have a catalog digest, so the client's error names a server to ask instead.
     let digest = second.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
     assert!(text.contains("to a server, such as s1 (127."), "{text}");
     let both = [first.ip, second.ip];
     cluster.wait_for_addresses("web", &both).await;
     wait_for_web(&[&first, &second], &both).await;
-    // An instance whose agent dies leaves all answers. Check results are persisted within a second.
+    // When an agent dies, its instance is removed from all answers. First wait until the agent has
+    // persisted the check result, which takes up to a second.
     let checks_file = first.directory.0.join("data/local/checks");
     wait_until(async || {
         std::fs::read_to_string(&checks_file).is_ok_and(|value| value.contains("slow"))
@@ -70,20 +71,21 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     first.kill();
     cluster.wait_for_addresses("web", &[second.ip]).await;
     wait_for_web(&[&second], &[second.ip]).await;
-    // So far the node may only be marked unreachable, and its failure would then be recorded after
-    // its return.
+    // So far the node may only be marked unreachable. Wait until `serfHealth` is critical too, or
+    // that failure could be recorded after the agent has restarted.
     wait_until(async || {
         let critical = second.get("/v1/health/state/critical").await;
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
     })
     .await;
-    // The agent returns with its services and their check results.
+    // After the restart, the agent still has its service and the check result.
     first.start();
     cluster.wait_for_addresses("web", &both).await;
     wait_for_web(&[&first, &second], &both).await;
     let expected = Some(("warning".to_owned(), "slow".to_owned()));
     assert_eq!(check(&first).await, expected);
-    // Without any server, the clients answer from their cache and mark the answers as stale.
+    // Without any server, the clients answer from their cache, with extended DNS error 3, "Stale
+    // Answer".
     cluster.servers.iter_mut().for_each(Server::kill);
     for client in [&first, &second] {
         wait_until(async || {
@@ -129,6 +131,7 @@ async fn with_allow_stale_off_a_follower_queries_the_leader() {
         cluster.servers[index].kill();
     }
     let survivor = &cluster.servers[survivor_index];
+    // Extended DNS error 22 is "No Reachable Authority".
     wait_until(async || survivor.extended_errors("web0").await == [22]).await;
     assert!(survivor.addresses("web0").await.is_empty());
 }
@@ -143,7 +146,11 @@ async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_died() {
     idle_client_notices_a_server_failure(true).await;
 }
 
-/// Kills one of two servers, and so their quorum, while a client agent is idle.
+/// Starts two servers and a client agent. Once the client is idle, kills one server, which breaks
+/// the quorum, and expects the client to mark its answers as stale.
+///
+/// With `kill_own_server`, the killed server is the one that the client uses; otherwise it is the
+/// other server.
 async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
     let mut cluster = TestCluster::start(2).await;
     cluster.wait_for_voters(&["s1", "s2"]).await;
@@ -155,7 +162,7 @@ async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
             .is_some_and(|value| value.len() == 2)
     })
     .await;
-    // The client sends all its calls to one server.
+    // The client sends all its RPC calls to one server. Find out which one.
     let before = rpc_call_count(&cluster.servers[0]).await;
     for _ in 0..20 {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
@@ -176,7 +183,7 @@ async fn rpc_call_count(server: &Server) -> u64 {
     server.metric("herald_rpc_calls_total").await.unwrap()
 }
 
-/// Waits until no server has answered a call for `duration`.
+/// Waits until the servers have handled no RPC call for `duration`.
 async fn wait_until_idle(cluster: &TestCluster, duration: Duration) {
     let (mut total, mut since) = (0, clock::now());
     wait_until(async || {
@@ -199,7 +206,7 @@ async fn client_switches_away_from_a_partitioned_server() {
     let cluster = network.cluster_of(3).await;
     let client = network.client(4);
     let servers: Vec<_> = cluster.running().map(|server| server.ip).collect();
-    // The client uses one of the three, so partition each in turn.
+    // The test does not know which server the client uses, so partition each server in turn.
     for index in 0..3 {
         let other = &cluster.servers[(index + 1) % 3];
         let [old, new] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
@@ -210,7 +217,8 @@ async fn client_switches_away_from_a_partitioned_server() {
         wait_until(async || other.register("web", new).await.is_ok()).await;
         let started = clock::now();
         wait_for_web(&[&client], &[new]).await;
-        // A blocking query on the old server would last a minute.
+        // If the client stayed with the partitioned server, its blocking query would wait for a
+        // minute.
         assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
         network.heal(index);
         cluster.wait_for_addresses("web", &[new]).await;

@@ -12,7 +12,8 @@ use crate::support::load::Load;
 /// The library that fakes a program's wall clock.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// Offsets a server's clock by this many seconds. The server may be running.
+/// Sets the offset of a server's wall clock to `seconds`, such as `+86400`. This takes effect even
+/// while the server is running.
 fn set_clock_offset(server: &Server, seconds: &str) {
     let written = server.directory.write("clock.new", seconds);
     std::fs::rename(written, server.directory.0.join("clock")).unwrap();
@@ -53,7 +54,8 @@ async fn wall_clock_jumps_have_no_effect() {
         cluster.servers.push(server);
     }
     let leader = cluster.wait_for_leader().await;
-    // Each check is passed once and not renewed, so a jump of a day must not expire it.
+    // Set each TTL check to passing once, without renewing it. Its TTL is one hour, but a clock
+    // jump of a day must not expire it.
     for server in &cluster.servers {
         let name = format!("ttl-{}", server.name);
         let body = json!({"Name": name, "Port": 80, "Check": {"TTL": "1h"}});

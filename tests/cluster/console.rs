@@ -1,4 +1,4 @@
-//! The history and the overview on several agents, across leader failures.
+//! The console's history and `herald status` on several agents, across leader failures.
 
 use serde_json::Value;
 
@@ -6,11 +6,14 @@ use crate::cli::herald;
 use crate::http::console::{column, instance};
 use crate::support::cluster::{Server, TestCluster, wait_until};
 
+/// Returns the history entries that match `query`, using a stale read, or `null` if the request
+/// fails.
 async fn history(agent: &Server, query: &str) -> Value {
     let path = format!("/v1/internal/ui/history?stale&{query}");
     agent.get(&path).await.unwrap_or_default()
 }
 
+/// Runs `herald status` against `agent`, and returns its exit code and stdout.
 async fn status(agent: &Server) -> (i32, String) {
     let finished = herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await;
     (finished.code, finished.out)
@@ -20,8 +23,8 @@ async fn status(agent: &Server) -> (i32, String) {
 async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
-    let first = cluster.wait_for_leader().await;
-    let follower = &cluster.servers[(first + 1) % 3];
+    let old_leader = cluster.wait_for_leader().await;
+    let follower = &cluster.servers[(old_leader + 1) % 3];
     for (status, output) in [("passing", ""), ("critical", "refused")] {
         let registration = instance("web", "a", status, output);
         follower
@@ -33,13 +36,13 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let before = history(follower, "service=web").await;
     assert_eq!(column(&before, "To"), ["critical", "10.0.0.1:80"]);
 
-    cluster.servers[first].kill();
-    let second = cluster.wait_for_leader().await;
-    let names = [first, second].map(|index| cluster.servers[index].name.clone());
+    cluster.servers[old_leader].kill();
+    let new_leader = cluster.wait_for_leader().await;
+    let names = [old_leader, new_leader].map(|index| cluster.servers[index].name.clone());
     wait_until(async || history(&client, "kind=leadership").await[0]["To"] == names[1]).await;
     let failure = format!("kind=membership&node={}", names[0]);
     wait_until(async || history(&client, &failure).await[0]["To"] == "failed").await;
-    cluster.servers[first].start();
+    cluster.servers[old_leader].start();
     cluster.wait_for_same_catalog().await;
     for agent in cluster.servers.iter().chain([&client]) {
         wait_until(async || history(agent, "service=web").await == before).await;
@@ -49,7 +52,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
                 .iter()
                 .all(|name| leaders.contains(&name.as_str().into()))
         );
-        // A client agent has to fetch the time from a server.
+        // Retry, because a client agent has to fetch the check's `Since` time from a server.
         wait_until(async || {
             let explained = agent.get("/v1/dns/explain?name=web.service.consul").await;
             let check = &explained.unwrap()["Instances"]["List"][0]["Check"];

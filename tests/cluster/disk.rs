@@ -29,12 +29,13 @@ impl Disk {
             "-o",
             "size=24m",
             "herald",
-            text(&path),
+            path_as_str(&path),
         ]);
         mounted.expect("a tmpfs can be mounted");
         Self(path)
     }
 
+    /// Returns the path of the file that `fill` writes to use up the free space.
     fn ballast(&self) -> PathBuf {
         self.0.join("ballast")
     }
@@ -55,15 +56,15 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // Unmount lazily, since the server may still be running.
-        drop(run(&["umount", "--lazy", text(&self.0)]));
+        drop(run(&["umount", "--lazy", path_as_str(&self.0)]));
     }
 }
 
-fn text(path: &Path) -> &str {
+fn path_as_str(path: &Path) -> &str {
     path.to_str().expect("test directories are valid UTF-8")
 }
 
-/// Registers a large service, so that the logs grow.
+/// Registers a service with about 30 KB of metadata, so that the Raft logs grow.
 async fn register_large(server: &Server, name: &str) {
     let pairs = (0..60).map(|number| (format!("key{number}"), json!("x".repeat(500))));
     let meta: serde_json::Map<_, _> = pairs.collect();
@@ -89,7 +90,8 @@ enum Victim {
     KilledFollower,
 }
 
-/// Runs three servers on small disks, and fills the disk of one.
+/// Runs three servers on small disks, fills the disk of `victim`, and checks that the cluster
+/// recovers once the space is freed.
 async fn run_full_disk_scenario(victim: Victim) {
     let mut cluster = TestCluster::empty();
     let mut disks = Vec::new();
@@ -103,39 +105,39 @@ async fn run_full_disk_scenario(victim: Victim) {
     let leader = cluster.wait_for_leader().await;
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    let full = match victim {
+    let full_index = match victim {
         Victim::Leader => leader,
         Victim::Follower | Victim::KilledFollower => (leader + 1) % 3,
     };
-    let others: Vec<_> = (0..3).filter(|target| *target != full).collect();
-    disks[full].fill();
+    let others: Vec<_> = (0..3).filter(|target| *target != full_index).collect();
+    disks[full_index].fill();
     let mut number = 0;
     wait_until(async || {
         number += 1;
         register_large(&cluster.servers[others[0]], &format!("much{number}")).await;
-        is_full(&cluster.servers[full])
+        is_full(&cluster.servers[full_index])
     })
     .await;
-    // Another server leads, and those with free space keep storing writes. The full one answers
-    // from memory.
+    // The two servers with free space keep accepting writes, and one of them is the leader.
     load.wait_for_progress(&others).await;
-    let address = format!("{}:8300", cluster.servers[full].ip);
+    let address = format!("{}:8300", cluster.servers[full_index].ip);
     wait_until(async || {
         let leader = cluster.servers[others[0]].leader().await;
         !leader.is_empty() && leader != address
     })
     .await;
-    // The full server reports the problem immediately, and marks its answers as stale.
-    let server = &cluster.servers[full];
+    // The server with the full disk answers DNS from memory, marks its answers as stale, and
+    // rejects writes.
+    let server = &cluster.servers[full_index];
     wait_until(async || server.extended_errors("steady").await == [3]).await;
     let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
     let text = rejected.unwrap_err().to_string();
     assert!(text.contains("the disk of this server is full"), "{text}");
-    let server = &mut cluster.servers[full];
+    let server = &mut cluster.servers[full_index];
     if victim == Victim::KilledFollower {
         server.kill();
     }
-    disks[full].free_space();
+    disks[full_index].free_space();
     if victim == Victim::KilledFollower {
         server.start();
     }
@@ -146,7 +148,7 @@ async fn run_full_disk_scenario(victim: Victim) {
     if victim != Victim::KilledFollower {
         // The server checks for free space once a second.
         wait_until(async || {
-            cluster.servers[full]
+            cluster.servers[full_index]
                 .log()
                 .contains("disk space is available again")
         })
@@ -174,8 +176,8 @@ async fn leader_with_a_full_disk_steps_down_and_recovers() {
     run_full_disk_scenario(Victim::Leader).await;
 }
 
-/// A command prefix that limits files to 4 MiB. As with a failing disk, freeing space does not
-/// help.
+/// A command prefix that limits the size of files to 4 MiB. This simulates a failing disk: writes
+/// fail, and freeing space does not help.
 const FILE_SIZE_LIMIT_WRAPPER: [&str; 3] = [
     "sh",
     "-c",
@@ -222,7 +224,8 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
         })
         .await;
     }
-    // `info` is the container's health check.
+    // `info` is the container's health check, so it must fail only on the server whose Raft has
+    // stopped.
     assert_eq!(
         (
             run_command("info", stopped).await.code,
@@ -271,8 +274,8 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     assert_eq!(server.addresses("before").await, [target.to_string()]);
     disk.free_space();
     wait_until(async || server.register("after", target).await.is_ok()).await;
-    // Acknowledged writes survive a restart, with their indexes. The digest cannot show that, since
-    // each election changes it.
+    // Acknowledged writes survive a restart, with their indexes. Compare the entries themselves,
+    // because each election changes the catalog digest.
     let entries = async |server: &Server| {
         let before = server.get("/v1/catalog/node/node-before").await.ok()?;
         Some([
@@ -290,33 +293,41 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     drop(disk);
 }
 
-/// Restarts a server whose disk was tampered with. It either recovers by itself, or fails to start
-/// and recovers after the repair that it names. Returns whether it recovered by itself.
+/// Restarts the server at index `target`, whose data was damaged. Returns true if the server
+/// recovers by itself.
+///
+/// If it refuses to start, asserts that its error advises moving the Raft directory aside. Then
+/// moves the directory, starts the server again, and returns false.
 async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
     let server = &mut cluster.servers[target];
-    // `Server::leader` panics if the server has exited, which it may do at any moment here.
-    let (before, http) = (server.log().len(), server.http());
+    // Use the HTTP client directly: the server may exit at any moment, and `Server::leader` would
+    // then panic.
+    let (log_length, http) = (server.log().len(), server.http());
     server.start();
-    let mut rejected = false;
+    let mut exited = false;
     wait_until(async || {
-        rejected = server.has_exited();
+        exited = server.has_exited();
         let leader = http.get::<String>("/v1/status/leader");
-        rejected || leader.await.is_ok_and(|address| !address.is_empty())
+        exited || leader.await.is_ok_and(|address| !address.is_empty())
     })
     .await;
-    if rejected {
-        let output = server.log().split_off(before);
+    if exited {
+        let output = server.log().split_off(log_length);
         let raft = server.directory.0.join("data/raft");
         let repair = format!("move {}", raft.display());
         let names_repair = output
             .replace("move the directory ", "move ")
             .contains(&repair);
         assert!(names_repair && output.contains("start again"), "{output}");
-        fs::rename(&raft, server.directory.0.join(format!("moved-{before}"))).unwrap();
+        fs::rename(
+            &raft,
+            server.directory.0.join(format!("moved-{log_length}")),
+        )
+        .unwrap();
         server.start();
     }
     cluster.wait_for_leader().await;
-    !rejected
+    !exited
 }
 
 /// Flips a bit in each occurrence of `text` in a file.
@@ -324,10 +335,10 @@ fn flip(path: &Path, text: &str) {
     let mut bytes = fs::read(path).unwrap();
     let windows = bytes.windows(text.len()).enumerate();
     let positions = windows.filter(|(_, bytes)| *bytes == text.as_bytes());
-    let positions: Vec<_> = positions.map(|(target, _)| target).collect();
+    let positions: Vec<_> = positions.map(|(position, _)| position).collect();
     assert!(!positions.is_empty(), "{text} is not in {}", path.display());
-    for target in positions {
-        bytes[target] ^= 4;
+    for position in positions {
+        bytes[position] ^= 4;
     }
     fs::write(path, bytes).unwrap();
 }
@@ -407,7 +418,7 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
     let mut files = fs::read_dir(&directory)
         .unwrap()
         .map(|file| file.unwrap().path());
-    let is_newest = |path: &PathBuf| text(path).ends_with(&format!("-{newest}.snapshot"));
+    let is_newest = |path: &PathBuf| path_as_str(path).ends_with(&format!("-{newest}.snapshot"));
     truncate(&files.find(is_newest).unwrap(), 100);
     restart_and_repair(&mut cluster, target).await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -428,14 +439,15 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
         })
         .await;
     };
-    // By then the leader has opened all its connections, and those keep working.
+    // Once the follower has a snapshot, the leader has opened all its connections to it. Those
+    // connections keep working when the follower can open no more files.
     write_until(&|| newest_snapshot(follower).is_some()).await;
     let (process, original_limit) = (follower.process_id(), getrlimit(Resource::Nofile));
-    let limit = |current| {
+    let set_file_limit = |current| {
         let (process, maximum) = (Pid::from_raw(process.cast_signed()), original_limit.maximum);
         prlimit(process, Resource::Nofile, Rlimit { current, maximum }).unwrap();
     };
-    limit(Some(0));
+    set_file_limit(Some(0));
     let failures = ["a snapshot has failed", "Raft has stopped"];
     write_until(&|| {
         failures
@@ -443,7 +455,7 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
             .any(|message| follower.log().contains(message))
     })
     .await;
-    limit(original_limit.maximum);
+    set_file_limit(original_limit.maximum);
     assert!(!follower.log().contains("Raft has stopped"));
     let before = newest_snapshot(follower);
     write_until(&|| newest_snapshot(follower) > before).await;

@@ -6,11 +6,13 @@ use serde_json::json;
 use crate::cli::{Finished, herald};
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 
+/// Registers the service `web` at `agent`, retrying until it succeeds.
 async fn register(agent: &Server) {
     let body = json!({"Name": "web", "Port": 80});
     wait_until(async || agent.put("/v1/agent/service/register", &body).await.is_ok()).await;
 }
 
+/// Runs `herald services drain web` against `agent`.
 async fn drain(agent: &Server, flags: &[&str]) -> Finished {
     let address = format!("-http-addr={}:8500", agent.ip);
     herald(&[&["services", "drain", &address, "web"], flags].concat()).await
@@ -34,7 +36,7 @@ async fn no_server_returns_an_instance_once_drain_has_completed() {
 }
 
 #[tokio::test]
-async fn a_server_that_lags_is_named_and_catches_up() {
+async fn drain_names_a_lagging_server_which_later_catches_up() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let leader = cluster.wait_for_leader().await;
     let (agent, lagging) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
@@ -55,7 +57,7 @@ async fn a_server_that_lags_is_named_and_catches_up() {
 }
 
 #[tokio::test]
-async fn drain_and_its_end_by_registration_survive_an_agent_crash() {
+async fn starting_and_ending_a_drain_both_survive_an_agent_crash() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let mut client = cluster.client_with(
         "c1",
@@ -72,13 +74,14 @@ async fn drain_and_its_end_by_registration_survive_an_agent_crash() {
         wait_until(async || client.get("/v1/agent/checks").await.is_ok()).await;
         let checks = client.get("/v1/agent/checks").await.unwrap();
         assert_eq!(checks.get("_service_drain:web").is_some(), is_drained);
+        // With a hold time of 0, registering again ends the drain.
         register(&client).await;
     }
     cluster.wait_for_addresses("web", &[client.ip]).await;
 }
 
 #[tokio::test]
-async fn servers_confirm_ids_with_special_characters_in_any_case() {
+async fn drain_is_confirmed_for_ids_with_special_characters_or_different_case() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let agent = &cluster.servers[0];
     let address = format!("-http-addr={}:8500", agent.ip);

@@ -21,18 +21,19 @@ async fn register(server: &Server, service: &str) {
     wait_until(async || server.register(service, WEB).await.is_ok()).await;
 }
 
-/// Returns the index of a catalog read, or `None` if the read fails.
+/// Returns the `X-Consul-Index` of `/v1/catalog/services` with the query string `query`, or `None`
+/// if the read fails.
 async fn index(server: &Server, query: &str) -> Option<u64> {
     let path = format!("/v1/catalog/services{query}");
     let (headers, _) = server
         .http()
-        .read::<Value>(Method::GET, &path, String::new())
+        .send_and_decode::<Value>(Method::GET, &path, String::new())
         .await
         .ok()?;
     headers["X-Consul-Index"].to_str().ok()?.parse().ok()
 }
 
-/// Returns the index of the first catalog read that succeeds.
+/// Like `index`, but retries until a read succeeds.
 async fn first_index(server: &Server, query: &str) -> u64 {
     let mut first = None;
     wait_until(async || {
@@ -139,7 +140,7 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    // A server has persisted what it acknowledged, even just before the kill.
+    // A server persists a write before acknowledging it, so the write survives an immediate kill.
     register(&cluster.servers[0], "web").await;
     let index_before = index(&cluster.servers[0], "?stale").await;
     cluster.servers.iter_mut().for_each(Server::kill);
@@ -208,18 +209,18 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
     let (frozen, frozen_at) = (&cluster.servers[leader], clock::monotonic());
     frozen.signal(Signal::SIGSTOP);
     let others: Vec<_> = (0..3).filter(|position| *position != leader).collect();
-    let old = format!("{}:8300", frozen.ip);
+    let old_leader_address = format!("{}:8300", frozen.ip);
     wait_until(async || {
         let observed = cluster.servers[others[0]].leader().await;
-        !observed.is_empty() && observed != old
+        !observed.is_empty() && observed != old_leader_address
     })
     .await;
     register(&cluster.servers[others[0]], "web").await;
     while frozen_at.elapsed() < FREEZE_TIME {
         load.wait_for_progress(&others).await;
     }
-    // A queued read is the first thing the old leader sees when it resumes. It must not serve that
-    // read as the leader.
+    // Send a read while the old leader is still frozen, so that the read is the first thing it sees
+    // when it resumes. It must not act as the leader and answer from its outdated state.
     let committed_index = index(&cluster.servers[others[0]], "").await;
     let waking = async {
         load.wait_for_progress(&others).await;

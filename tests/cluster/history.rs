@@ -1,9 +1,12 @@
-//! Clients register, deregister, read and take locks on all servers while servers are killed,
-//! frozen, partitioned, terminated and restarted. The history must be linearizable, and every
-//! change must reach every watcher.
+//! Linearizability tests under faults.
 //!
-//! A printed seed drives the choices of clients and faults, but not their interleaving, so the same
-//! seed gives a similar run, not an identical one. To repeat a run, or to run for longer:
+//! Clients register, deregister, read and take locks on all servers, while servers are killed,
+//! frozen, partitioned, terminated and restarted. The recorded history of operations must be
+//! linearizable, and every change must reach every watcher.
+//!
+//! The test prints its random seed. The seed determines the operations and the faults, but not
+//! their interleaving, so the same seed gives a similar run, not an identical one. To repeat a run,
+//! or to run for longer:
 //!
 //! ```text
 //! HERALD_HISTORY_SEED=7 HERALD_HISTORY_SECONDS=600 \
@@ -35,12 +38,14 @@ use crate::support::history::{
 };
 use crate::support::network::{Network, Partition};
 
-/// Numbers of keys in use at a time, and of clients per key.
+/// Number of keys in use at a time.
 const KEYS: usize = 4;
+/// Number of clients per key, and also the number of clients that contend for the lock.
 const CLIENTS: usize = 4;
 /// Timeout of most requests: longer than a server holds a request while there is no leader.
 const LONG_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of the remaining requests, which may still be applied after the client gives up.
+/// Timeout of one request in ten. Such a request may still be applied after its client has given
+/// up.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Executes an operation on the server at `ip`.
@@ -79,6 +84,8 @@ async fn execute(
     }
 }
 
+/// Reads the port of the service `key`. `mode` is the query string that selects the consistency
+/// mode, such as `?stale`.
 async fn read(http: &HttpClient, key: &str, mode: &str) -> OperationOutcome {
     let path = format!("/v1/catalog/service/{key}{mode}");
     let instances: Vec<Value> = match http.get(&path).await {
@@ -104,8 +111,9 @@ impl Faults {
         tokio::time::sleep(Duration::from_millis(delay)).await;
     }
 
-    /// Injects one fault into the leader or, without waiting for recovery from the last fault, into
-    /// any server.
+    /// Injects one fault and undoes it. Two times in three, waits for a leader and targets it.
+    /// Otherwise targets a random server, without waiting for the cluster to recover from the
+    /// previous fault.
     async fn inject_next(&mut self, cluster: &mut TestCluster, network: Option<&Network>) {
         let (victim, index) = if self.random.random_range(0..3) > 0 {
             ("the leader", cluster.wait_for_leader().await)
@@ -116,9 +124,9 @@ impl Faults {
             )
         };
         let server = &mut cluster.servers[index];
-        let partition =
+        let partition_ms =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
-        let force_partition = partition.is_some() && self.counts.is_empty();
+        let force_partition = partition_ms.is_some() && self.counts.is_empty();
         let kind = if force_partition {
             8
         } else {
@@ -130,7 +138,7 @@ impl Faults {
                     index,
                     [Partition::Full, Partition::Inbound][self.random.random_range(0..2)],
                 );
-                self.random_delay(partition.map_or(1_000..2_500, |it| it..it + 500))
+                self.random_delay(partition_ms.map_or(1_000..2_500, |it| it..it + 500))
                     .await;
                 network.heal(index);
                 "cut off"
@@ -181,7 +189,8 @@ fn env_number(name: &str) -> Option<u64> {
     Some(text.parse().expect("the variable is a number"))
 }
 
-/// Runs clients against all servers while injecting faults for `duration`.
+/// Runs clients against all servers while injecting faults for `duration`. Returns the fault
+/// injector, which has counted the faults.
 async fn run(
     cluster: &mut TestCluster,
     network: Option<&Network>,
@@ -356,7 +365,8 @@ async fn checker_detects_a_stale_read() {
     assert!(violation.contains("Saw(Some(1))"), "{violation}");
 }
 
-/// Builds a history from operations with their start and end times.
+/// Builds a history from tuples of operation, outcome, start time and end time. Times must be below
+/// 20.
 fn history<const N: usize>(operations: [(Operation, OperationOutcome, u32, u32); N]) -> History {
     let history = History::default();
     let mut numbers = [0; N];
@@ -429,6 +439,7 @@ fn leased_reads_can_be_excluded_and_violations_are_shrunk() {
         (ReadLeased, Saw(Some(1)), 6, 7),
         (Deregister, Done, 8, 9),
     ]);
+    // The argument of `check` says whether leased reads are included.
     history.check(false).unwrap();
     let report = history.check(true).unwrap_err().to_string();
     let expected = "   0 client 0 calls Register(1) (#0)\n   \

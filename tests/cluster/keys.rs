@@ -65,23 +65,24 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
             rejected.starts_with("500 ") && rejected.contains("invalid session"),
             "{rejected}"
         );
-        let next = format!(
+        let acquire_request = format!(
             "PUT kv/{name}?acquire={}",
             create_session(address, json!({})).await
         );
         wait_until(async || {
-            send(address, &next, "")
+            send(address, &acquire_request, "")
                 .await
                 .header("X-Herald-Lock-Delay")
                 .is_some()
         })
         .await;
         if agent.name == follower.name {
-            let session = &next[next.len() - 36..];
+            // The session ID is the last 36 characters of the request.
+            let session = &acquire_request[acquire_request.len() - 36..];
             send(address, &format!("PUT session/destroy/{session}"), "").await;
         }
     }
-    // The last session is invalidated when its agent dies.
+    // The client's remaining session is invalidated when the client dies.
     client.kill();
     wait_until(async || {
         status_and_text(http_address(follower), "GET session/list", "").await == "200 []"
@@ -113,7 +114,8 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     assert!(try_acquire(address, "k", &holder).await);
     send(address, &format!("PUT session/destroy/{holder}"), "").await;
     let info = format!("/v1/session/info/{}", create("2s").await);
-    // Let half a second of both timers elapse under the old leader.
+    // Use a blocking query to wait half a second, so that part of the session TTL and of the lock
+    // delay elapses under the old leader.
     send(address, "GET kv/none?index=1&wait=500ms", "").await;
 
     cluster.servers[leader].kill();
@@ -142,5 +144,7 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
         clock::now() - killed
     };
     let times = tokio::join!(expires, lock_freed);
+    // A session expires after twice its TTL, so both timers take 4 s if the new leader restarts
+    // them.
     assert!(times.0.min(times.1) >= Duration::from_secs(4), "{times:?}");
 }

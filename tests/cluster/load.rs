@@ -12,7 +12,7 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
-/// How often the leader is killed by default. `HERALD_LEADER_KILLS` sets another number.
+/// Default number of times that the leader is killed. `HERALD_LEADER_KILLS` overrides it.
 const KILLS: usize = 5;
 
 /// Returns the indexes of the running servers.
@@ -22,9 +22,9 @@ fn running(cluster: &TestCluster) -> Vec<usize> {
     running.map(|(index, _)| index).collect()
 }
 
-/// Measures the time until a running server accepts a write. Servers hold writes while there is no
-/// leader.
-async fn until_writable(cluster: &TestCluster, service: &str) -> Duration {
+/// Returns how long it takes until a running server accepts a registration of `service`. While
+/// there is no leader, a server delays a write instead of failing it immediately.
+async fn time_until_writable(cluster: &TestCluster, service: &str) -> Duration {
     let start = clock::monotonic();
     wait_until(async || {
         let server = cluster.running().next().expect("a server is running");
@@ -45,7 +45,7 @@ async fn cluster_survives_repeated_leader_kills() {
         let leader = cluster.wait_for_leader().await;
         load.wait_for_progress(&[0, 1, 2]).await;
         cluster.servers[leader].kill();
-        downtimes.push(until_writable(&cluster, &format!("killed{number}")).await);
+        downtimes.push(time_until_writable(&cluster, &format!("killed{number}")).await);
         load.wait_for_progress(&running(&cluster)).await;
         cluster.servers[leader].start();
     }
@@ -81,7 +81,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     cluster.servers.iter_mut().for_each(Server::start);
     let leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&running(&cluster)).await;
-    // Two of five are no majority.
+    // Kill three servers. The remaining two are not a majority.
     for offset in 0..3 {
         cluster.servers[(leader + offset) % 5].kill();
     }
@@ -102,7 +102,8 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
             .sum::<u64>()
     };
     let before = acknowledged().await;
-    // Concurrently, since each server holds a write for `rpc_hold_timeout`.
+    // Try the servers concurrently, because each one waits for `rpc_hold_timeout` before it fails a
+    // write.
     join_all(cluster.running().map(async |server| {
         wait_until(async || server.extended_errors("steady").await == [3]).await;
         server.register("refused", WEB).await.unwrap_err();
@@ -150,7 +151,8 @@ async fn server_behind_the_compacted_log_receives_a_snapshot() {
     let node = json!({"Node": "node-gone"});
     let deregistered = cluster.servers[leader].put("/v1/catalog/deregister", &node);
     deregistered.await.unwrap();
-    // Wait for two more snapshots, so that the log starts after the absent server's last entry.
+    // Wait for two more snapshots, so that the entries that the killed server needs next have been
+    // compacted away.
     wait_until(async || {
         let mut running = cluster.running();
         running.all(|server| newest_snapshot(server).is_some_and(|index| index > last_applied + 60))

@@ -2,8 +2,9 @@
 //! their results.
 //!
 //! The model is one key with its value and holder, plus the set of invalidated sessions. A history
-//! is linearizable only if no two sessions held the lock at once and no write was lost or invented.
-//! A session may also expire, but no earlier than twice its TTL after its last renewal was sent.
+//! is linearizable only if no two sessions held the lock at once, no write was lost, and no read
+//! returned a value that was never written. A session may also expire, but only once twice its TTL
+//! has passed since its last renewal was sent.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -24,11 +25,13 @@ pub(super) const NODE: &str = "node-locks";
 /// The flag that makes servers accept [`TTL`].
 pub(super) const MIN_TTL_FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
 const TTL: Duration = Duration::from_millis(500);
-/// The search is exponential in the number of pending operations, so a key is retired after this
-/// many calls, calls with an unknown outcome, or sessions.
+/// The maximum numbers of calls, of calls with an unknown outcome, and of sessions in a [`Round`].
+/// When any of them is reached, the clients move to a new key, because the linearizability search
+/// is exponential in the number of pending operations.
 const ROUND_LIMITS: [usize; 3] = [80, 3, 6];
 
-/// A request; sessions and values are numbers.
+/// A request to a server. `Acquire` and `Release` hold a session number and a value, `Write` holds
+/// a value, and `Renew` and `Invalidate` hold a session number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Acquire(usize, usize),
@@ -48,10 +51,12 @@ enum Outcome {
     Saw(Key),
 }
 
-/// The value and the holder; `None` for a missing key.
+/// The state of the key: its value and the number of the session that holds the lock, if any.
+/// `None` if the key does not exist.
 type Key = Option<(usize, Option<usize>)>;
 
-/// A request and its outcome. Without an outcome, it may be applied at any later time, or never.
+/// A request and its outcome. If the outcome is unknown (`None`), the request may be applied at any
+/// later time, or never.
 #[derive(Clone, Copy, Debug)]
 struct Call {
     request: Request,
@@ -59,6 +64,7 @@ struct Call {
     outcome: Option<(Outcome, Instant)>,
 }
 
+/// The sequential model of a lock, against which histories are checked.
 struct Lock;
 
 impl Specification for Lock {
@@ -87,7 +93,8 @@ impl Specification for Lock {
             Request::Acquire(..) | Request::Release(..) => (Outcome::Rejected, key),
             Request::Write(value) => (Outcome::Done, Some((value, holder))),
             Request::Read => (Outcome::Saw(key), key),
-            // Odd sessions delete their keys.
+            // Odd-numbered sessions have the behaviour `delete`, so invalidating one deletes the
+            // key that it holds.
             Request::Invalidate(session) if holder == Some(session) => (
                 Outcome::Done,
                 key.filter(|_| session % 2 == 0)
@@ -111,10 +118,11 @@ impl Specification for Lock {
 #[derive(Debug, Default)]
 struct Round {
     number: usize,
-    /// The id of each session, and when its creation or its last accepted renewal was sent.
+    /// The ID of each session, and the time at which its creation or its last accepted renewal was
+    /// sent. The index is the session number.
     sessions: Vec<(String, Instant)>,
     calls: Vec<Call>,
-    /// The last value that was handed out.
+    /// The last value that a client chose for a request. Each request gets a new value.
     values: usize,
 }
 
@@ -153,7 +161,8 @@ impl Round {
     }
 }
 
-/// A sequence of keys, each used until its history is full.
+/// The rounds of a test run. Clients use the key of the last round until it reaches
+/// [`ROUND_LIMITS`].
 #[derive(Debug, Default)]
 pub(super) struct Locks(RefCell<Vec<Rc<RefCell<Round>>>>);
 
@@ -258,7 +267,8 @@ impl Locks {
     }
 }
 
-/// Creates a session and returns its number.
+/// Creates a session and returns its number, or `None` if the request fails. If `deletes` is true,
+/// the session has the behaviour `delete` and an odd number.
 async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Option<usize> {
     let behavior = if deletes { "delete" } else { "release" };
     let ttl = format!("{TTL:?}");
@@ -269,14 +279,16 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
     let id = serde_json::from_slice::<Value>(&outcome.body).unwrap()["ID"].take();
     let sessions = &mut round.borrow_mut().sessions;
     if (sessions.len() % 2 == 1) != deletes {
-        // Skip a number with a placeholder session that expires after the test.
+        // The next number has the wrong parity for `deletes`. Skip it by adding a placeholder
+        // session that does not expire during the test.
         sessions.push((String::new(), sent + Duration::from_secs(86_400)));
     }
     sessions.push((id.as_str().unwrap().to_owned(), sent));
     Some(sessions.len() - 1)
 }
 
-/// Sends a request and records it, unless it cannot have had an effect.
+/// Sends a request and returns its outcome, or `None` if there is no definite one. The call is
+/// recorded in `round`, unless it cannot have had an effect and observed nothing usable.
 async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Outcome> {
     let key = format!("/v1/kv/lock{}", round.borrow().number);
     let id = |session: usize| round.borrow().sessions[session].0.clone();
@@ -307,8 +319,9 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
             Some(Outcome::Done)
         }
         (Request::Renew(session), Ok((404, _))) => {
-            // The leader returns 404 from the deadline on, but the invalidation may reach the log
-            // later, or never.
+            // The leader returns 404 as soon as the session's deadline has passed, but the
+            // invalidation may reach the Raft log later, or never. So only check that the 404 is
+            // justified, and do not record the call.
             assert!(
                 clock::now() >= round.sessions[session].1 + 2 * TTL
                     || round
@@ -347,6 +360,7 @@ fn parse_read(text: &str, round: &Round) -> Outcome {
 #[test]
 fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
     use {Outcome::*, Request::*};
+    // Each call is a request, its outcome, and the time at which it was sent, in milliseconds.
     let is_linearizable = |calls: &[(Request, Outcome, u64)]| {
         let start = clock::now();
         let call = |&(request, outcome, milliseconds)| {
@@ -367,6 +381,7 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
     };
     let first = (Acquire(0, 1), Done, 1);
     assert!(is_linearizable(&[first, (Acquire(1, 2), Rejected, 2)]));
+    // Session 0 may expire after 1000 ms (twice its TTL), but no earlier.
     assert!(is_linearizable(&[first, (Acquire(1, 2), Done, 1_001)]));
     assert!(!is_linearizable(&[first, (Acquire(1, 2), Done, 999)]));
     assert!(!is_linearizable(&[first, (Read, Saw(None), 2)]));

@@ -12,8 +12,8 @@ use crate::support::loopback;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
-/// Returns the ID of the server called `name`, as `server` knows it, or `None` while two have that
-/// name.
+/// Returns the ID of the server called `name` in the Raft configuration that `server` reports, or
+/// `None` unless exactly one server has that name.
 async fn id_of(server: &Server, name: &str) -> Option<String> {
     let configuration = server.get("/v1/operator/raft/configuration").await.ok()?;
     let servers = configuration["Servers"].as_array()?;
@@ -29,10 +29,10 @@ async fn rebuilt_server_replaces_its_old_identity() {
     let load = Load::start(&cluster).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
-    let old = id_of(&cluster.servers[0], "s3").await;
-    let own = json!({"Name": "old", "Port": 80});
+    let old_id = id_of(&cluster.servers[0], "s3").await;
+    let old_service = json!({"Name": "old", "Port": 80});
     let path = "/v1/agent/service/register";
-    cluster.servers[2].put(path, &own).await.unwrap();
+    cluster.servers[2].put(path, &old_service).await.unwrap();
     let ip = cluster.servers[2].ip;
     cluster.wait_for_addresses("old", &[ip]).await;
     let mut lost = cluster
@@ -40,11 +40,11 @@ async fn rebuilt_server_replaces_its_old_identity() {
         .pop()
         .expect("the cluster has three servers");
     lost.kill();
-    // The same name and address, with an empty disk.
+    // Start a replacement with the same name and address, but an empty disk.
     cluster.add(3, &["-bootstrap-expect=3"]);
     wait_until(async || {
         let current_id = id_of(&cluster.servers[0], "s3").await;
-        current_id.is_some() && current_id != old
+        current_id.is_some() && current_id != old_id
     })
     .await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -94,8 +94,8 @@ async fn five_servers_survive_three_successive_failures() {
         cluster.servers[leader].kill();
         let name = cluster.servers[leader].name.clone();
         if death == 2 {
-            // Both dead servers are removed together; before and after that, one dead voter
-            // remains.
+            // After the second failure, the two dead servers are removed together. After the first
+            // and the third, the dead server remains a voter.
             let running = cluster.running().map(|server| server.name.clone());
             voters = running.collect();
         }
@@ -112,7 +112,8 @@ async fn five_servers_survive_three_successive_failures() {
     }
 }
 
-/// Runs `herald operator raft recover` on the server's data directory, and returns its output.
+/// Runs `herald operator raft recover` on the server's data directory, with a `-keep` flag for each
+/// ID in `keep`. Returns its stdout and stderr.
 fn recover(server: &Server, keep: &[&str]) -> String {
     let data = server.directory.0.join("data");
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_herald"))
@@ -130,20 +131,20 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     let mut cluster = TestCluster::start(3).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_addresses("web", &[WEB]).await;
-    let first = id_of(&cluster.servers[0], "s1").await.unwrap();
-    let running = recover(&cluster.servers[0], &[&first]);
+    let survivor_id = id_of(&cluster.servers[0], "s1").await.unwrap();
+    let running = recover(&cluster.servers[0], &[&survivor_id]);
     assert!(running.contains("is running: stop it first"), "{running}");
     for server in &mut cluster.servers {
         server.kill();
     }
-    // The third one is lost.
+    // The third server never comes back.
     cluster.servers.pop();
-    let survivor_output = recover(&cluster.servers[0], &[&first]);
+    let survivor_output = recover(&cluster.servers[0], &[&survivor_id]);
     assert!(
         survivor_output.contains("s1 will continue alone"),
         "{survivor_output}"
     );
-    let joiner_output = recover(&cluster.servers[1], &[&first]);
+    let joiner_output = recover(&cluster.servers[1], &[&survivor_id]);
     assert!(
         joiner_output.contains("will join the cluster of"),
         "{joiner_output}"
@@ -160,16 +161,16 @@ async fn cluster_without_quorum_recovers_from_one_server() {
 }
 
 #[tokio::test]
-async fn recovery_with_an_unknown_server_or_several_changes_nothing() {
+async fn recovery_changes_nothing_if_keep_names_an_unknown_server_or_several_servers() {
     let mut cluster = TestCluster::start(1).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
-    let own = id_of(&cluster.servers[0], "s1").await.unwrap();
+    let own_id = id_of(&cluster.servers[0], "s1").await.unwrap();
     cluster.servers[0].kill();
     let unknown = "11111111-2222-3333-4444-555555555555";
     let rejected = recover(&cluster.servers[0], &[unknown]);
     let text = format!("no server {unknown} is in this server's cluster: nothing was changed");
     assert!(rejected.contains(&text), "{rejected}");
-    let rejected = recover(&cluster.servers[0], &[&own, unknown]);
+    let rejected = recover(&cluster.servers[0], &[&own_id, unknown]);
     assert!(rejected.contains("-keep takes one server"), "{rejected}");
     // The server restarts as if no recovery had been attempted.
     cluster.servers[0].start();
@@ -199,7 +200,8 @@ async fn server_that_changes_address_is_updated_in_raft() {
     cluster.servers[2].register("moved", WEB).await.unwrap();
     cluster.wait_for_addresses("web", &[WEB]).await;
     cluster.wait_for_addresses("moved", &[WEB]).await;
-    // The load only knows the third server's old address.
+    // The load generator still uses the third server's old address, so only the first two make
+    // progress.
     load.wait_for_progress(&[0, 1]).await;
     load.finish(&cluster).await;
 }
@@ -212,10 +214,10 @@ async fn servers_that_all_return_at_other_addresses_find_each_other() {
     for server in &mut cluster.servers {
         server.kill();
     }
-    // The log has none of these addresses, and there is no leader to record them.
-    let targets: Vec<_> = (31..=33).map(loopback).collect();
-    for (server, ip) in cluster.servers.iter_mut().zip(&targets) {
-        server.set_retry_join(&targets);
+    // The Raft log has none of the new addresses, and there is no leader that could record them.
+    let new_ips: Vec<_> = (31..=33).map(loopback).collect();
+    for (server, ip) in cluster.servers.iter_mut().zip(&new_ips) {
+        server.set_retry_join(&new_ips);
         server.start_at(*ip);
     }
     let moved = |server: &Server| (server.name.clone(), format!("{}:8300", server.ip));
@@ -282,11 +284,12 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
     let path = format!("/v1/operator/raft/peer?address={address}");
     let mut interrupted = false;
     wait_until(async || {
-        // With two voters left, a stall of either costs the leader its lease for a moment.
+        // Only two voters are running, so the leader briefly loses its lease if either of them
+        // stalls. Retry in that case.
         let leader = &cluster.servers[cluster.wait_for_leader().await];
         let Err(error) = leader
             .http()
-            .write(Method::DELETE, &path, &json!(null))
+            .send_json(Method::DELETE, &path, &json!(null))
             .await
         else {
             return true;
@@ -294,7 +297,8 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
         let text = error.to_string();
         let is_transient = text.contains("is not the leader") || text.contains("in progress");
         interrupted |= is_transient;
-        // The next leader completes a removal that was interrupted.
+        // The next leader may complete an interrupted removal, in which case the retry gets "not
+        // found".
         assert!(
             is_transient || interrupted && text.contains("not found"),
             "{text}"

@@ -31,7 +31,7 @@ mod restart;
 mod unreachable;
 mod watchers;
 
-/// An HTTP API and its gossip pools.
+/// An in-process HTTP API with its gossip pools, standing in for an agent.
 struct Member {
     api: InProcessApi,
     lan: gossip::Node,
@@ -45,7 +45,8 @@ fn pool(name: &str, host: u8, keyring: Option<&Keyring>) -> gossip::Node {
     setup.config.own.address = setup.config.bind;
     setup.config.keyring = keyring.cloned();
     if keyring.is_some() {
-        // Key operations time out after 16 intervals, and a busy machine can stall for longer than 320 ms.
+        // Keyring operations time out after 16 gossip intervals. With the usual test interval that
+        // is 320 ms, and a busy machine can stall for longer.
         setup.config.swim.gossip_interval = std::time::Duration::from_millis(200);
     }
     setup.start()
@@ -88,7 +89,8 @@ impl Member {
         assert_eq!(reply.header("Content-Type"), None);
     }
 
-    /// Returns the name and status of each listed member.
+    /// Returns the name and status code of each member listed by `/v1/agent/members` with the query
+    /// string `query`.
     async fn members(&self, query: &str) -> Vec<(String, u64)> {
         let list = self.get(&format!("/v1/agent/members{query}")).await.json();
         let members = list.as_array().unwrap().iter();
@@ -100,6 +102,8 @@ impl Member {
             .collect()
     }
 
+    /// Waits until the LAN members have exactly these names and status codes (1 alive, 3 left, 4
+    /// failed).
     async fn wait_for_members(&self, expected: &[(&str, u64)]) {
         eventually(async || {
             let members = self.members("").await;
@@ -224,7 +228,7 @@ async fn failed_join_names_the_address() {
 }
 
 #[tokio::test]
-async fn leave_completes_before_it_responds() {
+async fn leave_endpoint_responds_after_the_leave_completes() {
     let (remaining, leaving) = (
         Member::client("n1", 31).await,
         Member::client("n2", 32).await,
@@ -272,6 +276,7 @@ async fn events_reach_matching_agents() {
     second.kill().await;
 }
 
+/// Returns the body of a keyring request for a key that is `byte` repeated 16 times.
 fn key_body(byte: u8) -> String {
     json!({"Key": BASE64.encode(&[byte; 16])}).to_string()
 }

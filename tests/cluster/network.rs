@@ -22,7 +22,7 @@ fn others(cluster: &TestCluster, index: usize) -> Vec<usize> {
         .collect()
 }
 
-/// Waits until all other servers report a leader other than `old`.
+/// Waits until all servers except the one at index `old` report a leader other than that server.
 async fn wait_for_new_leader(cluster: &TestCluster, old: usize) {
     let address = format!("{}:8300", cluster.servers[old].ip);
     wait_until(async || {
@@ -42,7 +42,8 @@ async fn term(cluster: &TestCluster, index: usize) -> u64 {
     term.expect("servers export their term")
 }
 
-/// Asserts that the server at `partitioned` accepts no writes while the others do.
+/// Asserts that the server at index `partitioned` accepts no writes, while the other servers keep
+/// accepting them.
 async fn assert_only_others_progress(cluster: &TestCluster, load: &Load, partitioned: usize) {
     wait_until(async || cluster.servers[partitioned].leader().await.is_empty()).await;
     let before = load.acknowledged_by(partitioned);
@@ -98,16 +99,17 @@ async fn leader_that_can_send_but_not_receive_is_replaced() {
     load.wait_for_progress(&[0, 1, 2]).await;
     assert!(
         term(&cluster, index).await <= settled_term + 2,
-        "elections have stopped"
+        "the term must not keep rising"
     );
     load.finish(&cluster).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn leader_partitioned_only_from_gossip_fails_no_node() {
+async fn leader_partitioned_only_from_gossip_marks_no_node_as_failed() {
     let network = Network::new("gossip", 3);
-    // Suspicion lasts long enough that the partition alone gets no member declared dead.
+    // Use a long suspicion timeout, so that the partition alone does not cause a member to be
+    // declared dead.
     let slow_suspicion = "-hcl=gossip_lan { suspicion_mult = 15 }";
     let cluster = network.cluster_with(3, &[slow_suspicion]).await;
     let all: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
@@ -115,19 +117,20 @@ async fn leader_partitioned_only_from_gossip_fails_no_node() {
     let leader = cluster.wait_for_leader().await;
     network.partition(leader, Partition::Gossip);
     let partitioned = &cluster.servers[leader];
-    let statuses = async |status: u8| {
+    let count_members_with_status = async |status: u8| {
         let members = partitioned.get("/v1/agent/members").await.unwrap();
         let members = members.as_array().unwrap().iter();
         members.filter(|member| member["Status"] == status).count()
     };
-    wait_until(async || statuses(4).await == 2).await;
+    // Member status 4 is failed, and 1 is alive.
+    wait_until(async || count_members_with_status(4).await == 2).await;
     wait_until(async || {
         partitioned
             .log()
             .contains("hears no member of the LAN pool")
     })
     .await;
-    // It is still the leader, and its writes have not removed the others from DNS.
+    // The partitioned server is still the leader, and has not removed the other servers from DNS.
     partitioned.register("later", WEB).await.unwrap();
     cluster.wait_for_addresses("later", &[WEB]).await;
     let assert_all_in_dns = async || {
@@ -139,7 +142,7 @@ async fn leader_partitioned_only_from_gossip_fails_no_node() {
     network.heal(leader);
     wait_until(async || {
         assert_all_in_dns().await;
-        statuses(1).await == 3
+        count_members_with_status(1).await == 3
     })
     .await;
     assert_all_in_dns().await;
@@ -157,9 +160,9 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
     let follower = others(&cluster, leader)[0];
     network.partition(follower, Partition::Inbound);
     assert_only_others_progress(&cluster, &load, follower).await;
-    let old = &cluster.servers[follower];
-    wait_until(async || old.extended_errors("steady").await == [STALE]).await;
-    // By now its election timeout has fired several times.
+    let isolated = &cluster.servers[follower];
+    wait_until(async || isolated.extended_errors("steady").await == [STALE]).await;
+    // By now the follower's election timeout has fired several times.
     load.wait_for_progress(&others(&cluster, follower)).await;
     for index in others(&cluster, follower) {
         let reported_leader = cluster.servers[index].leader().await;
@@ -182,7 +185,8 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
     let network = Network::new("client", 4);
     let mut cluster = network.cluster_of(3).await;
     let client = network.client(4);
-    let is_web = async |service| client.try_addresses(service).await == Some(vec![WEB.to_string()]);
+    let resolves =
+        async |service| client.try_addresses(service).await == Some(vec![WEB.to_string()]);
     wait_until(async || {
         client
             .try_addresses("consul")
@@ -201,12 +205,13 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
     wait_until(async || cluster.servers[survivor].leader().await.is_empty()).await;
     for index in others(&cluster, survivor) {
         cluster.servers[index].kill();
-        // Otherwise their kernels would still deliver what the killed processes had sent.
+        // Partition the killed server too, or its kernel would still deliver data that the process
+        // had sent.
         network.partition(index, Partition::Full);
     }
     network.heal(survivor);
     // The surviving server serves a name that the client has not cached.
-    wait_until(async || is_web("early").await).await;
+    wait_until(async || resolves("early").await).await;
     for _ in 0..5 {
         let answer = client.query("late.service.consul A").await;
         assert_eq!(answer.code(), ResponseCode::ServFail);
@@ -216,7 +221,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         network.heal(index);
         cluster.servers[index].start();
     }
-    wait_until(async || is_web("late").await).await;
+    wait_until(async || resolves("late").await).await;
     // A negative answer is trusted from servers that have a leader.
     wait_until(async || {
         client.query("never.service.consul A").await.code() == ResponseCode::NXDomain
@@ -234,7 +239,7 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     let old = cluster.wait_for_leader().await;
     let (returning, third) = ((old + 1) % 3, (old + 2) % 3);
-    // Its log stays complete, but its gossip marks all others as failed.
+    // `returning` keeps a complete Raft log, but its gossip marks all other members as failed.
     network.partition(returning, Partition::Gossip);
     wait_until(async || {
         let members = cluster.servers[returning].get("/v1/agent/members").await;
@@ -248,8 +253,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     cluster.servers[old].kill();
     network.partition(old, Partition::Full);
     network.heal(returning);
-    // A ping, as if from any member, ends the silence from which the server would infer that it is
-    // partitioned.
+    // A server that receives no gossip at all concludes that it is the one that is partitioned.
+    // Prevent that by sending it gossip pings from the client's machine.
     let ping = r"printf '\0\201\245SeqNo\1' >/dev/udp/$0/8301";
     let target = cluster.servers[returning].ip.to_string();
     let mut argv: Vec<_> = client.wrapper.iter().map(String::as_str).collect();
@@ -259,7 +264,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
         cluster.servers[third].leader().await == format!("{target}:8300")
     })
     .await;
-    // Once it has acted on the real failure, it would also have acted on the false ones.
+    // Wait until the new leader has marked the killed server as critical. By then it would also
+    // have acted on the members that it wrongly considers failed.
     let leader = &cluster.servers[returning];
     wait_until(async || {
         let path = format!("/v1/health/node/{}", cluster.servers[old].name);

@@ -19,7 +19,8 @@ fn restart_signal() -> Signal {
     name.unwrap().parse().unwrap()
 }
 
-/// Returns the lock, the sessions and the instance with their indexes, which any interruption would change.
+/// Returns the lock entry, the sessions, the `web` instance and its checks. They include Raft
+/// indexes, so even a brief loss of one of them changes the result.
 async fn state(server: &Server) -> Vec<Value> {
     let mut state = Vec::new();
     for path in [
@@ -30,7 +31,7 @@ async fn state(server: &Server) -> Vec<Value> {
     ] {
         state.push(server.get(&format!("/v1/{path}")).await.unwrap_or_default());
     }
-    // This field changes with time alone.
+    // Ignore `ExpiresIn`, which changes as time passes.
     for session in state[1].as_array_mut().into_iter().flatten() {
         session["ExpiresIn"].take();
     }
@@ -47,7 +48,8 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // This session is also invalidated if the service's check is ever critical or missing.
     let session = json!({"Checks": ["serfHealth", "service:web"]});
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
-    // The restarts follow each other so closely that the holder may miss the agent many times in a row.
+    // Allow many retries: the restarts follow each other so closely that the lock holder may fail
+    // to reach the agent many times in a row.
     let address = SocketAddr::from((client.ip, 8500));
     let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
     let holder = holder.wait_for_line("held").await;
@@ -61,7 +63,8 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
         client.signal(restart_signal());
         client.wait_for_exit().await;
         client.start();
-        // The first request that the new agent answers already reaches a server.
+        // After a restart, even the first request that the agent answers must be forwarded to a
+        // server successfully.
         let mut first = None;
         wait_until(async || {
             let response = client

@@ -1,5 +1,5 @@
-//! Unreachable marks: which instances are returned after an agent dies, before gossip has declared
-//! it dead.
+//! Which instances lookups return after an agent has died but before gossip has declared it dead.
+//! During that time the servers mark the agent's node as unreachable.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -29,7 +29,7 @@ async fn nodes(agent: &Server, path: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn dead_agent_leaves_answers_before_gossip_notices_and_returns_immediately() {
+async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_restart() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let mut first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
     let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
@@ -92,7 +92,7 @@ async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() 
 }
 
 #[tokio::test]
-async fn frozen_agent_leaves_answers_once_most_servers_cannot_reach_it() {
+async fn frozen_agent_is_excluded_from_answers_once_most_servers_cannot_reach_it() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
     let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
@@ -101,7 +101,7 @@ async fn frozen_agent_leaves_answers_once_most_servers_cannot_reach_it() {
     cluster
         .wait_for_addresses("web", &[first.ip, second.ip])
         .await;
-    // The process is frozen, but its host's kernel still responds where it can.
+    // Only the process is frozen. Its kernel still accepts TCP connections, for example.
     first.signal(Signal::SIGSTOP);
     cluster.wait_for_addresses("web", &[second.ip]).await;
     first.signal(Signal::SIGCONT);
@@ -110,7 +110,8 @@ async fn frozen_agent_leaves_answers_once_most_servers_cannot_reach_it() {
         .await;
 }
 
-/// Starts three servers, and a client agent with an instance of `web` on each remaining machine.
+/// Starts servers on machines 1 to 3, and a client agent with an instance of `web` on each machine
+/// from 4 to `machines`. Returns the servers and the clients.
 async fn start_datacenter(network: &Network, machines: u8) -> (TestCluster, Vec<Server>) {
     let cluster = network.cluster_with(3, &[SLOW_SUSPICION]).await;
     let start = |number| network.start(number, &[SLOW_SUSPICION.to_owned()]);
@@ -140,7 +141,7 @@ async fn sees_all_alive(agent: &Server) -> bool {
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn a_machine_whose_packets_are_dropped_leaves_the_answers_and_returns() {
+async fn machine_is_excluded_from_answers_while_its_packets_are_dropped() {
     let network = Network::new("vanished", 5);
     let (cluster, clients) = start_datacenter(&network, 5).await;
     wait_until(async || clients[1].addresses("web").await.len() == 2).await;
@@ -156,7 +157,7 @@ async fn a_machine_whose_packets_are_dropped_leaves_the_answers_and_returns() {
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn lost_rack_with_the_leader_leaves_answers_except_for_services_only_it_runs() {
+async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_others() {
     let network = Network::new("rack", 9);
     let (cluster, clients) = start_datacenter(&network, 9).await;
     let (rack, others) = clients.split_at(4);
@@ -165,6 +166,7 @@ async fn lost_rack_with_the_leader_leaves_answers_except_for_services_only_it_ru
     }
     cluster.wait_for_addresses("db", &addresses(rack)).await;
     let leader = cluster.wait_for_leader().await;
+    // The rack consists of the leader and the first four clients.
     let indexes = [leader, 3, 4, 5, 6];
     for index in indexes {
         network.partition(index, Partition::Full);
@@ -191,7 +193,8 @@ async fn lost_rack_with_the_leader_leaves_answers_except_for_services_only_it_ru
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
-    // With only gossip partitioned, the leader could still commit unreachable marks.
+    // If only gossip is partitioned, the leader keeps its quorum, so it would be able to commit
+    // unreachable marks.
     for partition in [Partition::Full, Partition::Gossip] {
         let network = Network::new("lonely", 5);
         let cluster = network.cluster_of(3).await;
@@ -204,9 +207,10 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
         cluster
             .wait_for_addresses("web", &addresses(&clients))
             .await;
-        let logged = isolated.log().len();
+        let log_length = isolated.log().len();
         network.partition(leader, partition);
-        // All probe rounds are over once gossip has declared the four others dead.
+        // Wait until gossip has declared the four other members dead. By then the server has
+        // finished probing them.
         wait_until(async || {
             assert_eq!(isolated.addresses("web").await.len(), 2, "{partition:?}");
             let members = isolated.get("/v1/agent/members").await.unwrap();
@@ -215,7 +219,7 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
         })
         .await;
         assert!(
-            !isolated.log()[logged..].contains("is marked unreachable"),
+            !isolated.log()[log_length..].contains("is marked unreachable"),
             "{partition:?}"
         );
     }

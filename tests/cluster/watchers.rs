@@ -1,7 +1,8 @@
-//! Every change reaches every watcher: a blocking query never sleeps through a committed write.
+//! Every change reaches every watcher: a blocking query never keeps waiting after a committed
+//! write.
 //!
-//! [`Watchers`] records writes and blocking queries during the `history` test. The tests below
-//! cover each way of losing a server once.
+//! [`Watchers`] records writes and blocking queries during the `history` test. The tests in this
+//! file each cover one way of losing a server.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -19,8 +20,9 @@ use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};
 
 const KEY: &str = "/v1/kv/watched";
-/// Maximum time for which a query may miss a write. It is 2 s on an idle machine; a frozen process
-/// and the RPC hold of a newly started server add to that.
+/// Maximum time for which a blocking query may keep waiting after a write. On an idle machine the
+/// lag is up to 2 s. A frozen process adds to that, and so does a newly started server that holds
+/// requests until it knows a leader.
 const MAX_LAG: Duration = Duration::from_secs(8);
 /// Delay between two writes, and after a failed request.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -29,14 +31,16 @@ fn http(ip: Ipv4Addr, request_timeout: Duration) -> HttpClient {
     HttpClient::new(format!("{ip}:8500").parse().unwrap(), None, request_timeout)
 }
 
-/// Reads the key, with a blocking query unless `index` is 0, and returns its modify index.
+/// Reads the key and returns its modify index. `mode` holds further query parameters, such as
+/// `consistent`. The read is a blocking query unless `index` is 0.
 async fn read(ip: Ipv4Addr, mode: &str, index: u64) -> Result<u64, RequestError> {
     let path = format!("{KEY}?{mode}&index={index}&wait=60s");
     let entries: Value = http(ip, Duration::from_secs(70)).get(&path).await?;
     Ok(entries[0]["ModifyIndex"].as_u64().unwrap())
 }
 
-/// Writes a new value, and returns a committed index that is at least that of the write.
+/// Writes a new value, and returns the key's modify index from a consistent read after the write.
+/// Returns `None` if either request fails.
 async fn write(ip: Ipv4Addr) -> Option<u64> {
     let http = http(ip, Duration::from_secs(1));
     http.put(KEY, &json!(rand::random::<u64>())).await.ok()?;
@@ -44,6 +48,7 @@ async fn write(ip: Ipv4Addr) -> Option<u64> {
     entries[0]["ModifyIndex"].as_u64()
 }
 
+/// Like `write`, but retries until it succeeds.
 async fn write_eventually(agent: &Server) -> u64 {
     let mut index = None;
     wait_until(async || {
@@ -54,7 +59,8 @@ async fn write_eventually(agent: &Server) -> u64 {
     index.unwrap()
 }
 
-/// A blocking query for an index above `index`, regardless of its result.
+/// A finished blocking query that waited for an index above `index`. It may have succeeded or
+/// failed.
 #[derive(Debug)]
 struct Query {
     ip: Ipv4Addr,
@@ -66,7 +72,7 @@ struct Query {
 /// The history of one key that is written continuously and watched on every agent.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
-    /// Indexes of the key, each with a time at which it was committed.
+    /// Modify indexes of the key, each with a time by which it had been committed.
     commits: RefCell<Vec<(u64, Instant)>>,
     queries: RefCell<Vec<Query>>,
 }
@@ -81,7 +87,8 @@ impl Watchers {
                 let commit = write(*ip).await.map(|index| (index, clock::now()));
                 self.commits.borrow_mut().extend(commit);
                 if let Some((index, _)) = commit.filter(|_| !keep_running()) {
-                    // One more write wakes the watchers that have seen this one already.
+                    // Write once more, to wake the watchers that have already seen `index` and are
+                    // blocked again.
                     last.set(Some(index));
                     return wait_until(async || write(*ip).await.is_some()).await;
                 }
@@ -130,7 +137,8 @@ impl Watchers {
     }
 }
 
-/// Awaits `queries`, and injects `fault` once `agent` holds `count` blocking queries.
+/// Awaits `queries`, and injects `fault` once `count` blocking queries are waiting on `agent`.
+/// Panics if the queries do not return within [`MAX_LAG`] after the fault.
 fn with_fault<T>(
     (agent, count): (&Server, u64),
     queries: impl Future<Output = T>,
@@ -159,8 +167,9 @@ fn with_fault<T>(
 
 #[tokio::test]
 async fn blocking_queries_fail_when_their_server_loses_quorum() {
-    // With this hold timeout, a read that waits for it fails the test.
+    // Use a long `rpc_hold_timeout`, so that the test fails if a read waits for that timeout.
     let hold = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
+    // Test with the leader as the surviving server, and then with a follower.
     for offset in [0, 1] {
         let mut cluster = TestCluster::start_with(3, &[SLOW_SUSPICION, hold]).await;
         let position = (cluster.wait_for_leader().await + offset) % 3;
@@ -168,7 +177,10 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
         let index = write_eventually(&survivor).await;
         let stale = async {
             let path = format!("{KEY}?stale&index={index}&wait=60s");
-            let result = survivor.http().read::<Value>(Method::GET, &path, "").await;
+            let result = survivor
+                .http()
+                .send_and_decode::<Value>(Method::GET, &path, "")
+                .await;
             result.unwrap().0["x-consul-knownleader"].clone()
         };
         let (ip, others) = (survivor.client, cluster.servers.iter());
@@ -190,7 +202,7 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
 async fn client_switches_away_from_a_frozen_server() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let client = cluster.client_with("c", 9, &[SLOW_SUSPICION]);
-    // Each server is frozen once, so the one that the client agent uses is too.
+    // The test does not know which server the client uses, so freeze each server in turn.
     for position in 0..3 {
         let index = write_eventually(&client).await;
         let fault = async {

@@ -8,7 +8,11 @@ use super::*;
 
 /// Sends a read that must succeed, and returns `X-Cache`, `Age`, `X-Consul-Index` and the body.
 async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) {
-    let (headers, body): (_, Value) = agent.http().read(Method::GET, path, "").await.expect(path);
+    let (headers, body): (_, Value) = agent
+        .http()
+        .send_and_decode(Method::GET, path, "")
+        .await
+        .expect(path);
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
     let number = |name: &str| header(name).map(|value| value.parse::<u64>().unwrap());
     let cache = header("x-cache").unwrap().to_owned();
@@ -30,7 +34,7 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
         let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
         let created = server
             .http()
-            .read::<Value>(Method::POST, "/v1/query", query)
+            .send_and_decode::<Value>(Method::POST, "/v1/query", query)
             .await;
         created.unwrap();
     }

@@ -4,6 +4,7 @@ use hyper::Method;
 
 use super::*;
 
+/// Starts dc1, dc2 and dc3 with one server each, and joins them.
 async fn three_datacenters() -> [TestCluster; 3] {
     let start = |number| datacenter(number, 1, &[]);
     let all: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
@@ -11,8 +12,8 @@ async fn three_datacenters() -> [TestCluster; 3] {
     all
 }
 
-/// Waits until each agent resolves `web` from datacenter `number`, and asserts that every answer
-/// meanwhile has an address.
+/// Waits until each agent resolves `web` to the instance in datacenter `number`. Asserts that every
+/// answer in the meantime contains an address.
 async fn wait_for_failover_to(agents: [&Server; 2], number: u8) {
     for agent in agents {
         wait_until(async || {
@@ -136,10 +137,11 @@ async fn prepared_query_tries_datacenters_in_order() {
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     client
         .http()
-        .write(Method::POST, "/v1/query", &query)
+        .send_json(Method::POST, "/v1/query", &query)
         .await
         .unwrap();
-    let run = async || {
+    // Executes the prepared query, and returns "INSTANCES in DATACENTER after FAILOVERS".
+    let execute_query = async || {
         let result = client.get("/v1/query/q/execute").await.unwrap();
         let nodes = result["Nodes"].as_array().unwrap().len();
         format!(
@@ -148,24 +150,24 @@ async fn prepared_query_tries_datacenters_in_order() {
             result["Failovers"]
         )
     };
-    assert_eq!(run().await, "0 in dc3 after 2");
+    assert_eq!(execute_query().await, "0 in dc3 after 2");
     assert_eq!(query_summary(&client, "q.query.consul A").await, "NXDOMAIN");
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
-    assert_eq!(run().await, "1 in dc3 after 2");
+    assert_eq!(execute_query().await, "1 in dc3 after 2");
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
-    assert_eq!(run().await, "1 in dc2 after 1");
+    assert_eq!(execute_query().await, "1 in dc2 after 1");
 
     dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
-    assert_eq!(run().await, "1 in dc3 after 2");
+    assert_eq!(execute_query().await, "1 in dc3 after 2");
     assert_eq!(
         query_summary(&client, "q.query.consul SRV").await,
         "NOERROR 1 1 80 vm3.node.dc3.consul."
     );
     dc2.servers[0].kill();
     dc3.servers[0].kill();
-    assert_eq!(run().await, "0 in dc1 after 2");
+    assert_eq!(execute_query().await, "0 in dc1 after 2");
     put_web(&dc1.servers[0], 1, "passing", Value::Null).await;
-    assert_eq!(run().await, "1 in dc1 after 0");
+    assert_eq!(execute_query().await, "1 in dc1 after 0");
 }
 
 #[tokio::test]
@@ -185,7 +187,9 @@ async fn with_allow_stale_off_failover_skips_a_just_failed_datacenter() {
     let failover = json!({"Datacenters": ["dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     let http = server.http();
-    http.write(Method::POST, "/v1/query", &query).await.unwrap();
+    http.send_json(Method::POST, "/v1/query", &query)
+        .await
+        .unwrap();
     let (name, query) = ("web.service.consul A", "q.query.consul A");
     for agent in [server, &client] {
         wait_until(async || query_summary(agent, name).await == "NOERROR 10.2.0.1").await;

@@ -4,6 +4,8 @@ use nix::sys::signal::Signal;
 
 use super::*;
 
+/// Two DNS questions for dc2: the first for a registered service, the second for a service that
+/// does not exist.
 const NAMES: [&str; 2] = ["web.service.dc2.consul A", "new.service.dc2.consul A"];
 
 #[tokio::test]
@@ -11,7 +13,7 @@ async fn remote_read_retries_on_the_next_server() {
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 3, &[]));
     join(&[&dc1, &dc2]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
-    // Each server fails once, so the one in use does too.
+    // The test does not know which server of dc2 is in use, so kill or freeze each one in turn.
     for (position, signal) in [
         (0, Signal::SIGKILL),
         (1, Signal::SIGSTOP),
@@ -84,7 +86,7 @@ async fn call_does_not_loop_when_another_datacenter_took_over_the_address() {
 }
 
 #[tokio::test]
-async fn watched_names_outlive_their_datacenter_and_others_are_servfail() {
+async fn remote_outage_leaves_known_instances_resolving_and_other_names_servfail() {
     let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
@@ -153,6 +155,7 @@ async fn failed_wan_members(server: &Server) -> Vec<String> {
         .collect()
 }
 
+/// Restarts the cluster's only server, and waits for a leader.
 async fn restart(cluster: &mut TestCluster) {
     cluster.servers[0].terminate().await;
     cluster.servers[0].start();
@@ -206,10 +209,11 @@ async fn wan_heals_after_both_sides_restart_separately() {
 }
 
 #[tokio::test]
-async fn saved_members_expire_and_a_file_without_tags_still_names_its_datacenters() {
+async fn saved_wan_members_expire_and_one_without_tags_still_defines_a_datacenter() {
     let mut dc1 = datacenter(1, 1, &[]).await;
     let server = &mut dc1.servers[0];
     server.terminate().await;
+    // Returns a snapshot line for a member of `datacenter` that failed `hours` ago.
     let saved = |datacenter: &str, hours: u64| {
         let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
             "versions": [1, 5, 2, 2, 5, 4],

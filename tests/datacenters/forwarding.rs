@@ -15,7 +15,7 @@ async fn queries_reads_and_writes_reach_the_named_datacenter() {
     let query = json!({"Name": "q", "Service": {"Service": "web"}});
     client
         .http()
-        .write(Method::POST, "/v1/query?dc=dc2", &query)
+        .send_json(Method::POST, "/v1/query?dc=dc2", &query)
         .await
         .unwrap();
     wait_until(async || remote.addresses("consul").await.len() == 1).await;
@@ -36,6 +36,7 @@ async fn queries_reads_and_writes_reach_the_named_datacenter() {
     }
 }
 
+/// Asserts that `agent`, which is in dc1, resolves names in dc2.
 async fn assert_remote_names(agent: &Server) {
     for (question, expected) in [
         ("service.dc2.consul A", "NOERROR"),
@@ -84,6 +85,7 @@ async fn assert_remote_names(agent: &Server) {
     );
 }
 
+/// Asserts that HTTP requests to `agent` with `?dc=dc2` reach `remote`, the server of dc2.
 async fn assert_remote_reads_and_writes(agent: &Server, remote: &Server) {
     let health = agent
         .get("/v1/health/service/web?dc=DC2&passing")
@@ -145,7 +147,8 @@ async fn queried_agent_translates_wan_address_and_port() {
         datacenter(2, 1, &translate_flags)
     );
     join(&[&dc1, &dc2]).await;
-    let (local, remote, plain) = (&dc1.servers[0], &dc2.servers[0], client(&dc1, &[]).await);
+    let (local, remote, non_translating) =
+        (&dc1.servers[0], &dc2.servers[0], client(&dc1, &[]).await);
     let service = json!({"Name": "web", "Address": "10.0.0.2", "Port": 81,
         "TaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 9081}}});
     remote
@@ -158,14 +161,15 @@ async fn queried_agent_translates_wan_address_and_port() {
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 1}}});
     local
         .http()
-        .write(Method::POST, "/v1/query", &query)
+        .send_json(Method::POST, "/v1/query", &query)
         .await
         .unwrap();
     dc2.wait_for_addresses("web", &[[10, 0, 0, 2].into()]).await;
 
+    // The service's address in hexadecimal, its address and port, and the address of the node `vm`.
     let wan = ("c6336402", "198.51.100.2", 9081, "198.51.100.3");
     let lan = ("0a000002", "10.0.0.2", 81, "10.0.0.3");
-    for (agent, (hexadecimal, address, port, node)) in [(local, wan), (&plain, lan)] {
+    for (agent, (hexadecimal, address, port, node)) in [(local, wan), (&non_translating, lan)] {
         for name in ["web.service.dc2", "q.query"] {
             let expected = format!("NOERROR 1 1 {port} {hexadecimal}.addr.dc2.consul.");
             assert_eq!(

@@ -13,7 +13,8 @@ use herald_client::dns::Answer;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 
-/// Starts a datacenter of `count` servers. Each datacenter of a test has its own ten addresses.
+/// Starts the datacenter `dc{number}` with `count` servers, and waits for a leader. The servers are
+/// numbered from `10 * number + 1`: those of dc2 are s21, s22 and so on.
 async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
     let datacenter_flags = [
@@ -56,7 +57,8 @@ async fn client(dc1: &TestCluster, flags: &[&str]) -> Server {
     client
 }
 
-/// Registers the one instance of `web` in the datacenter of `server`, at `10.NUMBER.0.1`.
+/// Registers the service `web` in the datacenter of `server`, on the node `vm{number}` at
+/// `10.{number}.0.1`. `status` is the status of its check, and `meta` its service metadata.
 async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
     let body = json!({"Node": format!("vm{number}"), "Address": format!("10.{number}.0.1"),
         "Service": {"Service": "web", "Port": 80, "Tags": ["v1"], "Meta": meta},
@@ -64,7 +66,8 @@ async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
     server.put("/v1/catalog/register", &body).await.unwrap();
 }
 
-/// Summarises a response: its RCODE, its records and its extended error codes.
+/// Summarises a response as its RCODE, its record data and its extended DNS error codes, such as
+/// `NOERROR 10.2.0.1 EDE3`.
 fn summary(answer: &Answer) -> String {
     let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
     let errors = errors.map(|(code, _)| format!("EDE{code}"));

@@ -63,7 +63,7 @@ async fn encrypted(authority: Option<&TestCa>) -> [TestCluster; 2] {
     both
 }
 
-/// Lists each pool with its number of keys, or with its error.
+/// Lists the keyring of each pool as `POOL: NUMBER_OF_KEYS`, or as `POOL: ERROR`.
 async fn pools(server: &Server) -> Vec<String> {
     let pools = server.get(KEYRING).await.unwrap();
     let line = |pool: &Value| {
@@ -85,7 +85,7 @@ async fn keys_reach_a_remote_datacenter_over_verified_tls() {
     let server = &dc1.servers[0];
     server
         .http()
-        .write(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
+        .send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
         .await
         .unwrap();
     assert_eq!(pools(server).await, ["WAN: 2", "dc1: 2", "dc2: 2"]);
@@ -97,7 +97,7 @@ async fn without_tls_keyring_operations_skip_remote_datacenters() {
     let [dc1, dc2] = encrypted(None).await;
     let installed = dc1.servers[0]
         .http()
-        .write(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
+        .send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
         .await;
     let text = installed.unwrap_err().to_string();
     assert!(

@@ -26,7 +26,8 @@ const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80
     gone CNAME none.service.consul.\nring CNAME ring.service.consul.\nmany CNAME many.service.consul.\n\
     child NS ns.example.\nbelow CNAME www.child\nc0 CNAME www\n";
 
-/// Starts an agent with the zone `corp.`, the service and query `web`, and services with these hosts.
+/// Starts an agent with the static zone `corp.`, and a service and a prepared query both named
+/// `web`. Also registers one service for each (service name, address) pair in `hosts`.
 async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
     let (zones, mut zone) = (Directory::new(), ZONE.to_owned());
     (1..40).for_each(|link| writeln!(zone, "c{link} CNAME c{}", link - 1).unwrap());
@@ -44,12 +45,15 @@ async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
     agent
 }
 
+/// Starts an agent with `recursors` and a service `db` whose address is the external name
+/// `www.example`.
 async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
     let config = json!({"recursors": recursors, "dns_config": {"recursor_timeout": timeout}});
     agent(config, &[("db", "www.example")]).await
 }
 
-/// Summarises a response: its RCODE, the number of CNAMEs, the records, and the owner of the SOA.
+/// Summarises a response as its RCODE, the number of CNAMEs followed, the data of the final
+/// records, and the owner of the SOA record if there is one. For example: `NOERROR 1 10.0.0.1`.
 fn summary(answer: &Answer) -> String {
     let (records, message) = (answer.data(), &answer.message);
     let aliases = message.answers.len() - records.len();
@@ -61,6 +65,8 @@ fn summary(answer: &Answer) -> String {
     head.into_iter().chain(records).chain(owners).join(" ")
 }
 
+/// Asserts the `summary` of the answer to each question, over UDP with and without EDNS and over
+/// TCP.
 async fn assert_answers(agent: &TestAgent, cases: &[(&str, &str)]) {
     for (question, expected) in cases {
         let plain: Question = question.parse().unwrap();
@@ -97,7 +103,7 @@ async fn static_cname_resolves_into_the_catalog() {
 }
 
 #[tokio::test]
-async fn catalog_host_name_resolves_through_any_source() {
+async fn host_name_address_resolves_through_static_zones_queries_and_services() {
     let hosts = [
         ("static", "www.corp"),
         ("query", "web.query.consul"),
@@ -148,7 +154,7 @@ async fn long_cname_chain_resolves_completely_or_fails() {
         ("c39.corp A", "SERVFAIL 0"),
     ];
     assert_answers(&agent, &cases).await;
-    // 31 aliases leave no room for the address in 512 bytes.
+    // 31 CNAME records leave no room for the address in a 512-byte response.
     let truncated = agent
         .query_over(Transport::Udp, "c30.corp A".parse().unwrap())
         .await;
@@ -160,7 +166,7 @@ async fn long_cname_chain_resolves_completely_or_fails() {
 }
 
 #[tokio::test]
-async fn service_record_limits_apply_behind_a_cname() {
+async fn service_record_limits_apply_to_a_cname_target() {
     let agent = agent(json!({}), &[]).await;
     for host in 1..=40 {
         let service =
@@ -188,8 +194,8 @@ async fn cname_chains_cross_to_recursors_and_back() {
         if name_starts_with(query, "www.") {
             return Some(addresses(query, &["192.0.2.7"]));
         }
-        // A public zone points into the catalog's domain, which the recursor reports as
-        // nonexistent.
+        // Simulate a public zone with a CNAME into `consul.`. The recursor cannot resolve the
+        // target, so it returns the CNAME with NXDOMAIN.
         let mut response = nxdomain(query);
         let target = RData::CNAME(CNAME("web.service.consul.".parse().unwrap()));
         response.add_answer(Record::from_rdata(
@@ -211,7 +217,7 @@ async fn cname_chains_cross_to_recursors_and_back() {
 }
 
 #[tokio::test]
-async fn cname_resolution_survives_slow_and_dead_recursors() {
+async fn cname_resolves_despite_a_slow_or_dead_recursor() {
     let respond = |query: &_| Some(addresses(query, &["192.0.2.7"]));
     let slow = vec![delayed(Duration::from_millis(1_300), respond).await];
     let dead_first = vec![scripted(|_| None).await, scripted(respond).await];
@@ -225,12 +231,14 @@ async fn cname_resolution_survives_slow_and_dead_recursors() {
 
 #[tokio::test]
 async fn cname_with_unresolvable_target_is_servfail() {
-    // The first case hits the recursor timeout, the second the timeout of the whole chain.
+    // With 100 ms, the recursor timeout expires first. With 60 s, the timeout for resolving the
+    // whole CNAME chain expires first.
     for timeout in ["100ms", "60s"] {
         let agent = with_recursors(&[scripted(|_| None).await], timeout).await;
         let answer = agent.query("db.service.consul A").await;
         assert_eq!(summary(&answer), "SERVFAIL 0");
         let errors = dig::extended_errors(answer.message.edns.as_ref().unwrap());
+        // Extended DNS Error 22 is "No Reachable Authority".
         assert_eq!(errors, [(22, String::new())]);
         let alias = agent.query("db.service.consul CNAME").await;
         assert_eq!(alias.code(), ResponseCode::NoError);

@@ -34,6 +34,7 @@ async fn register_dual(agent: &TestAgent) {
         .await;
 }
 
+/// Parses `question`, such as `web.service.consul A`, into a query without EDNS.
 fn plain(question: &str) -> Question {
     question.parse().unwrap()
 }
@@ -69,7 +70,7 @@ async fn registration_is_visible_in_dns_immediately() {
 }
 
 #[tokio::test]
-async fn a_failing_instance_leaves_the_answer_and_comes_back() {
+async fn instance_is_omitted_while_critical_or_in_maintenance() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
     agent
@@ -238,7 +239,8 @@ mod rfc8020 {
         eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
         eventually(async || is_nxdomain(&client.query("web.consul A").await)).await;
         server.stop().await;
-        // Once the datacenter list is too stale, names in unknown datacenters return SERVFAIL.
+        // Once the client's cached list of datacenters is too stale, names in unknown datacenters
+        // return SERVFAIL.
         let unknown = "web.service.dc9.consul A";
         eventually(async || client.query(unknown).await.code() == ResponseCode::ServFail).await;
         assert!(is_nxdomain(&client.query("web.consul A").await));
@@ -246,7 +248,7 @@ mod rfc8020 {
     }
 
     #[tokio::test]
-    async fn search_list_name_is_nxdomain_on_client_that_never_listed_datacenters() {
+    async fn search_list_name_is_nxdomain_on_client_without_a_datacenter_list() {
         let server = TestAgent::start_registered().await;
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
@@ -258,7 +260,7 @@ mod rfc8020 {
 }
 
 #[tokio::test]
-async fn the_label_dc_may_follow_the_datacenter() {
+async fn datacenter_name_may_be_followed_by_a_dc_label() {
     let agent = TestAgent::start_registered().await;
     register_web(&agent).await;
     for (question, records) in [
@@ -313,7 +315,7 @@ async fn names_outside_the_zone_are_refused() {
 }
 
 #[tokio::test]
-async fn the_questions_letter_case_is_echoed() {
+async fn response_preserves_the_letter_case_of_the_question() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
     let answer = agent.query("WeB.sErViCe.CONSUL A").await;
@@ -338,7 +340,7 @@ mod rfc6891 {
                     "Service": {"Service": "big", "Port": number}}))
                 .await;
         }
-        let mut before = 0;
+        let mut previous_count = 0;
         for bytes in [512, 513, 600, 1024, 1232, 4096] {
             let question = plain("big.service.consul SRV").with_edns(bytes);
             let answer = agent.query_over(Transport::Udp, question).await;
@@ -349,8 +351,11 @@ mod rfc6891 {
             );
             assert!(answer.message.edns.is_some());
             let count = answer.ports().len();
-            assert!(count >= before && count > 0, "{count} after {before}");
-            before = count;
+            assert!(
+                count >= previous_count && count > 0,
+                "{count} after {previous_count}"
+            );
+            previous_count = count;
         }
         let answer = agent
             .query_over(Transport::Tcp, plain("big.service.consul SRV"))
@@ -461,7 +466,7 @@ async fn dns_config_settings_affect_responses() {
 async fn wildcard_listener_replies_from_the_queried_address() {
     let agent = TestAgent::with_config(r#"{"addresses": {"dns": "0.0.0.0"}}"#).await;
     register_web(&agent).await;
-    // The client is connected to 127.0.0.5, so it sees no answer from any other address.
+    // The client's socket is connected to 127.0.0.5, so it discards replies from any other address.
     let server = SocketAddr::from(([127, 0, 0, 5], agent.dns().port()));
     for transport in [Transport::Udp, Transport::Tcp] {
         let question = plain("web.service.consul A");
@@ -507,7 +512,7 @@ async fn port_conflict_error_names_the_address() {
 }
 
 #[tokio::test]
-async fn static_zones_are_answered_beside_the_catalog() {
+async fn agent_serves_both_static_zones_and_the_catalog() {
     let zones = herald_testkit::Directory::new();
     zones.write(
         "corp.example.zone",
@@ -528,6 +533,7 @@ async fn static_zones_are_answered_beside_the_catalog() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn workers_get_higher_priority_where_permitted() {
+    // Returns whether the thread is a DNS worker, and its nice value.
     let niceness = |task: std::path::PathBuf| {
         let stat = std::fs::read_to_string(task.join("stat")).ok()?;
         let (name, fields) = stat.rsplit_once(')')?;
@@ -537,6 +543,7 @@ async fn workers_get_higher_priority_where_permitted() {
         ))
     };
     let base_niceness = niceness("/proc/thread-self".into()).unwrap().1;
+    // Find out on a throwaway thread whether this process may raise its priority.
     let probe = std::thread::spawn(|| rustix::process::nice(-3).is_ok());
     let expected = if probe.join().unwrap() {
         (base_niceness - 3).max(-20)

@@ -1,4 +1,5 @@
-//! DNS on a client agent: a name is fetched from a server once, then answered from memory.
+//! DNS on a client agent: the records for a name are fetched from a server once, then served from
+//! memory.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
-/// A server `n1` and a client agent `c1` in one pool.
+/// A server `n1` and a client agent `c1` in the same gossip pool.
 struct Pair {
     server: TestAgent,
     client: TestAgent,
@@ -23,7 +24,7 @@ impl Pair {
         Self::with_dns_config(json!({})).await
     }
 
-    /// Starts both agents, with this `dns_config` on the client.
+    /// Starts both agents. `dns_config` applies only to the client.
     async fn with_dns_config(dns_config: Value) -> Self {
         let server = TestAgent::start_registered().await;
         let content = json!({"server": false, "dns_config": dns_config}).to_string();
@@ -70,17 +71,20 @@ impl Pair {
     }
 }
 
+/// Returns the RCODE as text, such as `NXDOMAIN`.
 fn code(answer: &Answer) -> String {
     dig::mnemonic(answer.code())
 }
 
+/// Returns the Extended DNS Error codes (RFC 8914). These tests expect 0 (Other), 3 (Stale Answer),
+/// 14 (Not Ready) and 22 (No Reachable Authority).
 fn errors(answer: &Answer) -> Vec<u16> {
     let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
     errors.map(|(code, _)| code).collect()
 }
 
 #[tokio::test]
-async fn first_query_for_any_name_matches_the_servers_response() {
+async fn client_answers_uncached_names_exactly_as_the_server_does() {
     let pair = Pair::start().await;
     let web = json!({"ID": "w1", "Service": "web", "Port": 80, "Tags": ["v1.0", "blue"]});
     pair.register("web1", "10.0.0.1", web).await;
@@ -89,8 +93,8 @@ async fn first_query_for_any_name_matches_the_servers_response() {
     pair.register("web2", "10.0.0.2", web).await;
     let alias = json!({"Service": "alias", "Address": "web.service.consul"});
     pair.register("web2", "10.0.0.2", alias).await;
-    let tcp = json!({"Service": "printer", "Tags": ["ipp"], "Port": 631});
-    pair.register("a.dotted", "10.0.0.3", tcp).await;
+    let printer = json!({"Service": "printer", "Tags": ["ipp"], "Port": 631});
+    pair.register("a.dotted", "10.0.0.3", printer).await;
     for question in [
         "alias.service.consul A",
         "web.service.consul A",
@@ -247,7 +251,7 @@ async fn cached_names_are_served_stale_without_servers() {
 }
 
 #[tokio::test]
-async fn flood_of_random_names_evicts_no_real_entry() {
+async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
@@ -309,18 +313,18 @@ async fn explain_on_a_client_fetches_from_a_server() {
 }
 
 #[tokio::test]
-async fn negative_cache_entry_expires_within_two_seconds() {
+async fn negative_cache_entry_expires_quickly() {
     let pair = Pair::start().await;
     let question = "late.service.consul A";
     assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
     pair.register("web1", "10.0.0.1", json!({"Service": "late"}))
         .await;
-    let actual = tokio::time::timeout(Duration::from_secs(8), async {
+    let wait_for_record = tokio::time::timeout(Duration::from_secs(8), async {
         while pair.data(question).await.is_empty() {
             tokio::task::yield_now().await;
         }
     });
-    actual
+    wait_for_record
         .await
         .expect("a negative result is cached for only a second");
     pair.stop().await;

@@ -28,7 +28,8 @@ async fn dig(server: SocketAddr, arguments: &str) -> String {
     String::from_utf8(output.expect("dig is installed").stdout).unwrap()
 }
 
-/// Starts an agent with three instances of `web`, and waits until its own node is registered.
+/// Starts an agent with three instances of `web` and an IPv6 node `six`, and waits until the
+/// agent's own node is registered.
 async fn agent() -> TestAgent {
     let agent = TestAgent::start().await;
     for number in 1..=3 {
@@ -61,7 +62,8 @@ async fn assert_dig_output(cases: &[(&str, &[&str])]) {
                 .any(|output_line| output_line.contains(line));
             assert!(found, "dig {arguments}: {line:?} is missing in\n{output}");
         }
-        // `dig` requests recursion by default. Any other warning is a bug in herald.
+        // `dig` requests recursion by default, and warns that it is not available. Any other
+        // warning is a bug in herald.
         let has_warning = output
             .replace("WARNING: recursion requested", "")
             .contains("WARNING");

@@ -1,4 +1,5 @@
-//! DNS `explain`: it reports the true reasons, and never disagrees with the DNS server.
+//! DNS `explain`: it reports why each instance is in or out of an answer, and never disagrees with
+//! the DNS server.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ fn node(name: &str, address: &str) -> Node {
     }
 }
 
+/// Builds an instance of the service `web` on port 80. If `address` is empty, the node's address is
+/// used.
 fn web(id: &str, tags: &[&str], address: &str) -> Service {
     Service {
         id: id.parse().unwrap(),
@@ -49,6 +52,7 @@ fn web(id: &str, tags: &[&str], address: &str) -> Service {
     }
 }
 
+/// Builds a check of the instance with the ID `service`, or a node check if `service` is `None`.
 fn check(id: &str, status: Status, service: Option<&str>) -> Check {
     Check {
         id: id.parse().unwrap(),
@@ -63,7 +67,7 @@ fn check(id: &str, status: Status, service: Option<&str>) -> Check {
     }
 }
 
-/// A catalog to explain queries against. Each registration takes the next index, starting at 1.
+/// A catalog to explain queries against. Each registration gets the next Raft index, starting at 1.
 struct Fixture {
     writer: Writer,
     sources: Sources,
@@ -110,6 +114,8 @@ impl Fixture {
         }
     }
 
+    /// Explains `question`, such as `web.service.consul A`. The `answers` of the result are, in
+    /// order, for UDP without EDNS, UDP with EDNS, and TCP.
     async fn explain(&self, question: &str) -> Explanation {
         let (name, record_type) = question.split_once(' ').unwrap();
         let parsed = Question::parse(name, record_type).unwrap();
@@ -138,6 +144,8 @@ impl Fixture {
 mod reasons {
     use super::*;
 
+    /// Registers one instance with `checks`, and returns the reason why it is excluded from the
+    /// answer.
     async fn exclusion_reason(checks: Vec<Check>) -> String {
         let mut fixture = Fixture::new();
         fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), checks);
@@ -162,8 +170,9 @@ mod reasons {
     #[tokio::test]
     async fn reason_length_is_bounded() {
         let checks = |count: usize| {
-            let instance = |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
-            (0..count).map(instance).collect()
+            let critical_check =
+                |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
+            (0..count).map(critical_check).collect()
         };
         assert!(
             exclusion_reason(checks(8))
@@ -201,17 +210,17 @@ mod reasons {
 
     #[tokio::test]
     async fn warning_instance_is_included_unless_only_passing() {
-        for (only_passing, expected) in [(false, true), (true, false)] {
+        for (only_passing, is_included) in [(false, true), (true, false)] {
             let mut fixture = Fixture::with_options(|options| options.only_passing = only_passing);
             let warning = check("load", Status::Warning, Some("web"));
             fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), vec![warning]);
             let explanation = fixture.explain("web.service.consul SRV").await;
             let instance = explanation.instances.unwrap().shown.pop().unwrap();
-            assert_eq!(instance.included, expected);
+            assert_eq!(instance.included, is_included);
             let warning = "warning: check load (as of index 1)";
             assert_eq!(
                 instance.reason,
-                if expected {
+                if is_included {
                     format!("node n1 port 80 weight 2, {warning}")
                 } else {
                     format!("only_passing: {warning}")
@@ -277,7 +286,7 @@ mod reasons {
     }
 
     #[tokio::test]
-    async fn one_of_several_host_names_is_answered() {
+    async fn answer_has_one_cname_when_all_addresses_are_host_names() {
         let mut fixture = Fixture::new();
         for (name, host) in [("n1", "A.example.net"), ("n2", "b.example.net")] {
             fixture.register(node(name, "10.0.0.1"), web(name, &[], host), Vec::new());
@@ -291,7 +300,7 @@ mod reasons {
     }
 
     #[tokio::test]
-    async fn equal_records_count_once() {
+    async fn duplicate_records_count_once() {
         let mut fixture = Fixture::new();
         for name in ["n1", "n2"] {
             fixture.register(node(name, "10.0.0.9"), web("web", &[], ""), Vec::new());
@@ -299,7 +308,7 @@ mod reasons {
         let (included, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, ["web"]);
         assert_eq!(excluded, ["same record as web on n1: 10.0.0.9"]);
-        // Their targets differ.
+        // The SRV records are not duplicates, because each has its own node as target.
         let (included, _) = fixture.instances("web.service.consul SRV").await;
         assert_eq!(included.len(), 2);
     }
@@ -322,6 +331,8 @@ mod reasons {
 mod limits {
     use super::*;
 
+    /// Returns the limit that shortened the answer, if any, for UDP without EDNS, UDP with EDNS,
+    /// and TCP.
     fn limits(explanation: &Explanation) -> Vec<Option<&str>> {
         let answers = explanation.answers.iter();
         answers.map(|answer| answer.limit.as_deref()).collect()
@@ -347,7 +358,7 @@ mod limits {
     }
 
     #[tokio::test]
-    async fn a_record_limit_applies_to_every_client_but_not_to_srv() {
+    async fn address_record_limit_applies_to_every_transport_but_not_to_srv() {
         let mut fixture = Fixture::with_options(|options| options.a_record_limit = 2);
         fixture.populate(5);
         let explanation = fixture.explain("web.service.consul A").await;
@@ -388,7 +399,8 @@ mod limits {
 mod rules {
     use super::*;
 
-    /// Each line has a query, its rule, its RCODE, and a fragment of its meaning.
+    /// Each line has a query, the rule that it matches, the RCODE, and a fragment of the expected
+    /// `meaning` text.
     const RULES: &str = r#"
 web.service.consul A | service | NOERROR | instances of service "web"
 v1.web.service.dc1.consul A | tag | NOERROR | with tag "v1"
@@ -463,7 +475,7 @@ www.example A | static zone | SERVFAIL | zone example.
     }
 
     #[tokio::test]
-    async fn the_ttl_names_its_source() {
+    async fn ttl_is_reported_with_the_setting_that_it_comes_from() {
         let mut fixture = Fixture::with_options(|options| {
             let ttl = |key: &str, seconds| (key.to_owned(), Duration::from_secs(seconds));
             options.service_ttl = [ttl("w*", 5), ttl("api", 7)].into();
@@ -537,7 +549,7 @@ www.example A | static zone | SERVFAIL | zone example.
     }
 }
 
-/// Starts an agent with the instances that the socket tests query.
+/// Starts an agent with six instances of `web` that differ in address, tags and health.
 async fn agent() -> TestAgent {
     let content = json!({"dns_config": {"service_ttl": {"web": "5s"}}});
     let agent = TestAgent::with_config(&content.to_string()).await;
@@ -632,7 +644,7 @@ async fn explain_endpoint_returns_every_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_query_is_rejected_with_its_value() {
+async fn invalid_parameter_is_rejected_and_quoted_in_the_error() {
     let agent = TestAgent::start().await;
     for (query, text) in [
         (
@@ -688,7 +700,7 @@ async fn explain_returns_404_when_dns_is_disabled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_in_zone_files_are_answered_from_them() {
+async fn name_in_a_static_zone_is_explained_from_its_zone_file() {
     let directory = Directory::new();
     let zone = "$ORIGIN example.\n$TTL 60\n@ IN SOA ns hostmaster 1 3600 600 86400 60\n\
                 @ IN NS ns\nns IN A 10.9.9.9\n";
@@ -817,7 +829,7 @@ mod without_a_catalog {
     use super::*;
 
     #[tokio::test]
-    async fn unknown_names_are_not_reported_as_missing() {
+    async fn catalog_names_are_servfail_until_a_server_is_reached() {
         let mut fixture = Fixture::new();
         fixture.sources.freshness = Arc::new(Freshness::new());
         for (question, rule) in [

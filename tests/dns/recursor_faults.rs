@@ -30,7 +30,7 @@ async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> Te
         .await
 }
 
-/// Starts a recursor that resolves every name.
+/// Starts a recursor that resolves every name to `INTERNAL_ADDRESS`.
 async fn internal_recursor() -> SocketAddr {
     scripted(|query| Some(addresses(query, &INTERNAL_ADDRESS))).await
 }
@@ -40,12 +40,13 @@ async fn public_recursor() -> SocketAddr {
     scripted(|query| Some(nxdomain(query))).await
 }
 
-/// Starts a recursor that returns NXDOMAIN until the returned flag is set.
+/// Starts a recursor that returns NXDOMAIN until the returned flag is set, and `INTERNAL_ADDRESS`
+/// afterwards.
 async fn switchable_recursor() -> (SocketAddr, Arc<AtomicBool>) {
     let exists = Arc::new(AtomicBool::new(false));
-    let seen = Arc::clone(&exists);
+    let shared_exists = Arc::clone(&exists);
     let respond = move |query: &Message| {
-        Some(if seen.load(Relaxed) {
+        Some(if shared_exists.load(Relaxed) {
             addresses(query, &INTERNAL_ADDRESS)
         } else {
             nxdomain(query)
@@ -54,10 +55,12 @@ async fn switchable_recursor() -> (SocketAddr, Arc<AtomicBool>) {
     (scripted(respond).await, exists)
 }
 
+/// Parses `question`, such as `db.example A`, into a query without EDNS.
 fn plain(question: &str) -> Question {
     question.parse().unwrap()
 }
 
+/// Asserts that `answer` is NXDOMAIN, and returns the TTL of its SOA record.
 fn negative_ttl(answer: &Answer) -> u32 {
     assert_eq!(answer.code(), ResponseCode::NXDomain);
     answer.message.authorities[0].ttl
@@ -76,7 +79,7 @@ async fn one_timeout_does_not_demote_a_recursor() {
     assert_eq!(
         negative_ttl(&lost),
         5,
-        "NXDOMAIN from a fallback has a short TTL"
+        "NXDOMAIN from a fallback recursor has a short TTL"
     );
     agent.stop().await;
 }
@@ -96,13 +99,14 @@ async fn lost_datagram_is_retransmitted() {
 #[tokio::test]
 async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     let is_up = Arc::new(AtomicBool::new(false));
-    let seen = Arc::clone(&is_up);
+    let shared_is_up = Arc::clone(&is_up);
     let first = scripted(move |query| {
-        seen.load(Relaxed)
+        shared_is_up
+            .load(Relaxed)
             .then(|| addresses(query, &INTERNAL_ADDRESS))
     })
     .await;
-    let flags = [first, public_recursor().await].map(|response| format!("-recursor={response}"));
+    let flags = [first, public_recursor().await].map(|address| format!("-recursor={address}"));
     let timeout = r#"-hcl=dns_config { recursor_timeout = "500ms" }"#;
     let cluster = TestCluster::start_with(1, &[&flags[0], &flags[1], timeout]).await;
     let agent = &cluster.servers[0];
@@ -128,7 +132,8 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
 async fn closed_port_fails_over_without_waiting() {
     let closed = SocketAddr::from((loopback(1), 9));
     for transport in [Transport::Udp, Transport::Tcp] {
-        // This timeout is longer than the test's client waits.
+        // The recursor timeout is longer than the test's DNS client waits, so the query succeeds
+        // only if the failover is immediate.
         let agent = agent_with_recursors(
             &[closed, internal_recursor().await],
             json!({"recursor_timeout": "60s"}),
@@ -147,8 +152,9 @@ async fn closed_port_fails_over_without_waiting() {
 
 #[tokio::test]
 async fn legacy_recursor_quirks_are_tolerated() {
+    /// Turns a query and its correct response into what a faulty recursor sends, if anything.
     type Quirk = fn(&Message, Message) -> Option<Message>;
-    fn rejecting(query: &Message, answer: Message, code: ResponseCode) -> Message {
+    fn reject_if_edns(query: &Message, answer: Message, code: ResponseCode) -> Message {
         match query.edns {
             Some(_) => Message::error_msg(query.id, OpCode::Query, code),
             None => answer,
@@ -156,13 +162,13 @@ async fn legacy_recursor_quirks_are_tolerated() {
     }
     let quirks: [(&str, Quirk); 8] = [
         ("FORMERR to EDNS", |query, response| {
-            Some(rejecting(query, response, ResponseCode::FormErr))
+            Some(reject_if_edns(query, response, ResponseCode::FormErr))
         }),
         ("NOTIMP to EDNS", |query, response| {
-            Some(rejecting(query, response, ResponseCode::NotImp))
+            Some(reject_if_edns(query, response, ResponseCode::NotImp))
         }),
         ("SERVFAIL to EDNS", |query, response| {
-            Some(rejecting(query, response, ResponseCode::ServFail))
+            Some(reject_if_edns(query, response, ResponseCode::ServFail))
         }),
         ("two OPT records", |_, mut response| {
             response
@@ -210,7 +216,8 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
     herald_base::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // The agent drops one of two probes once the other is answered.
+            // The agent sends two probes and drops one as soon as the other is answered, so
+            // receiving and sending may fail.
             if let Ok(query) = receive(&mut stream).await {
                 drop(send(&mut stream, &addresses(&query, &INTERNAL_ADDRESS)).await);
             }
@@ -224,7 +231,8 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
             == INTERNAL_ADDRESS
     };
     assert!(is_internal("db.example A").await);
-    // A UDP query marks the recursor as unresponsive, which must be temporary.
+    // A UDP query makes the agent mark the TCP-only recursor as unresponsive. The agent must use
+    // that recursor again later.
     agent.query("udp.example A").await;
     wait_until(async || is_internal("later.example A").await).await;
     agent.stop().await;
@@ -305,16 +313,16 @@ async fn a_recursor_may_be_a_host_name_or_a_template() {
 #[tokio::test]
 async fn cached_ttls_are_capped() {
     let limits = json!({"recursor_max_ttl": "48h", "recursor_max_negative_ttl": "7s"});
-    for (config, positive, negative) in [(json!({}), 3_600, 30), (limits, DAY, 7)] {
+    for (config, expected_positive_ttl, negative) in [(json!({}), 3_600, 30), (limits, DAY, 7)] {
         let (recursor, exists) = switchable_recursor().await;
         let agent = agent_with_recursors(&[recursor], config).await;
-        // Over TCP the client never retries, so the response cannot come from the cache with a
-        // lower TTL.
+        // Query over TCP, where the client never retries. A retry would be answered from the cache,
+        // possibly with a lower TTL.
         let nxdomain_answer = agent.query_over(Transport::Tcp, plain("a.example A")).await;
         assert_eq!(negative_ttl(&nxdomain_answer), negative);
         exists.store(true, Relaxed);
         let found = agent.query_over(Transport::Tcp, plain("b.example A")).await;
-        assert_eq!(found.message.answers[0].ttl, positive);
+        assert_eq!(found.message.answers[0].ttl, expected_positive_ttl);
         agent.stop().await;
     }
 }
@@ -372,13 +380,14 @@ async fn cached_addresses_are_rotated() {
 }
 
 #[tokio::test]
-async fn recursors_extended_error_is_forwarded() {
+async fn extended_error_from_a_recursor_is_forwarded() {
     let recursor = scripted(|query| {
         let mut response = if name_starts_with(query, "bogus.") {
             empty(query, ResponseCode::ServFail)
         } else {
             nxdomain(query)
         };
+        // Option 15 is an Extended DNS Error, here with code 6 and the text "why".
         let error = EdnsOption::Unknown(15, b"\0\x06why".to_vec());
         response.edns.as_mut()?.options_mut().insert(error);
         Some(response)
@@ -387,7 +396,7 @@ async fn recursors_extended_error_is_forwarded() {
     agent
         .register(json!({"Name": "db", "Address": "bogus.example"}))
         .await;
-    // The second NXDOMAIN comes from the cache.
+    // The second query for `blocked.example` is answered from the cache.
     for name in [
         "bogus.example",
         "blocked.example",

@@ -19,7 +19,8 @@ use crate::support::http::{get, request};
 
 const APEX: &str = "$TTL 300\n@ SOA ns.example. host.example. 1 1 1 1 60\n@ NS ns.example.\n";
 
-/// Starts a name server for `example.`, where `www` has `address`, and for 192.0.2.0/24.
+/// Starts a name server for the zone `example.` and the reverse zone of 192.0.2.0/24. Both `www`
+/// and `brief` resolve to `address`; `brief` has a TTL of 0, so it is never cached.
 async fn recursor(address: &str) -> TestAgent {
     let zones = Directory::new();
     let mut zone = format!("{APEX}www A {address}\nalias CNAME www\nbrief 0 A {address}\n");
@@ -32,6 +33,7 @@ async fn recursor(address: &str) -> TestAgent {
     TestAgent::with_config(&json!({"zones_dir": zones.0}).to_string()).await
 }
 
+/// Binds a socket that never responds, and returns it with its address.
 fn silent() -> (UdpSocket, SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
@@ -47,6 +49,7 @@ async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> Te
     agent
 }
 
+/// Returns the sum of all Prometheus samples whose line contains `metric`.
 async fn metric_sum(agent: &TestAgent, metric: &str) -> u64 {
     let text = get(agent.http_address(), "/v1/agent/metrics?format=prometheus")
         .await
@@ -70,10 +73,12 @@ async fn prepare_query(agent: &TestAgent, service: &str) {
     );
 }
 
+/// Parses `question`, such as `www.example A`, into a query without EDNS.
 fn plain(question: &str) -> Question {
     question.parse().unwrap()
 }
 
+/// Returns the record types in the answer section, in order.
 fn types(answer: &Answer) -> Vec<RecordType> {
     answer
         .message
@@ -129,7 +134,7 @@ async fn positive_and_negative_answers_are_relayed_then_cached() {
 }
 
 #[tokio::test]
-async fn own_names_and_transfers_never_reach_a_recursor() {
+async fn catalog_names_and_zone_transfers_never_reach_a_recursor() {
     let (socket, address) = silent();
     let agent = agent_with_recursors(&[address], json!({})).await;
     assert_eq!(
@@ -211,7 +216,7 @@ async fn query_fails_over_from_silent_and_refusing_recursors() {
 #[tokio::test]
 async fn strategy_decides_which_recursor_is_tried_first() {
     let (first, second) = (recursor("192.0.2.1").await, recursor("192.0.2.2").await);
-    for (strategy, expected) in [("sequential", 1), ("random", 2)] {
+    for (strategy, recursors_used) in [("sequential", 1), ("random", 2)] {
         let agent = agent_with_recursors(
             &[first.dns(), second.dns()],
             json!({"recursor_strategy": strategy}),
@@ -222,7 +227,7 @@ async fn strategy_decides_which_recursor_is_tried_first() {
             seen.extend(agent.query("brief.example A").await.data());
         }
         assert!(
-            seen.len() == expected && seen.contains("192.0.2.1"),
+            seen.len() == recursors_used && seen.contains("192.0.2.1"),
             "{strategy}: {seen:?}"
         );
         agent.stop().await;
@@ -267,12 +272,13 @@ async fn cname_to_an_external_name_includes_its_address() {
 }
 
 #[tokio::test]
-async fn dead_recursor_holds_bounded_queries_and_does_not_block_local_names() {
+async fn queries_waiting_for_a_dead_recursor_are_bounded_and_do_not_block_local_names() {
     let (_socket, dead) = silent();
     let agent = agent_with_recursors(&[dead], json!({"recursor_timeout": "60s"})).await;
     prepare_query(&agent, "web").await;
-    // More queries than the slow path can hold, followed by local names on the fast and the slow
-    // path.
+    // Send more external names than may wait for a recursor at once. Then send two local names: a
+    // service, which is answered directly (the fast path), and a prepared query, which is resolved
+    // asynchronously as forwarded names are (the slow path).
     let names = (0..1_500).map(|number| format!("n{number}.example."));
     let local_names = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
     let mut stream = tokio::net::TcpStream::connect(agent.dns()).await.unwrap();

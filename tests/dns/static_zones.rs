@@ -1,4 +1,5 @@
-//! Static zones against RFC 1034 §4.3.2, RFC 2308 and RFC 4592, and against NSD.
+//! Checks that answers from static zones follow RFC 1034 §4.3.2, RFC 2308 and RFC 4592, and match
+//! those of the NSD name server.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -54,12 +55,15 @@ hidden.child A 192.0.2.55
 *.child A 192.0.2.56
 "#;
 
-/// Each kind of name in and around the records of [`ZONE`].
+/// Names to query, relative to the zone. They cover each kind of record in [`ZONE`], and
+/// nonexistent names near those records.
 const NAMES: &str = "ns www WWW missing a.b.missing below.www _http._tcp _tcp branch empty.branch \
     leaf.empty.branch wild any.wild a.b.wild *.wild host.wild below.host.wild empty.wild \
     other.empty.wild leaf.*.wild other.*.wild any.hollow any.alias alias twice to-wild to-empty \
     to-missing to-child to-outside ping child ns.child hidden.child a.b.child many";
 
+/// Writes [`ZONE`], plus 100 addresses for the name `many`, into `zones`, and starts an agent that
+/// serves it.
 async fn serve(zones: &Directory) -> TestAgent {
     let mut zone = ZONE.to_owned();
     (0..100).for_each(|host| writeln!(zone, "many A 10.0.0.{host}").unwrap());
@@ -67,6 +71,7 @@ async fn serve(zones: &Directory) -> TestAgent {
     TestAgent::with_config(&json!({"zones_dir": zones.0}).to_string()).await
 }
 
+/// Formats `records` as sorted lowercase lines, for comparison.
 fn lines(records: &[Record]) -> Vec<String> {
     let line = |record| {
         dig::format_record(record)
@@ -78,7 +83,7 @@ fn lines(records: &[Record]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn wildcard_matches_every_type_and_only_missing_names() {
+async fn wildcard_applies_to_every_type_but_only_to_nonexistent_names() {
     let agent = serve(&Directory::new()).await;
     assert_eq!(
         agent.query("a.b.wild.example A").await.data(),
@@ -129,7 +134,7 @@ async fn a_delegation_has_glue_and_is_not_authoritative() {
 }
 
 #[tokio::test]
-async fn a_truncated_answer_has_its_opt_record_and_no_stray_byte() {
+async fn truncated_answer_has_its_opt_record_and_no_trailing_bytes() {
     let agent = serve(&Directory::new()).await;
     let question: Question = "many.example A".parse().unwrap();
     for size in 600..620 {
@@ -158,7 +163,7 @@ async fn addresses_are_rotated() {
 }
 
 #[tokio::test]
-async fn the_catalog_keeps_its_domain_within_a_static_zone() {
+async fn catalog_domain_takes_precedence_over_an_enclosing_static_zone() {
     let zones = Directory::new();
     zones.write("example.zone", ZONE);
     let config = json!({"zones_dir": zones.0, "domain": "consul.example"});
@@ -166,7 +171,8 @@ async fn the_catalog_keeps_its_domain_within_a_static_zone() {
     agent
         .register(json!({"Name": "web", "Address": "10.0.0.1"}))
         .await;
-    // Prepared queries take the slow path, as the names of static zones do.
+    // Use a prepared query, because it is resolved on the same asynchronous code path as the names
+    // of static zones.
     let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
     request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
     assert_eq!(
@@ -180,7 +186,8 @@ async fn the_catalog_keeps_its_domain_within_a_static_zone() {
 fn normalised(answer: Answer) -> String {
     let mut message: Message = answer.message;
     if message.truncation {
-        // The client discards these records, and servers differ in how many they send.
+        // A client discards the records of a truncated response, and servers differ in how many
+        // they send.
         message.take_all_sections().for_each(drop);
     }
     // NSD adds the zone's own NS records and their addresses to a positive answer; that is optional.
@@ -208,6 +215,7 @@ fn normalised(answer: Answer) -> String {
     )
 }
 
+/// Returns `record` with its owner name in lowercase.
 fn lower(record: &Record) -> Record {
     Record::from_rdata(record.name.to_lowercase(), record.ttl, record.data.clone())
 }
@@ -248,15 +256,15 @@ async fn answers_match_nsd() {
             (Transport::Udp, plain.clone().with_edns(1232)),
             (Transport::Tcp, plain),
         ] {
-            let theirs = normalised(
+            let from_nsd = normalised(
                 send_query(nsd, transport, &question, TIMEOUT)
                     .await
                     .unwrap(),
             );
             let ours = normalised(agent.query_over(transport, question).await);
-            if ours != theirs {
+            if ours != from_nsd {
                 differences.push(format!(
-                    "{name} {kind}\n  herald: {ours}\n  NSD:    {theirs}"
+                    "{name} {kind}\n  herald: {ours}\n  NSD:    {from_nsd}"
                 ));
             }
         }

@@ -26,9 +26,11 @@ async fn transfer(agent: &TestAgent) -> herald_client::dns::Answer {
         .await
 }
 
-async fn primary(transfer_keys: Value) -> TestAgent {
+/// Starts a server with `transfer_config` as its `dns_config.transfer`, and waits until it can
+/// transfer the zone.
+async fn primary(transfer_config: Value) -> TestAgent {
     let agent =
-        TestAgent::with_config(&json!({"dns_config": {"transfer": transfer_keys}}).to_string())
+        TestAgent::with_config(&json!({"dns_config": {"transfer": transfer_config}}).to_string())
             .await;
     agent.wait_until_registered().await;
     eventually(async || transfer(&agent).await.code() == ResponseCode::NoError).await;
@@ -57,6 +59,7 @@ async fn serial_starts_at_the_current_time_and_counts_zone_changes() {
     let agent = primary(json!({"allow": ["127.0.0.0/8"]})).await;
     let first = serial(&agent).await;
     assert!(u64::from(first) >= start);
+    // Of these three writes, only the first registration changes the zone.
     agent.put("/v1/kv/key", json!(1)).await;
     let web = json!({"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "web"}});
     agent.register_in_catalog(web.clone()).await;
@@ -78,9 +81,9 @@ async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
         json!({"server": false, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}}),
     ] {
         let agent = TestAgent::with_config(&config.to_string()).await;
-        let acknowledge = transfer(&agent).await;
+        let answer = transfer(&agent).await;
         assert_eq!(
-            (acknowledge.code(), acknowledge.message.answers.len()),
+            (answer.code(), answer.message.answers.len()),
             (ResponseCode::Refused, 0),
             "{config}"
         );
@@ -121,6 +124,7 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
         primary(json!({"notify": [socket.local_addr().unwrap()], "notify_interval": "500ms"}))
             .await;
     let current = serial(&agent).await;
+    // Leave two NOTIFY messages unacknowledged: the second one shows that the agent retries.
     let mut unanswered = 0;
     while unanswered < 2 {
         unanswered += usize::from(receive_notify(&socket).await.1 == current);

@@ -7,14 +7,17 @@ use herald_testkit::Directory;
 
 use super::{Node, connect, setup};
 
+/// Returns a 32-byte key in which every byte is `byte`.
 fn key(byte: u8) -> Vec<u8> {
     vec![byte; 32]
 }
 
+/// Returns a keyring that holds only `key(byte)`.
 fn ring(byte: u8) -> Keyring {
     Keyring::new(Key::new(&key(byte)).unwrap())
 }
 
+/// Returns `key(byte)` in base64.
 fn base64(byte: u8) -> String {
     ring(byte).primary().to_base64()
 }
@@ -23,7 +26,7 @@ async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
     node.pool.keyring_operation(operation, 0).await.unwrap()
 }
 
-/// Returns whether all `members` members responded with success.
+/// Returns whether the pool has exactly `members` members and each of them responded with success.
 fn all_succeeded(report: &KeyReport, members: usize) -> bool {
     report.members == members
         && report.responses.len() == members

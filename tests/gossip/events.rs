@@ -1,4 +1,4 @@
-//! User events.
+//! Gossip user events: every member receives each event exactly once.
 
 use herald_gossip::serf::UserEvent;
 
@@ -43,11 +43,11 @@ async fn events_reach_all_members_in_both_directions_once() {
         assert_eq!((event.time, &*event.payload), (second, &b"v2"[..]));
         assert!(event.coalesce);
     }
-    let long = vec![0; 600];
+    let oversized_payload = vec![0; 600];
     assert!(
         nodes[0]
             .pool
-            .fire_event("long", &long, false)
+            .fire_event("long", &oversized_payload, false)
             .await
             .is_err()
     );
@@ -64,20 +64,24 @@ async fn events_reach_all_members_in_both_directions_once() {
 
 #[tokio::test]
 async fn late_joiner_receives_earlier_events_unless_it_ignores_them() {
-    let [old] = Node::cluster(["a"], 75).await;
-    old.pool.fire_event("before", b"1", false).await.unwrap();
-    let target = [old.address().to_string()];
+    let [founder] = Node::cluster(["a"], 75).await;
+    founder
+        .pool
+        .fire_event("before", b"1", false)
+        .await
+        .unwrap();
+    let target = [founder.address().to_string()];
     let late_joiner = super::setup("b", 76).start();
-    let mut received = late_joiner.pool.subscribe_events();
+    let mut late_joiner_events = late_joiner.pool.subscribe_events();
     assert_eq!(late_joiner.pool.join(&target, false).await.reached, 1);
-    assert_eq!(next_event(&mut received).await.name, "before");
+    assert_eq!(next_event(&mut late_joiner_events).await.name, "before");
     let ignoring_joiner = super::setup("c", 77).start();
-    let mut ignored = ignoring_joiner.pool.subscribe_events();
+    let mut ignoring_joiner_events = ignoring_joiner.pool.subscribe_events();
     assert_eq!(ignoring_joiner.pool.join(&target, true).await.reached, 1);
-    old.pool.fire_event("after", b"2", false).await.unwrap();
-    assert_eq!(next_event(&mut ignored).await.name, "after");
-    assert_eq!(next_event(&mut received).await.name, "after");
-    for node in [old, late_joiner, ignoring_joiner] {
+    founder.pool.fire_event("after", b"2", false).await.unwrap();
+    assert_eq!(next_event(&mut ignoring_joiner_events).await.name, "after");
+    assert_eq!(next_event(&mut late_joiner_events).await.name, "after");
+    for node in [founder, late_joiner, ignoring_joiner] {
         node.kill().await;
     }
 }

@@ -11,7 +11,7 @@ use herald_types::MemberStatus::Alive;
 use super::{Node, setup};
 use crate::support::eventually;
 
-/// Seeded random bytes, so that a failure can be reproduced.
+/// A seeded generator of random bytes, so that a failure can be reproduced.
 struct Noise(u64);
 
 impl Noise {
@@ -103,7 +103,7 @@ async fn undecodable_stream_gets_an_error_response() {
     stream.write_all(&[0x63, 1, 2, 3]).await.unwrap();
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
-    // The response is compressed, like everything this node sends.
+    // Message type 9 is a compressed message. This node compresses everything that it sends.
     assert_eq!(response.first(), Some(&9), "{response:?}");
     node.kill().await;
 }
@@ -114,6 +114,7 @@ async fn a_slow_stream_is_closed() {
     slow.config.swim.stream_timeout = Duration::from_millis(300);
     let node = slow.start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
+    // Send only the type byte of a push/pull message, and then stall.
     stream.write_all(&[6]).await.unwrap();
     assert!(is_closed(&mut stream).await);
     let timed_out = "herald_gossip_streams_total{pool=\"lan\",end=\"timed_out\"}";
@@ -122,7 +123,7 @@ async fn a_slow_stream_is_closed() {
 }
 
 #[tokio::test]
-async fn the_129th_stream_and_the_ninth_of_one_address_are_closed() {
+async fn streams_are_limited_to_128_in_total_and_8_per_address() {
     let mut long_deadline = setup("a", 125);
     long_deadline.config.swim.stream_timeout = Duration::from_secs(60);
     let node = long_deadline.start();
@@ -145,7 +146,7 @@ async fn the_129th_stream_and_the_ninth_of_one_address_are_closed() {
     assert!(is_closed(&mut extra).await);
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";
     assert!((node.metric(too_many) - 2.0).abs() < f64::EPSILON);
-    // New streams are accepted again once these are closed.
+    // New streams are accepted again once the open streams are closed.
     drop(open);
     let other = setup("b", 126).start();
     let target = [node.address().to_string()];

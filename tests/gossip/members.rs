@@ -36,11 +36,12 @@ async fn killed_member_is_marked_failed_by_all_others() {
     victim.kill().await;
     for node in &others {
         node.wait_for_status("a", Failed).await;
-        // On a busy machine, a live member may be suspected until it refutes that.
+        // On a busy machine, a live member may be wrongly suspected for a while, until it refutes
+        // the suspicion.
         eventually(async || node.alive() == ["b", "c", "d", "e"]).await;
     }
-    // Only the member that declares the death must have suspected it: the others may just receive
-    // the broadcast.
+    // At least one member must have suspected `a` itself. The others may have learned of the
+    // failure only from a broadcast.
     let suspicions = "herald_gossip_suspicions_total{pool=\"lan\"}";
     eventually(async || others.iter().any(|node| node.metric(suspicions) >= 1.0)).await;
     for node in others {
@@ -75,7 +76,8 @@ async fn restarted_member_is_alive_again() {
     restarted.config.own.tags = tags(&[("of", "again")]);
     let restarted = restarted.start();
     restarted.join(&other).await;
-    // The new process starts at incarnation 1, which is outdated, so it must refute its death.
+    // The restarted node begins at incarnation 1. That does not override the record of its failure,
+    // so the node must refute that record with a higher incarnation.
     other.wait_for_status("a", Alive).await;
     eventually(async || *other.pool.members()[0].tags == tags(&[("of", "again")])).await;
     restarted.wait_for_status("b", Alive).await;
@@ -159,7 +161,7 @@ async fn consul_server_blocks_herald_servers_only_while_it_responds() {
     let mut consul = setup("consul", 43);
     consul.config.own.tags = tags(&[("role", "consul"), ("dc", "dc1"), ("build", "1.8.7:")]);
     let mut client = setup("client", 44);
-    // With this probe interval, the client does not detect failures itself.
+    // The long probe interval keeps the client from detecting failures during the test.
     client.config.swim.probe_interval = Duration::from_secs(60);
     let (consul, client) = (consul.start(), client.start());
     client.join(&consul).await;
@@ -168,7 +170,7 @@ async fn consul_server_blocks_herald_servers_only_while_it_responds() {
     let rejected = server.pool.join(&target, false).await;
     assert_eq!(rejected.reached, 0);
     let reason = rejected.failed[0].1.to_string();
-    assert!(reason.contains("server of another kind"), "{reason}");
+    assert!(reason.contains("not a herald server"), "{reason}");
     consul.kill().await;
     assert_eq!(client.status_of("consul"), Alive);
     server.join(&client).await;
@@ -185,7 +187,7 @@ async fn renamed_node_need_not_wait_for_its_old_name_to_fail() {
         setup
     };
     let mut other = setup("other", 62);
-    // With this probe interval, the node does not detect failures itself.
+    // The long probe interval keeps this node from detecting failures during the test.
     other.config.swim.probe_interval = Duration::from_secs(60);
     let (old, other) = (named("old", 61).start(), other.start());
     old.join(&other).await;
@@ -225,21 +227,21 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
          connection refused"
     );
-    let late_joiner = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
-    let address = late_joiner.local_addr().unwrap();
-    drop(late_joiner);
+    let port_reservation = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
+    let address = port_reservation.local_addr().unwrap();
+    drop(port_reservation);
     let targets = [address.to_string()];
     let joining = retry_join(&node.pool, &targets, interval, 0);
     let starting = async {
-        let mut late_joiner = setup("b", 47);
-        (late_joiner.config.bind, late_joiner.config.own.address) = (address, address);
-        late_joiner.start()
+        let mut late_starter = setup("b", 47);
+        (late_starter.config.bind, late_starter.config.own.address) = (address, address);
+        late_starter.start()
     };
-    let (reached, late_joiner) = tokio::join!(joining, starting);
+    let (reached, late_starter) = tokio::join!(joining, starting);
     assert_eq!(reached, Ok(1));
     node.wait_for_status("b", Alive).await;
     node.kill().await;
-    late_joiner.kill().await;
+    late_starter.kill().await;
 }
 
 #[tokio::test]
@@ -269,7 +271,7 @@ async fn busy_join_target_is_retried_after_about_a_second() {
     node.kill().await;
 }
 
-/// An admission policy that does not join pools with a `role=test` member.
+/// An admission policy that refuses to join a pool in which any member has the tag `role=test`.
 struct RejectTestRole;
 
 impl Admission for RejectTestRole {
@@ -288,7 +290,7 @@ impl Admission for RejectTestRole {
 }
 
 #[tokio::test]
-async fn rejected_joiner_is_never_seen_by_the_others() {
+async fn node_that_refuses_to_join_a_pool_is_never_seen_by_its_members() {
     let other = setup("b", 50).start();
     let mut restrictive = setup("a", 51);
     restrictive.admission = Arc::new(RejectTestRole);

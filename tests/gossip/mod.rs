@@ -36,7 +36,8 @@ pub(crate) struct Setup {
     pub(crate) admission: Arc<dyn Admission>,
 }
 
-/// Configures a node `name` on 127.0.21.`host`, with short timers.
+/// Configures a node named `name` with short timers. `host` is the last byte of its address in
+/// 127.0.21.0/24.
 pub(crate) fn setup(name: &str, host: u8) -> Setup {
     let bind = SocketAddr::from(([127, 0, 21, host], 0));
     Setup {
@@ -97,8 +98,8 @@ impl Setup {
 }
 
 impl Node {
-    /// Starts the nodes `names` on consecutive addresses from `first`, and joins them through the
-    /// first node.
+    /// Starts one node for each of `names`, on consecutive addresses, and joins them into one pool.
+    /// `first` is the last byte of the first node's address.
     pub(crate) async fn cluster<const N: usize>(names: [&str; N], first: u8) -> [Self; N] {
         let mut host = first;
         let nodes = names.map(|name| {
@@ -147,7 +148,8 @@ impl Node {
         assert!(self.tasks.stop(Duration::from_secs(10)).await);
     }
 
-    /// Returns the value of a metric, or 0 if it is absent.
+    /// Returns the value of a metric, or 0 if it is absent. `line` is the metric's name with its
+    /// labels.
     pub(crate) fn metric(&self, line: &str) -> f64 {
         let text = self.metrics.to_openmetrics();
         let found = text

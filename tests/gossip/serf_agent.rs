@@ -1,4 +1,5 @@
-//! A pool of herald nodes and real serf agents.
+//! Interoperability with HashiCorp's `serf` program: herald nodes and real serf agents in one
+//! gossip pool.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::process::Output;
@@ -15,14 +16,16 @@ use super::{Node, setup};
 
 const PROGRAM: &str = "serf";
 
-/// Timeout for a real agent, which probes once a second and suspects a member for three.
+/// How long to wait for a real serf agent. It probes once a second, and suspects a member for three
+/// seconds before it declares the member failed.
 const SERF_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A running serf agent, killed on drop.
 struct SerfAgent {
     process: Process,
-    /// The gossip address; `rpc` is the RPC address.
+    /// The address on which the agent gossips.
     gossip: SocketAddr,
+    /// The address to which `serf` commands connect.
     rpc: SocketAddr,
     directory: Directory,
 }
@@ -45,8 +48,9 @@ fn free_address(ip: IpAddr) -> SocketAddr {
 }
 
 impl SerfAgent {
-    /// Starts an agent `name` on 127.0.21.`host`, and waits until it accepts commands. It writes
-    /// its events to a file.
+    /// Starts an agent named `name` on 127.0.21.`host`, with the additional command-line flags
+    /// `extra`, and waits until it accepts commands. The agent writes the user events that it
+    /// receives to a file.
     async fn start(name: &str, host: u8, extra: &[&str]) -> Self {
         Self::start_at(name, free_address([127, 0, 21, host].into()), extra).await
     }
@@ -55,7 +59,8 @@ impl SerfAgent {
         let directory = Directory::new();
         let rpc = free_address(gossip.ip());
         let events = directory.0.join("events");
-        // The payload has no trailing newline.
+        // The event handler appends one line per user event: its name and its payload. `echo` adds
+        // the newline, which the payload lacks.
         let handler = format!(
             "user=echo \"$SERF_USER_EVENT $(cat)\" >> {}",
             events.display()
@@ -106,6 +111,7 @@ impl SerfAgent {
         text
     }
 
+    /// Returns the entry for `name` in `serf members`, or `Null` if there is none.
     async fn member(&self, name: &str) -> Value {
         let text = self.run_ok("members", &["-format=json"]).await;
         let members: Value = serde_json::from_str(&text).unwrap();
@@ -135,7 +141,8 @@ impl SerfAgent {
     }
 }
 
-/// Starts a herald node and a serf agent in one pool.
+/// Starts the herald node `h` on 127.0.21.`host` and the serf agent `s` on the next address, and
+/// joins them.
 async fn pair(host: u8) -> (Node, SerfAgent) {
     let node = setup("h", host).start();
     let serf = SerfAgent::start("s", host + 1, &[]).await;
@@ -156,7 +163,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     let members = node.pool.members();
     assert_eq!(members[1].tags["kind"], "serf");
     assert_eq!(members[1].port, serf.gossip.port());
-    // Events, from either side.
+    // User events travel in both directions.
     node.pool
         .fire_event("from-herald", b"1", false)
         .await
@@ -171,30 +178,30 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     let event = tokio::time::timeout(SERF_TIMEOUT, events.recv()).await;
     let event = event.expect("the event arrives in time").unwrap();
     assert_eq!((&*event.name, &*event.payload), ("from-serf", &b"2"[..]));
-    // A query that all members acknowledge.
+    // `serf reachability` sends a query that every member must acknowledge.
     let reached = serf.run_ok("reachability", &[]).await;
     assert!(
         reached.contains("Successfully contacted all live nodes"),
         "{reached}"
     );
-    // Tags that change on either side.
+    // Tag changes travel in both directions.
     serf.run_ok("tags", &["-set", "kind=changed"]).await;
-    wait_for("tags of serf arrive", async || {
+    wait_for("herald receives serf's tags", async || {
         node.pool.members()[1].tags["kind"] == "changed"
     })
     .await;
     let tags = super::tags(&[("of", "other")]);
     node.pool.set_tags(tags).await.unwrap();
-    wait_for("tags arrive at serf", async || {
+    wait_for("serf receives herald's tags", async || {
         serf.member("h").await["tags"]["of"] == "other"
     })
     .await;
-    // Each has measured its distance to the other.
-    wait_for("serf knows a distance", async || {
+    // Each side learns the other's network coordinate.
+    wait_for("serf can estimate the round-trip time", async || {
         serf.run("rtt", &["h", "s"]).await.status.success()
     })
     .await;
-    wait_for("a coordinate of serf arrives", async || {
+    wait_for("herald receives serf's coordinate", async || {
         node.pool.coordinate_of("s").is_some()
     })
     .await;
@@ -204,12 +211,13 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn herald_and_serf_detect_each_others_failure_and_return() {
+async fn herald_and_serf_see_each_other_fail_and_restart() {
     let (node, serf) = pair(155).await;
     let previous_address = serf.gossip;
     serf.kill();
     wait_for("serf has failed", async || node.status_of("s") == Failed).await;
-    // A failed member's name stays bound to its address.
+    // Restart on the same address: a failed member's name cannot be claimed from a different
+    // address.
     let join = format!("-join={}", node.address());
     let serf = SerfAgent::start_at("s", previous_address, &[&join]).await;
     node.wait_for_status("s", Alive).await;
@@ -296,7 +304,7 @@ async fn keys_are_rotated_from_either_side() {
     let serf = SerfAgent::start("s", 171, &[&encrypt, &join]).await;
     node.wait_for_status("s", Alive).await;
     serf.wait_for_status("h", "alive").await;
-    // With serf's commands: install the new key, use it, and remove the old one.
+    // Rotate the key with serf's commands: install the new key, use it, and remove the old one.
     let second = key(2).to_base64();
     serf.run_ok("keys", &["-install", &second]).await;
     serf.run_ok("keys", &["-use", &second]).await;

@@ -8,7 +8,8 @@ use herald_types::MemberStatus::{Alive, Failed, Left};
 use super::{Node, setup};
 use crate::support::eventually;
 
-/// Starts a node `a` with its snapshot in `directory`, on `address` if it is restarting.
+/// Starts the node `a` with its snapshot in `directory`. It listens on `address` if one is given,
+/// and otherwise on a free port of 127.0.21.`host`.
 fn start_with_snapshot(
     directory: &Directory,
     host: u8,
@@ -38,7 +39,8 @@ async fn killed_member_rejoins_its_known_peers() {
     others[0].pool.fire_event("old", b"", false).await.unwrap();
     eventually(async || events.try_recv().is_ok()).await;
     let [failed, other] = others;
-    // A failed member's name stays bound to its address.
+    // Restart on the same address: a failed member's name cannot be claimed from a different
+    // address.
     let address = Some(first.address());
     first.kill().await;
     failed.kill().await;
@@ -67,7 +69,7 @@ async fn member_that_left_rejoins_only_with_rejoin_after_leave() {
     assert!(content.lines().any(|line| line == "leave"), "{content}");
     let alone = start_with_snapshot(&directory, 100, None, false);
     assert_eq!(alone.alive(), ["a"]);
-    // It has no peers to rejoin.
+    // After a leave, the node does not rejoin its former peers by default.
     alone.kill().await;
     std::fs::write(directory.0.join("serf/local.snapshot"), content).unwrap();
     let rejoined = start_with_snapshot(&directory, 100, None, true);

@@ -11,7 +11,7 @@ use crate::support::eventually;
 use crate::support::http::{get, put};
 use crate::support::peers::{Peer, http_response};
 
-/// Returns a check's `status output`, as the agent reports it.
+/// Returns the status and output of the check `id` as the agent reports them, separated by a space.
 async fn check(agent: &TestAgent, id: &str) -> String {
     let checks = agent.http.get::<Value>("/v1/agent/checks").await.unwrap();
     let text = |name| checks[id][name].as_str().unwrap_or_default().to_owned();
@@ -22,13 +22,15 @@ async fn wait_for_check(agent: &TestAgent, id: &str, fragment: &str) {
     eventually(async || check(agent, id).await.contains(fragment)).await;
 }
 
+/// Returns the number of A records that DNS returns for `name`.
 async fn instances(agent: &TestAgent, name: &str) -> usize {
     let answer = agent.query(&format!("{name} A")).await;
     answer.message.answers.len()
 }
 
-/// Starts a web server that can be switched up or down, and counts its requests.
-async fn switchable() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
+/// Starts a web server. Returns the server, a flag that makes it respond with 200 (`true`, the
+/// initial value) or 500, and a count of its requests.
+async fn switchable_server() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
     let up = Arc::new(AtomicBool::new(true));
     let requests = Arc::new(AtomicUsize::new(0));
     let (server_up, server_requests) = (Arc::clone(&up), Arc::clone(&requests));
@@ -45,11 +47,11 @@ async fn switchable() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn an_instance_leaves_dns_with_its_check_and_comes_back() {
+async fn instance_is_omitted_from_dns_while_its_check_fails() {
     let agent = TestAgent::start().await;
-    let (peer, up, _) = switchable().await;
+    let (peer, up, _) = switchable_server().await;
     let url = format!("http://{}/health", peer.address);
-    // As tutorials write it.
+    // The registration is written as in Consul tutorials, including the mixed-case method.
     let service = json!({
         "ID": "hello1", "Name": "hello", "Tags": ["primary"], "Address": "127.0.0.1", "Port": 5000,
         "Checks": [{"HTTP": url, "TLSSkipVerify": true, "Method": "Get", "Interval": "1s", "Timeout": "5s"}],
@@ -62,7 +64,7 @@ async fn an_instance_leaves_dns_with_its_check_and_comes_back() {
     eventually(async || instances(&agent, "hello.service.consul.").await == 0).await;
     let critical = format!("critical HTTP GET {url}: 500 Internal Server Error Output: down");
     assert_eq!(check(&agent, "service:hello1").await, critical);
-    // Registering again, as many clients do constantly, keeps the status.
+    // Many clients re-register periodically. Doing so must not reset the status of the check.
     agent.register(service).await;
     assert_eq!(check(&agent, "service:hello1").await, critical);
     up.store(true, Ordering::Relaxed);
@@ -73,7 +75,7 @@ async fn an_instance_leaves_dns_with_its_check_and_comes_back() {
 #[tokio::test]
 async fn new_healthy_service_is_in_dns_before_its_first_interval() {
     let agent = TestAgent::start().await;
-    let (peer, _, _) = switchable().await;
+    let (peer, _, _) = switchable_server().await;
     let url = format!("http://{}/health", peer.address);
     agent
         .register(json!({
@@ -102,7 +104,7 @@ async fn first_failure_output_reaches_the_catalog() {
 #[tokio::test]
 async fn path_only_http_check_targets_its_service() {
     let agent = TestAgent::start().await;
-    let (peer, _, _) = switchable().await;
+    let (peer, _, _) = switchable_server().await;
     // Quarkus registers its checks this way.
     agent
         .register(json!({
@@ -122,8 +124,8 @@ async fn path_only_http_check_targets_its_service() {
 #[tokio::test]
 async fn services_whose_checks_share_an_id_are_checked_independently() {
     let agent = TestAgent::start().await;
-    let (first, up, _) = switchable().await;
-    let (second, _, _) = switchable().await;
+    let (first, up, _) = switchable_server().await;
+    let (second, _, _) = switchable_server().await;
     for (id, peer) in [("a", &first), ("b", &second)] {
         let check = json!({
             "CheckID": "api", "HTTP": format!("http://{}/", peer.address), "Interval": "1s",
@@ -132,21 +134,21 @@ async fn services_whose_checks_share_an_id_are_checked_independently() {
             .register(json!({"ID": id, "Name": "web", "Port": peer.address.port(), "Check": check}))
             .await;
     }
-    let passing = async |expected: usize| {
+    let has_passing_instances = async |expected: usize| {
         let path = "/v1/health/service/web?passing";
         let rows = get(agent.http_address(), path).await.json();
         rows.as_array().unwrap().len() == expected
     };
-    eventually(async || passing(2).await).await;
+    eventually(async || has_passing_instances(2).await).await;
     up.store(false, Ordering::Relaxed);
-    eventually(async || passing(1).await).await;
+    eventually(async || has_passing_instances(1).await).await;
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn status_changes_only_after_consecutive_results() {
     let agent = TestAgent::start().await;
-    let (peer, up, requests) = switchable().await;
+    let (peer, up, requests) = switchable_server().await;
     let url = format!("http://{}/", peer.address);
     agent
         .register(json!({
@@ -172,7 +174,7 @@ async fn status_changes_only_after_consecutive_results() {
 #[tokio::test]
 async fn critical_service_is_deregistered_after_its_timeout() {
     let agent = TestAgent::start().await;
-    let (peer, up, _) = switchable().await;
+    let (peer, up, _) = switchable_server().await;
     up.store(false, Ordering::Relaxed);
     agent
         .register(json!({
@@ -197,7 +199,7 @@ async fn script_checks_are_rejected_unless_enabled() {
         "Name": "web", "Check": {"Args": ["/bin/sh", "-c", "echo ran; exit 1"], "Interval": "1s"},
     });
     let text = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
-    // `enable_local_script_checks` covers only the agent's own files, not the API.
+    // `enable_local_script_checks` allows scripts only in configuration files, not in API requests.
     for content in ["{}", r#"{"enable_local_script_checks": true}"#] {
         let agent = TestAgent::with_config(content).await;
         let address = agent.http_address();

@@ -76,7 +76,7 @@ impl Node {
         state.check(&id.parse().unwrap()).unwrap().check.status
     }
 
-    /// Returns the value of a metric.
+    /// Returns the value of a metric. `line` is the metric's name with its labels.
     fn metric(&self, line: &str) -> Option<String> {
         let text = self.metrics.to_openmetrics();
         let mut lines = text.lines();
@@ -100,7 +100,7 @@ async fn concurrent_runs_are_limited() {
     .await;
     let (open, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (peer_open, peer_peak) = (Arc::clone(&open), Arc::clone(&peak));
-    // Hangs until the check disconnects.
+    // The server never responds, and holds each connection open until the check disconnects.
     let peer = Peer::start(None, move |mut stream| {
         let (open, peak) = (Arc::clone(&peer_open), Arc::clone(&peer_peak));
         async move {
@@ -120,7 +120,8 @@ async fn concurrent_runs_are_limited() {
         node.metric("herald_check_runs_in_flight").as_deref(),
         Some("3")
     );
-    // Each removed check frees a slot for another, but never beyond the limit.
+    // Deregistering a running check lets a waiting check start, but never more than three run at
+    // once.
     for number in 0..10 {
         let id = format!("c{number}").parse().unwrap();
         node.local.deregister_check(&id).await.unwrap();

@@ -1,4 +1,4 @@
-//! Docker checks, against a fake engine and against the real one.
+//! Docker checks, against a fake Docker Engine and against a real one.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +15,7 @@ use herald_types::Status;
 use super::{assert_critical, run_with, settings, summary};
 use crate::support::peers::{http_response, read_request};
 
+/// Returns the settings of a check that runs `args` in `container`.
 fn in_container(container: &str, args: &[&str]) -> CheckSettings {
     settings(|settings| {
         container.clone_into(&mut settings.docker_container_id);
@@ -30,8 +31,8 @@ async fn run(socket: &Path, settings: CheckSettings) -> CheckResult {
     run_with(config, settings).await
 }
 
-/// A fake engine with the container `web`. Every program in it prints its first argument, writes a
-/// warning to stderr, and exits with its second argument as the code.
+/// A fake Docker Engine with one container, `web`. It simulates a command `[output, code]`: the
+/// command prints `output` to stdout and `!` to stderr, and exits with `code`.
 struct FakeEngine {
     tasks: Tasks,
     socket: PathBuf,
@@ -66,7 +67,7 @@ impl Drop for FakeEngine {
     }
 }
 
-/// Builds a response in the format of the engine's API 1.41.
+/// Builds the fake engine's response to `request`, in the format of Docker Engine API 1.41.
 fn reply(request: &str) -> Vec<u8> {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
     let mut request_line = head.split(' ');
@@ -74,6 +75,8 @@ fn reply(request: &str) -> Vec<u8> {
     match (method, path) {
         ("POST", "/containers/web/exec") => {
             let body: serde_json::Value = serde_json::from_str(body).unwrap();
+            // The exec ID is `output-code`, so that later requests can be answered without keeping
+            // state.
             let id = format!("{}-{}", body["Cmd"][0], body["Cmd"][1]).replace('"', "");
             http_response("201 Created", &format!("{{\"Id\":\"{id}\"}}")).into()
         }
@@ -128,7 +131,8 @@ async fn without_an_engine_the_check_is_critical() {
 struct Container(String);
 
 impl Container {
-    /// Starts a container with only a static busybox, or returns why it cannot.
+    /// Starts a container that holds only a static busybox. The error says why that was not
+    /// possible.
     fn start() -> Result<Self, String> {
         let busybox = ["/bin/busybox", "/usr/bin/busybox"]
             .into_iter()

@@ -182,7 +182,8 @@ async fn trickling_body_is_cut_off_at_the_timeout() {
     check.timeout = Duration::from_millis(1_500);
     let result = tokio::time::timeout(Duration::from_secs(10), run(check)).await;
     let result = result.unwrap();
-    // The status line has decided the result; the output has the part of the body that arrived.
+    // The status line alone determines the result. The output has the part of the body that arrived
+    // before the timeout.
     assert_eq!(result.status, Status::Passing);
     assert!(
         result.output.contains("200 OK Output: x"),

@@ -12,7 +12,8 @@ use herald_types::Status;
 use super::{assert_critical, run, run_with, settings, summary};
 use crate::support::peers::{Accepted, Identity, Peer, closed_port, http_response};
 
-/// Returns the test server's health status for a service, or a gRPC error code.
+/// Returns the gRPC serving status of `service` (1 is `SERVING`, 2 is `NOT_SERVING`), or a gRPC
+/// error code (5 is `NOT_FOUND`, 13 is `INTERNAL`).
 fn status_of(service: &[u8]) -> Result<u8, &'static str> {
     match service {
         b"" | b"web" => Ok(1),
@@ -33,8 +34,8 @@ async fn serve_health(stream: Accepted) {
             let (message, headers) = read_call(request).await;
             assert_eq!(headers.get("content-type").unwrap(), "application/grpc");
             assert_eq!(headers.get("te").unwrap(), "trailers");
-            // Skip the prefix, then the tag and length of field 1. The field is omitted if it is
-            // empty.
+            // The service name follows the 5-byte gRPC prefix and the tag and length of protobuf
+            // field 1. The field is omitted if the name is empty.
             let service = message.get(7..).unwrap_or_default();
             let head = Response::builder().header("content-type", "application/grpc");
             let mut trailers = HeaderMap::new();
@@ -48,7 +49,7 @@ async fn serve_health(stream: Accepted) {
                     trailers.insert("grpc-status", "0".parse().unwrap());
                     body.send_trailers(trailers).unwrap();
                 }
-                // Without a message, the status is sent in the headers.
+                // A gRPC error has no body, and carries its status in the response headers.
                 Err(code) => {
                     let head = head.header("grpc-status", code);
                     let head = head.header("grpc-message", "no such thing");
@@ -64,6 +65,7 @@ async fn serve_health(stream: Accepted) {
     }
 }
 
+/// Reads a gRPC health check request, and returns its body and headers.
 async fn read_call(request: Request<h2::RecvStream>) -> (Vec<u8>, HeaderMap) {
     assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
     let (head, mut body) = request.into_parts();

@@ -15,7 +15,7 @@ use herald_health::{
 };
 use herald_types::Status;
 
-/// A stub for checks that are not aliases.
+/// An alias resolver that always fails, for tests that run no alias checks.
 struct NoAliases;
 
 impl AliasResolver for NoAliases {
@@ -45,7 +45,7 @@ async fn run_with(config: RunnerConfig, settings: CheckSettings) -> CheckResult 
     CheckRunner::new(config).run(&kind, 4_096, &NoAliases).await
 }
 
-/// Formats a report as `status output`.
+/// Formats a check result as its status, a space and its output.
 fn summary(result: &CheckResult) -> String {
     format!("{} {}", result.status, result.output)
 }

@@ -154,7 +154,7 @@ async fn background_children_are_not_waited_for() {
     for id in wait_for_pids(&file, 1).await {
         assert!(
             is_running(&id),
-            "a script's background process is left running"
+            "a script's background process must not be killed"
         );
         let id = nix::unistd::Pid::from_raw(id.parse().unwrap());
         nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL).unwrap();

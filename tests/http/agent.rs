@@ -6,7 +6,7 @@ use crate::support::eventually;
 use crate::support::http::request;
 use crate::support::node::Node;
 
-/// Asserts that a PUT fails with this status and exact message, and changes nothing.
+/// Asserts that a PUT fails with `status` and exactly the message `text`, and changes nothing.
 async fn assert_rejected(node: &Node, path: &str, body: &str, status: u16, text: &str) {
     let state = async || {
         let services = node.get("/v1/agent/services").await.text();
@@ -187,11 +187,11 @@ mod services {
         assert_eq!(first.json()["ContentHash"], hash);
         assert_eq!((hash.len(), first.header("X-Consul-Index")), (16, None));
         // A stale hash returns immediately. The current hash blocks until a change or the timeout.
-        let wrong = node.get("/v1/agent/service/a%2Fb?hash=0&wait=60s").await;
-        assert_eq!(wrong.header("X-Consul-ContentHash"), Some(&*hash));
+        let with_stale_hash = node.get("/v1/agent/service/a%2Fb?hash=0&wait=60s").await;
+        assert_eq!(with_stale_hash.header("X-Consul-ContentHash"), Some(&*hash));
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=1ms");
-        let same = node.get(&path).await;
-        assert_eq!(same.header("X-Consul-ContentHash"), Some(&*hash));
+        let timed_out = node.get(&path).await;
+        assert_eq!(timed_out.header("X-Consul-ContentHash"), Some(&*hash));
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=60s");
         let waiting = node.get(&path);
         let change = async {
@@ -309,7 +309,7 @@ mod checks {
         assert_rejected(&node, "/v1/agent/check/register", body, 400, text).await;
     }
 
-    /// Spring Cloud Consul registers again on 404 and 500 only.
+    /// Spring Cloud Consul re-registers its service only if a TTL update returns 404 or 500.
     #[tokio::test]
     async fn ttl_update_returns_404_for_unknown_check_and_500_for_non_ttl_check() {
         let node = Node::start().await;
@@ -397,7 +397,10 @@ mod health {
             assert_eq!(by_id.json()["AggregatedStatus"], aggregated);
             assert_eq!(by_id.header("X-Consul-Reason"), Some(aggregated));
             let by_name = node.get("/v1/agent/health/service/name/WEB").await;
-            assert_eq!(by_name.status, status, "the worst instance counts");
+            assert_eq!(
+                by_name.status, status,
+                "the least healthy instance determines the status"
+            );
             assert_eq!(by_name.json().as_array().unwrap().len(), 2);
             let text = node.get("/v1/agent/health/service/id/w1?format=text").await;
             assert_eq!((text.status, &*text.text()), (status, aggregated));
@@ -515,9 +518,10 @@ mod agent_info {
     async fn invalid_keyring_request_is_rejected_before_querying_members() {
         let node = Node::start().await;
         let path = "/v1/operator/keyring";
-        let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
+        let range_error =
+            "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
         let reply = node.get(&format!("{path}?relay-factor=6")).await;
-        assert_eq!((reply.status, reply.text().as_str()), (400, range));
+        assert_eq!((reply.status, reply.text().as_str()), (400, range_error));
         for (body, text) in [
             ("", "Request decode failed: EOF"),
             (

@@ -1,4 +1,5 @@
-//! The HTTP API, tested through real sockets.
+//! The HTTP API through real sockets: rules common to all endpoints, catalog and health reads,
+//! invalid input, blocking queries and the plain HTML page.
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -14,6 +15,8 @@ async fn register(address: SocketAddr, body: Value) {
     assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
 }
 
+/// Builds the catalog registration of the instance `id` of `web` on `node`, with one check in
+/// `status`.
 fn web(node: &str, id: &str, tags: &[&str], status: &str) -> Value {
     json!({
         "Node": node, "Address": "10.0.0.1",
@@ -80,8 +83,8 @@ mod general_rules {
             .read_to_string(&mut text)
             .unwrap();
         assert_eq!(text, "[\"dc1\"]");
-        // A client that rejects every content coding still gets a response, since a write has taken
-        // effect by then.
+        // A client that rejects every content coding still gets a normal response rather than 406.
+        // If the request were a write, it would already have taken effect.
         let reject_all = [("Accept-Encoding", "identity;q=0")];
         let reply = request(
             api.address,
@@ -109,7 +112,7 @@ mod general_rules {
     }
 
     #[tokio::test]
-    async fn wrong_methods_are_405_with_the_allowed_ones() {
+    async fn wrong_method_returns_405_and_lists_the_allowed_methods() {
         let api = InProcessApi::start().await;
         let reply = put(api.address, "/v1/catalog/nodes", "").await;
         assert_eq!(
@@ -130,7 +133,7 @@ mod general_rules {
     }
 
     #[tokio::test]
-    async fn unclean_paths_are_redirected_before_anything_else() {
+    async fn non_canonical_paths_are_redirected_before_routing() {
         let api = InProcessApi::start().await;
         for (path, target) in [
             ("//x", "/x"),
@@ -298,7 +301,7 @@ mod reads {
     }
 
     #[tokio::test]
-    async fn unknown_datacenters_have_no_path() {
+    async fn unknown_datacenter_fails_with_no_path_to_datacenter() {
         let api = InProcessApi::start().await;
         for path in ["/v1/catalog/nodes?dc=dc2", "/v1/health/service/web?dc=a.b"] {
             let reply = get(api.address, path).await;
@@ -319,7 +322,7 @@ mod reads {
     }
 
     #[tokio::test]
-    async fn missing_things_are_empty_and_empty_names_are_400() {
+    async fn unknown_names_return_empty_results_and_empty_names_return_400() {
         let api = InProcessApi::start().await;
         for (path, body) in [
             ("/v1/catalog/service/nope", "[]"),
@@ -340,8 +343,8 @@ mod reads {
             let reply = get(api.address, path).await;
             assert_eq!((reply.status, reply.text().as_str()), (200, body), "{path}");
             assert!(reply.index() >= 1);
-            let impossible = path.replace("nope", &"x".repeat(300));
-            assert_eq!(get(api.address, &impossible).await.text(), body);
+            let overlong_name_path = path.replace("nope", &"x".repeat(300));
+            assert_eq!(get(api.address, &overlong_name_path).await.text(), body);
         }
         for (path, text) in [
             ("/v1/catalog/service/", "Missing service name"),
@@ -358,7 +361,7 @@ mod reads {
     }
 
     #[tokio::test]
-    async fn status_names_the_leader_and_the_peers() {
+    async fn status_endpoints_return_the_leader_and_the_peers() {
         let api = InProcessApi::start().await;
         let leader = get(api.address, "/v1/status/leader").await;
         assert_eq!(leader.text(), "\"127.0.0.1:8300\"");
@@ -373,7 +376,7 @@ mod reads {
 mod catalog {
     use super::*;
 
-    fn full() -> Value {
+    fn full_registration() -> Value {
         json!({
             "node": "n1", "ADDRESS": "10.0.0.1",
             "ID": "40e4a748-2192-161a-0510-9bf59fe950b5",
@@ -399,7 +402,7 @@ mod catalog {
     #[tokio::test]
     async fn responses_match_consuls_json_shapes() {
         let api = InProcessApi::start().await;
-        register(api.address, full()).await;
+        register(api.address, full_registration()).await;
         let service = r#"{"ID":"w1","Service":"Web","Tags":["b","A"],"Address":"10.1.1.1","TaggedAddresses":{"lan":{"Address":"10.1.1.2","Port":81}},"Meta":{"v":"1"},"Port":8080,"Weights":{"Passing":10,"Warning":2},"EnableTagOverride":true,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":2,"ModifyIndex":2}"#;
         let node = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b5","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1","wan":"1.2.3.4"},"Meta":{"rack":"1"},"CreateIndex":2,"ModifyIndex":2}"#;
         let disk = r#"{"Node":"n1","CheckID":"disk","Name":"disk","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","ServiceTags":[],"Type":"","Definition":{},"CreateIndex":2,"ModifyIndex":2}"#;
@@ -424,7 +427,8 @@ mod catalog {
             ("/v1/health/checks/web", format!("[{http}]")),
             ("/v1/health/state/any", format!("[{disk},{http}]")),
             ("/v1/health/state/warning", format!("[{disk}]")),
-            // The tags are rotated once, for the one change.
+            // This endpoint rotates the tags by one position for each instance change. There has
+            // been one change.
             ("/v1/catalog/services", "{\"Web\":[\"b\",\"A\"]}".to_owned()),
         ] {
             assert_eq!(get(api.address, path).await.text(), expected, "{path}");
@@ -455,7 +459,7 @@ mod catalog {
     }
 
     #[tokio::test]
-    async fn both_service_lists_have_the_same_order() {
+    async fn catalog_and_health_list_instances_in_the_same_order() {
         let api = InProcessApi::start().await;
         for (node, id) in [("b", "2"), ("a", "9"), ("B2", "1"), ("b", "1"), ("a", "1")] {
             register(api.address, web(node, id, &[], "passing")).await;
@@ -483,7 +487,7 @@ mod catalog {
     }
 
     #[tokio::test]
-    async fn tags_health_and_node_meta_filter_results() {
+    async fn results_are_filtered_by_tag_health_and_node_meta() {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &["V1", "blue"], "passing")).await;
         register(api.address, web("b", "2", &["v1"], "warning")).await;
@@ -545,6 +549,8 @@ mod catalog {
 mod bad_input {
     use super::*;
 
+    /// Asserts that each registration body is rejected, with an error that contains the text paired
+    /// with it.
     async fn assert_all_rejected(cases: &[(&str, &str)]) {
         let api = InProcessApi::start().await;
         for (body, expected) in cases {
@@ -725,7 +731,7 @@ mod blocking {
         let empty = get(api.address, "/v1/catalog/nodes").await;
         assert_eq!((empty.index(), empty.text().as_str()), (1, "[]"));
         register(api.address, json!({"Node": "n1", "Address": "10.0.0.1"})).await;
-        // Without a change after index 1, this would take the whole wait.
+        // If the write had not raised the index above 1, this query would block for the full 60 s.
         let path = "/v1/catalog/nodes?index=1&wait=60s";
         let woken = tokio::time::timeout(Duration::from_secs(20), get(api.address, path)).await;
         assert!(woken.unwrap().index() > 1);
@@ -763,8 +769,8 @@ mod blocking {
         let reply = get(api.address, &path).await;
         assert_eq!((reply.status, reply.index()), (200, index));
         assert!(started.elapsed() >= Duration::from_millis(400));
-        let future = format!("/v1/catalog/services?index={}&wait=50ms", index + 1000);
-        assert_eq!(get(api.address, &future).await.index(), index);
+        let future_index_path = format!("/v1/catalog/services?index={}&wait=50ms", index + 1000);
+        assert_eq!(get(api.address, &future_index_path).await.index(), index);
         for query in ["index=0&wait=60s", "wait=60s", "index=9999&wait=-1s"] {
             let reply = get(api.address, &format!("/v1/catalog/nodes?{query}")).await;
             assert_eq!(reply.status, 200, "{query} does not block");

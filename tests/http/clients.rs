@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 use crate::support::http::{Connection, get, put, request};
 use crate::support::in_process::InProcessApi;
 
+/// Registers the instance `id` on `node`. The service name is the part of `id` before the first
+/// `-`.
 async fn register(address: SocketAddr, node: &str, id: &str, tags: &[&str]) {
     let service = json!({"ID": id, "Service": id.split('-').next(), "Tags": tags});
     let body = json!({"Node": node, "Address": "10.0.0.1", "Service": service});
@@ -18,8 +20,11 @@ async fn register(address: SocketAddr, node: &str, id: &str, tags: &[&str]) {
 mod unread_bodies {
     use super::*;
 
+    /// A request sent after the one under test, to check that the connection is still usable.
     const NEXT: &str = "GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
+    /// Builds a request with a `Content-Length` header. `target` is the method and path, and
+    /// `fields` holds extra header lines.
     fn with_length(target: &str, fields: &str, body: &str) -> String {
         let length = body.len();
         format!(
@@ -27,7 +32,8 @@ mod unread_bodies {
         )
     }
 
-    /// Requests whose bodies no handler reads, with their expected status.
+    /// Requests whose bodies no handler reads: method and path, extra header lines, and expected
+    /// status.
     const REQUESTS: [(&str, &str, u16); 8] = [
         ("GET /v1/catalog/nodes", "", 200),
         ("PUT /v1/agent/check/pass/x", "", 404),
@@ -57,7 +63,7 @@ mod unread_bodies {
                 with_length(target, fields, &"x".repeat(60_000)),
                 chunked,
             ] {
-                // Pipeline the next request in the same segment.
+                // Pipeline the follow-up request in the same write.
                 connection.send((request.clone() + NEXT).as_bytes()).await;
                 let reply = connection.reply().await.expect(target);
                 assert_eq!(reply.status, status, "{target}");
@@ -215,7 +221,7 @@ mod other_scopes {
     }
 
     #[tokio::test]
-    async fn blocking_query_for_a_peer_times_out_normally() {
+    async fn blocking_query_with_peer_parameter_times_out_normally() {
         let api = InProcessApi::start().await;
         let path = "/v1/health/service/web?peer=other&index=1&wait=50ms";
         let reply = get(api.address, path).await;

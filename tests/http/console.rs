@@ -40,13 +40,15 @@ async fn start_unhealthy_agent() -> TestAgent {
     agent
 }
 
+/// Reads `/v1/internal/ui/{path}` as JSON, with timestamps masked.
 async fn read(agent: &TestAgent, path: &str) -> Value {
     let reply = send(agent.http_address(), &format!("GET internal/ui/{path}"), "").await;
     assert_eq!(reply.status, 200, "{}", reply.text());
     serde_json::from_str(&mask_times(&reply.text())).unwrap()
 }
 
-/// Masks each timestamp with `T`s.
+/// Masks timestamps. One with milliseconds (as in JSON) becomes a single `T`. One without (as in
+/// tables) becomes a run of `T`s of the same width.
 fn mask_times(text: &str) -> String {
     let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
     let masked = time.replace_all(text, |captures: &regex::Captures<'_>| {
@@ -232,7 +234,7 @@ web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 }
 
 #[tokio::test]
-async fn status_exit_code_and_watch_track_each_state() {
+async fn status_exit_code_and_watch_output_follow_service_health() {
     let agent = TestAgent::start_registered().await;
     let address = format!("-http-addr={}", agent.http_address());
     let mut watch = command(program(), &["status", "-watch", &address]);
@@ -259,8 +261,11 @@ async fn status_exit_code_and_watch_track_each_state() {
             (code, Some(headline))
         );
         assert!(!finished.out.contains('\u{1b}'));
-        let seen = async { while lines.next_line().await.unwrap().unwrap() != headline {} };
-        tokio::time::timeout(PROCESS_TIMEOUT, seen).await.unwrap();
+        let watch_prints_headline =
+            async { while lines.next_line().await.unwrap().unwrap() != headline {} };
+        tokio::time::timeout(PROCESS_TIMEOUT, watch_prints_headline)
+            .await
+            .unwrap();
     }
     let unreachable = run_cli(&agent, "status -http-addr=127.0.0.1:1").await;
     assert_eq!((unreachable.code, unreachable.out.as_str()), (1, ""));

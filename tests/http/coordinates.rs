@@ -9,6 +9,7 @@ use crate::support::eventually;
 use crate::support::http::{Connection, Reply, get, put, request};
 use crate::support::in_process::InProcessApi;
 
+/// Registers `node` with a passing node check and an instance of `web` whose check has `status`.
 async fn register(address: SocketAddr, node: &str, status: &str) {
     let body = json!({
         "Node": node, "Address": "10.0.0.1", "NodeMeta": {"rack": "1"},
@@ -48,7 +49,8 @@ async fn update_and_wait(address: SocketAddr, coordinate: &Value) {
     .await;
 }
 
-/// Registers nodes `a` to `d`. `d` is nearest to `b`, and `c` has no coordinate.
+/// Starts an API with the nodes `a` to `d`. On a line, `b` is at 0.1 s, `d` at 0.2 s and `a` at 0.5
+/// s; `c` has no coordinate.
 async fn four_nodes() -> InProcessApi {
     let api = InProcessApi::start().await;
     for node in ["a", "b", "c", "d"] {
@@ -133,7 +135,7 @@ mod coordinate {
     }
 
     #[tokio::test]
-    async fn coordinate_updates_wake_only_their_own_blocking_queries() {
+    async fn coordinate_update_does_not_wake_queries_for_other_nodes_or_the_catalog() {
         let api = four_nodes().await;
         let before = get(api.address, "/v1/coordinate/nodes").await.index();
         let nodes = get(api.address, "/v1/catalog/nodes").await;
@@ -242,7 +244,7 @@ mod near {
     }
 
     #[tokio::test]
-    async fn order_is_unchanged_if_the_origin_has_no_coordinate() {
+    async fn order_is_unchanged_if_the_near_node_has_no_coordinate() {
         let api = four_nodes().await;
         for near in ["c", "nobody", "_agent", "", "a%20b", "%00"] {
             let path = format!("/v1/health/service/web?near={near}");

@@ -16,7 +16,8 @@ async fn register(address: SocketAddr, body: Value) {
     assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
 }
 
-/// Registers two nodes with an instance of `web` each, and `db` on the first.
+/// Registers the nodes `n-a` and `n-b` with one instance of `web` each, and an instance of `db` on
+/// `n-a`.
 async fn populate(address: SocketAddr) {
     for (node, ip, rack, version, status) in [
         ("n-a", "10.0.0.1", "1", "v1", "passing"),
@@ -55,7 +56,7 @@ async fn get_filtered(address: SocketAddr, path: &str, filter: &str) -> Reply {
     .await
 }
 
-/// Returns the field at `pointer` of each row.
+/// Returns the value at the JSON pointer `pointer` in each row.
 fn column(reply: &Reply, pointer: &str) -> Vec<String> {
     assert_eq!(reply.status, 200, "{}", reply.text());
     let rows = reply.json();
@@ -285,7 +286,8 @@ async fn start_blocking_query(
 async fn filtered_blocking_query_wakes_on_every_matching_change() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
-    // Each row starts to match through a change to a different part of the catalog.
+    // In each case the filter matches nothing at first. A change, to a different part of the
+    // catalog each time, then makes it match one row.
     for (path, filter, change) in [
         (
             "/v1/catalog/service/web",

@@ -23,6 +23,7 @@ async fn assert_still_serving(api: &InProcessApi) {
     );
 }
 
+/// Returns whether the metrics count one rejection by the limit named `limit`.
 fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
     let line = format!("herald_http_limits_total{{limit=\"{limit}\"}} 1");
     api.metrics.to_openmetrics().contains(&line)
@@ -31,18 +32,23 @@ fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
 #[tokio::test]
 async fn oversized_body_is_413() {
     let api = InProcessApi::start().await;
-    let exact = format!(
+    let largest_body = format!(
         "{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}",
         " ".repeat(2 * 1024 * 1024 - 33)
     );
-    assert_eq!(exact.len(), 2 * 1024 * 1024);
+    assert_eq!(largest_body.len(), 2 * 1024 * 1024);
     assert_eq!(
-        put(api.address, "/v1/catalog/register", &exact)
+        put(api.address, "/v1/catalog/register", &largest_body)
             .await
             .text(),
         "true"
     );
-    let reply = put(api.address, "/v1/catalog/register", &format!("{exact} ")).await;
+    let reply = put(
+        api.address,
+        "/v1/catalog/register",
+        &format!("{largest_body} "),
+    )
+    .await;
     assert_eq!(reply.status, 413);
     assert_eq!(
         reply.text(),
@@ -209,7 +215,7 @@ async fn rejected_connection_is_logged_with_its_limit_setting() {
 }
 
 #[tokio::test]
-async fn request_bodies_share_one_memory_limit() {
+async fn concurrent_request_bodies_share_one_memory_limit() {
     let api = start_with_limits(|config| config.max_total_body_bytes = 100).await;
     let mut first = Connection::open(api.address).await;
     let head = "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 90\r\n\r\n";

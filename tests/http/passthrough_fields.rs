@@ -1,5 +1,5 @@
-//! Passthrough fields: what is registered over HTTP is returned unchanged, even if herald does not
-//! use it.
+//! Passthrough fields are service fields that herald stores but does not use, such as the service
+//! mesh settings. They must be returned exactly as they were registered.
 
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@ use crate::support::eventually;
 use crate::support::http::{get, put, request};
 use crate::support::in_process::InProcessApi;
 
-/// A body that is valid for every write of the catalog.
+/// A request body that every catalog and coordinate write endpoint accepts.
 const BODY: &str = r#"{"Node": "x", "Address": "10.0.0.1", "Coord": {"Vec": [0,0,0,0,0,0,0,0]}}"#;
 /// A valid prepared query.
 const QUERY: &str = r#"{"Name": "q", "Service": {"Service": "web"}}"#;
@@ -32,7 +32,8 @@ impl Authorizer for Tokens {
     }
 }
 
-/// Extracts the `/v1` paths from the source, so that new routes are tested too.
+/// Extracts the `/v1` route paths from herald's source code, so that new routes are tested
+/// automatically. Prefix routes get `x` appended.
 fn paths() -> Vec<String> {
     let route = Regex::new(r#"\.(?:read|write|methods)(_prefix)?\(\s*"(/v1/[^"]*)""#).unwrap();
     let mut paths = Vec::new();

@@ -12,6 +12,7 @@ async fn discover(agent: &TestAgent, query: &str) -> Reply {
     get(agent.http_address(), &format!("/v1/prometheus/sd?{query}")).await
 }
 
+/// Requests `/v1/prometheus/sd?{query}` and returns the target groups.
 async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
     let reply = discover(agent, query).await;
     assert_eq!(reply.status, 200, "{query}: {}", reply.text());
@@ -19,7 +20,7 @@ async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
     reply.json().as_array().unwrap().clone()
 }
 
-/// Returns one label of each target group, joined by spaces.
+/// Returns the value of the label `__meta_consul_{name}` in each target group, joined by spaces.
 async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
     let (groups, name) = (groups(agent, query).await, format!("__meta_consul_{name}"));
     let values = groups
@@ -115,7 +116,7 @@ async fn parameters_select_the_instances() {
 }
 
 #[tokio::test]
-async fn health_label_is_maintenance_for_maintenance_and_critical_for_drain() {
+async fn health_label_shows_maintenance_as_such_and_a_drain_as_critical() {
     let agent = TestAgent::start_registered().await;
     for (check, service_id, health) in [
         ("_service_drain:web", "web", "critical"),

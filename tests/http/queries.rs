@@ -9,7 +9,8 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{Reply, get, put, request};
 
-/// Starts a server with `db` on the nodes `e1` to `e4`: passing, passing, warning, critical.
+/// Starts a server with the service `db` on the nodes `e1` to `e4`, whose checks are passing,
+/// passing, warning and critical. The instance on node `eN` has port N.
 async fn server(configuration: &str) -> TestAgent {
     let server = TestAgent::with_config(configuration).await;
     for (number, status, tags) in [
@@ -42,15 +43,18 @@ async fn joined_client(server: &TestAgent, configuration: &str) -> TestAgent {
     client
 }
 
+/// Sends a request to `/v1/query{path}`.
 async fn send(agent: &TestAgent, method: &str, path: &str, body: &Value) -> Reply {
     let path = format!("/v1/query{path}");
     request(agent.http_address(), method, &path, &[], &body.to_string()).await
 }
 
+/// Sends a GET to `/v1/query{path}`.
 async fn read(agent: &TestAgent, path: &str) -> Reply {
     get(agent.http_address(), &format!("/v1/query{path}")).await
 }
 
+/// Creates a prepared query and returns its ID.
 async fn create(agent: &TestAgent, query: Value) -> String {
     let reply = send(agent, "POST", "", &query).await;
     assert_eq!(reply.status, 200, "{query}: {}", reply.text());
@@ -71,6 +75,7 @@ fn ports(reply: &Reply) -> Vec<u64> {
         .collect()
 }
 
+/// Returns the TTLs of the answer and additional records, without consecutive duplicates.
 fn ttls(answer: &Answer) -> Vec<u32> {
     let records = answer
         .message
@@ -110,7 +115,8 @@ async fn query_crud_works_on_server_and_client() {
             read(agent, "/one/explain").await.json()["Query"],
             expected_query
         );
-        // Clients send back the query that they have read.
+        // Clients update a query by sending back the definition that they read, with all of its
+        // fields.
         expected_query["Service"]["Tags"] = json!(["none"]);
         let replaced = send(agent, "PUT", &path, &expected_query).await;
         assert_eq!((replaced.status, replaced.text().as_str()), (200, ""));
@@ -137,7 +143,8 @@ async fn query_crud_works_on_server_and_client() {
 
 #[tokio::test]
 async fn http_and_dns_select_the_same_instances_at_any_agent() {
-    // Only the query's own `OnlyPassing` decides whether warning instances are included.
+    // The agent's `only_passing` setting must have no effect: only the `OnlyPassing` field of the
+    // prepared query decides whether warning instances are included.
     let server = server(r#"{"dns_config": {"only_passing": true}}"#).await;
     let client = joined_client(
         &server,
@@ -254,7 +261,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
         )
         .await;
         assert_eq!(ports(&reply), [2]);
-        for (agent, name, first) in [
+        for (agent, name, nearest_nodes) in [
             (&server, "far", "e2 e3 e1"),
             (&client, "own", "c1"),
             (&client, "asker", "c1"),
@@ -267,7 +274,10 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
                 .iter()
                 .map(|target| target.to_string()[..2].to_owned())
                 .collect();
-            assert!(nodes.join(" ").starts_with(first), "{name}: {nodes:?}");
+            assert!(
+                nodes.join(" ").starts_with(nearest_nodes),
+                "{name}: {nodes:?}"
+            );
         }
     }
     client.stop().await;
@@ -362,7 +372,8 @@ async fn query_is_deleted_with_its_session() {
     server.stop().await;
 }
 
-/// Returns invalid fields with their expected errors. `id` is the ID of the existing query `taken`.
+/// Returns (field name, invalid value, fragment of the expected error) for each case. `id` is the
+/// ID of an existing query named `taken`.
 fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
     vec![
         ("Name", json!(""), "Must be bound to a session"),
@@ -459,7 +470,7 @@ async fn client_without_servers_returns_servfail_for_queries() {
 }
 
 #[tokio::test]
-async fn queries_per_client_address_are_limited() {
+async fn prepared_queries_per_client_address_are_limited() {
     let agent =
         TestAgent::with_config(r#"{"limits": {"max_prepared_queries_per_client": 1}}"#).await;
     let create = async |name| {

@@ -1,9 +1,11 @@
 //! Compares the responses of a populated server and its client agent with `tests/vectors/answers`.
 //!
 //! In those files, a line that starts with `> ` is a request and the next line is its response.
-//! Indexes and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records
-//! its responses. The current recordings are from commit def13aa, except for keys, the console, the
-//! newest command kind and a client agent's server list.
+//! Indexes and loopback addresses are masked.
+//!
+//! With `HERALD_RECORD=BINARY`, the test runs that herald binary instead and overwrites the files
+//! with its responses. Most recordings are from commit def13aa. The exceptions are those for keys,
+//! the web console, the newest command kind and a client agent's server list.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -22,7 +24,8 @@ use crate::support::agent::TIMEOUT;
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::http::{get, put};
 
-/// Paths whose values depend on the machine or the time: only their keys are compared.
+/// Fragments of the request paths whose responses depend on the machine or the time. For these,
+/// only the top-level JSON keys are compared.
 const VOLATILE: [&str; 6] = [
     "/self", "/host", "/version", "/metrics", "/digest", "/explain",
 ];
@@ -36,7 +39,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
             r#""(ContentHash|build|herald[^"]*)":"[^"]*""#,
             r#""$1":"…""#,
         ),
-        // Agents report their own coordinates at a random time.
+        // Remove the coordinates of the two agents, which each agent reports at a random time.
         (
             r#",\{"Node":"(s1|w1)","Segment":"","Coord":\{[^}]*\}\}"#,
             "",
@@ -45,7 +48,8 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
             r#",\{"Coord":\{[^}]*\},"Node":"(s1|w1)","Segment":""\}"#,
             "",
         ),
-        // The list of services rotates these with each change.
+        // `/v1/catalog/services` rotates the tags with each instance change, so put them in a fixed
+        // order.
         (r#""(web|db)":\["v2","v1"\]"#, r#""$1":["v1","v2"]"#),
     ];
     masks
@@ -79,6 +83,7 @@ async fn server_and_client_respond_as_recorded() {
     assert!(differences.concat().is_empty(), "{}", differences.concat());
 }
 
+/// Returns the path of a file in `tests/vectors/answers`.
 fn vector(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/vectors/answers")
@@ -129,6 +134,7 @@ async fn compare(file: &str, send: impl AsyncFn(&str) -> String) -> String {
     differences
 }
 
+/// Sends a GET, and formats the status, headers and body as they appear in the recordings.
 async fn http_response(agent: &Server, path: &str) -> String {
     let reply = get((agent.ip, 8500).into(), path).await;
     let headers = reply.headers.iter();
@@ -156,7 +162,7 @@ async fn rpc_response(pool: &Pool, server: &Server, call: &str) -> String {
     let mut body = Vec::new();
     write_msgpack(
         &serde_json::from_str(request).unwrap(),
-        &mut Writer::old(&mut body),
+        &mut Writer::old_dialect(&mut body),
     );
     let deadline = herald_base::clock::now() + TIMEOUT;
     match pool

@@ -14,8 +14,8 @@ use crate::support::http::{Reply, get, put};
 /// A blocking query in flight.
 type BlockingQuery = tokio::task::JoinHandle<Reply>;
 
-/// Starts a blocking query in the background. Any later change has a higher index than the query's,
-/// so it does not matter which of the two arrives first.
+/// Starts a blocking query in the background. The caller need not wait for the query to arrive
+/// before making a change: if the change comes first, the query returns it immediately.
 fn watch(address: SocketAddr, path: String) -> BlockingQuery {
     #[expect(clippy::disallowed_methods, reason = "the test itself awaits it")]
     tokio::spawn(async move { get(address, &path).await })
@@ -43,7 +43,7 @@ fn ids(reply: &Reply) -> Vec<String> {
     rows.map(id).collect()
 }
 
-/// What `consul_sd_configs` sends.
+/// The requests that Prometheus sends for `consul_sd_configs`.
 mod prometheus {
     use super::*;
 
@@ -75,7 +75,7 @@ mod prometheus {
         for field in ["Node", "Address", "Datacenter", "Meta", "TaggedAddresses"] {
             assert!(!row["Node"][field].is_null(), "{field} in {row}");
         }
-        // Only instances with both tags match; a new one wakes the watch.
+        // Only instances with both tags match. Registering another such instance wakes the watch.
         let waiting = watch(address, format!("{WEB}&index={}", instances.index()));
         agent.register(web("web-2", &["v1", "metrics", "x"])).await;
         assert_eq!(ids(&await_wakeup(waiting).await), ["web-1", "web-2"]);
@@ -109,8 +109,8 @@ mod prometheus {
         let start = monotonic();
         let second = format!("{path}&index={}&wait=1600ms", first.index());
         let second = get(agent.http_address(), &second).await;
-        // Prometheus times out 15 s after the wait, so the jitter of at most wait/16 must fit in
-        // that.
+        // Prometheus allows 15 s more than the wait time. The server adds jitter of at most 1/16 of
+        // the wait time, which must fit in those 15 s.
         assert!(start.elapsed() >= Duration::from_millis(1_600));
         assert!(start.elapsed() < Duration::from_millis(1_600 + 15_000));
         assert_eq!((second.index(), &second.body), (first.index(), &first.body));
@@ -146,12 +146,12 @@ mod prometheus {
     }
 }
 
-/// What the `consulCatalog` provider sends.
+/// The requests that Traefik's `consulCatalog` provider sends.
 mod traefik {
     use super::*;
 
     #[tokio::test]
-    async fn pairs_catalog_and_health_by_position() {
+    async fn catalog_and_health_rows_can_be_matched_by_position() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         for (node, id) in [
@@ -214,12 +214,12 @@ mod traefik {
     }
 }
 
-/// What Spring Cloud Consul's client sends.
+/// The requests that Spring Cloud Consul sends.
 mod spring_cloud {
     use super::*;
 
     fn registration(check: &Value) -> Value {
-        // Absent settings are null here.
+        // Spring sends unset fields as `null` instead of omitting them.
         json!({
             "ID": "orders-8080", "Name": "orders", "Tags": ["secure=false"], "Address": "10.0.0.7",
             "Meta": {"secure": "false"}, "Port": 8080, "EnableTagOverride": null, "Check": check,
@@ -239,7 +239,7 @@ mod spring_cloud {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let mut check = ttl();
-        // No release since 1.1 has this key, so it is rejected even when it is null.
+        // Consul removed `Script` in 1.1, so the field is rejected even when it is null.
         let rejected = put(
             address,
             "/v1/agent/service/register",
@@ -272,7 +272,7 @@ mod spring_cloud {
         )
         .await;
         assert_eq!(deregistered.status, 200);
-        // It registers again on 404 and 500 only.
+        // The heartbeat must now return 404, because Spring re-registers only after a 404 or 500.
         let heartbeat = put(address, "/v1/agent/check/pass/service:orders-8080", "").await;
         assert_eq!(heartbeat.status, 404);
         agent.stop().await;
@@ -321,7 +321,7 @@ mod spring_cloud {
     async fn watches_the_catalog_each_second() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
-        // No index in the first round, whole seconds in all.
+        // Spring sends no index in its first request, and always gives the wait in whole seconds.
         let first = get(address, "/v1/catalog/services?wait=2s&token=").await;
         let text = first.header("X-Consul-Index").unwrap();
         assert!(text.parse::<u64>().unwrap() > 0);
@@ -342,7 +342,7 @@ mod spring_cloud {
     }
 }
 
-/// What consul-template sends.
+/// The requests that consul-template sends.
 mod consul_template {
     use super::*;
 
@@ -373,7 +373,7 @@ mod consul_template {
     }
 
     #[tokio::test]
-    async fn restarts_when_the_index_goes_backwards() {
+    async fn query_with_a_future_index_returns_the_lower_current_index() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let current = get(address, "/v1/catalog/nodes?stale=").await;
@@ -389,7 +389,7 @@ mod consul_template {
     }
 
     #[tokio::test]
-    async fn reads_nodes_datacenters_and_itself() {
+    async fn reads_nodes_datacenters_and_agent_info() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
         let nodes = get(address, "/v1/catalog/nodes?stale=&near=_agent").await;

@@ -1,5 +1,5 @@
-//! herald, Consul and serf agents that can share a pool, each a process on its own address, with
-//! helpers to query them.
+//! Helpers that start herald, Consul and serf agents and query them. Each agent is a separate
+//! process on its own loopback address.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -18,11 +18,11 @@ use crate::support::http::{self, Reply};
 
 const SERF: &str = "serf";
 
-/// The gossip port in all tests, since every agent has its own address.
+/// The gossip port. All agents can use the same one, because each has its own address.
 pub(super) const PORT: u16 = 8301;
 
-/// Returns the gossip timers of all agents here: those of `serf agent -profile=local`, so that
-/// failures are detected within seconds.
+/// Returns the gossip timers for the herald and Consul agents. They match those of
+/// `serf agent -profile=local`, so that failures are detected within seconds.
 fn gossip_timers() -> Value {
     json!({
         "gossip_interval": "100ms", "gossip_nodes": 3, "retransmit_mult": 2,
@@ -33,7 +33,7 @@ fn gossip_timers() -> Value {
 /// Member statuses by member name.
 pub(super) type Statuses = BTreeMap<String, String>;
 
-/// What all three kinds of agent support.
+/// The operations that herald, Consul and serf agents all support.
 pub(super) trait Agent {
     /// Returns the status of each member.
     async fn statuses(&self) -> Statuses;
@@ -75,9 +75,11 @@ pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
     assert!(in_time, "{name} is still known: {actual:?}");
 }
 
-/// Waits at most 30 s until `agent` has persisted `name`, so that it rejoins that member after
-/// `kill -9`. Consul and serf flush their snapshot only on a later write, which events fired at
-/// `herald` provoke.
+/// Waits at most 30 s until `agent` has written the member `name` to its serf snapshot, so that it
+/// rejoins that member after `kill -9`.
+///
+/// Consul and serf flush their snapshot only when they next write to it. To cause such writes, this
+/// function keeps firing user events through `herald`.
 pub(super) async fn wait_until_persisted(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
     let result = tokio::time::timeout(Duration::from_secs(30), async {
@@ -106,12 +108,12 @@ pub(super) enum Role {
 }
 
 impl HttpAgent {
-    /// Starts a herald agent.
+    /// Starts a herald agent. The keys of `extra` are added to its configuration.
     pub(super) async fn herald(name: &str, address: Ipv4Addr, role: Role, extra: Value) -> Self {
         Self::start(program(), name, address, role, extra).await
     }
 
-    /// Starts a Consul agent.
+    /// Starts a Consul agent. The keys of `extra` are added to its configuration.
     pub(super) async fn consul(name: &str, address: Ipv4Addr, role: Role, extra: Value) -> Self {
         Self::start(&consul(), name, address, role, extra).await
     }
@@ -195,7 +197,8 @@ impl HttpAgent {
         answer.expect("the agent responds to the query")
     }
 
-    /// Runs a command of the agent's own binary against it.
+    /// Runs a CLI command against this agent, using the same binary (herald or Consul) as the
+    /// agent.
     pub(super) async fn run(&self, arguments: &[&str]) -> Finished {
         let mut command = command(&self.program, arguments);
         command.env("CONSUL_HTTP_ADDR", self.http().to_string());
@@ -300,7 +303,7 @@ impl SerfAgent {
         result.await.expect("the agent responds within 30 s");
     }
 
-    /// Runs a serf command against the agent. The second list holds arguments that need not be
+    /// Runs a serf command against the agent. `extra` holds further arguments, which need not be
     /// UTF-8.
     pub(super) async fn run(&self, arguments: &[&str], extra: &[&OsStr]) -> Finished {
         let (name, flags) = arguments.split_first().unwrap();

@@ -39,7 +39,7 @@ fn normalised(mut value: Value) -> Value {
             }
             fields.retain(|_, value| {
                 *value = normalised(value.take());
-                // Emptiness has several representations.
+                // An empty value may be `null`, `{}` or `[]`.
                 !(value.is_null() || *value == json!({}) || *value == json!([]))
             });
         }
@@ -48,6 +48,7 @@ fn normalised(mut value: Value) -> Value {
     value
 }
 
+/// Sends the same GET to both agents. Returns the server's reply, then the client's.
 async fn get_from_both(server: &HttpAgent, client: &HttpAgent, path: &str) -> (Reply, Reply) {
     let path = format!("/v1/{path}");
     (server.get(&path).await, client.get(&path).await)
@@ -109,7 +110,7 @@ async fn herald_client_registrations_reach_a_consul_server() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn herald_client_blocks_on_a_consul_server_and_forwards_its_errors() {
+async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server() {
     let (server, client) = pair().await;
     let first = client.get("/v1/health/service/db").await;
     let path = format!("/v1/health/service/db?index={}&wait=60s", first.index());

@@ -22,7 +22,8 @@ async fn servers() -> Vec<HttpAgent> {
     servers
 }
 
-/// Waits until all servers agree that one of them is the leader, and returns its index.
+/// Waits until all servers agree that one of them is the leader, and returns the leader's position
+/// in `servers`.
 async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
     let mut leader = None;
     wait_until(async || {

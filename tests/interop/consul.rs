@@ -1,5 +1,5 @@
-//! herald and Consul agents in one pool: clients of either with a server of the other, and servers
-//! that must stay apart.
+//! herald and Consul agents in one gossip pool. A client agent of either program works with a
+//! server of the other, but herald servers and Consul servers must never share a pool.
 
 use serde_json::json;
 
@@ -18,8 +18,9 @@ async fn serf_health(agent: &HttpAgent, node: &str) -> Option<(String, String)> 
     Some((text("Status"), text("Output")))
 }
 
-/// The `serfHealth` check of a live member, and of a failed one.
+/// The status and output of the `serfHealth` check of a live member.
 const PASSING: (&str, &str) = ("passing", "Agent alive and reachable");
+/// The status and output of the `serfHealth` check of a failed member.
 const CRITICAL: (&str, &str) = ("critical", "Agent not live or unreachable");
 
 /// Waits until a node's `serfHealth` check has this status and output.
@@ -28,8 +29,8 @@ async fn wait_for_serf_health(agent: &HttpAgent, node: &str, (status, output): (
     eventually(async || serf_health(agent, node).await == expected).await;
 }
 
-/// Waits until a Consul client has completed `count` anti-entropy syncs. A client that leaves
-/// earlier may register itself again while leaving, with either kind of server.
+/// Waits until a Consul client has completed `count` anti-entropy syncs. If the client leaves
+/// before its sync, the sync may register its node again. That happens with Consul servers too.
 async fn wait_for_sync(client: &HttpAgent, count: usize) {
     let synced = async || client.process.log().matches("Node info in sync").count() >= count;
     eventually(synced).await;
@@ -37,7 +38,7 @@ async fn wait_for_sync(client: &HttpAgent, count: usize) {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn consul_client_is_a_node_of_a_herald_server_while_it_is_alive() {
+async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
     let extra = json!({});
     let mut client = HttpAgent::consul("c", loopback(2), Role::Client, extra).await;
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, json!({})).await;
@@ -79,7 +80,7 @@ async fn consul_client_is_a_node_of_a_herald_server_while_it_is_alive() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
+async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
     let extra = json!({});
     let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
     server.wait_for_leader().await;

@@ -1,4 +1,5 @@
-//! `exec` and `watch` of herald and Consul, in a cluster with agents of both.
+//! The `exec` and `watch` commands of herald and of Consul, in a cluster that has agents of both
+//! programs.
 
 use serde_json::json;
 
@@ -6,13 +7,14 @@ use super::agents::{HttpAgent, Role, wait_for_status};
 use crate::support::eventually;
 use crate::support::loopback;
 
-/// Runs `exec` from each binary on both agents, and compares their `watch` output for keys.
+/// Asserts that `exec`, started from either agent, runs on both, and that `watch` on keys prints
+/// the same output with both binaries.
 async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAgent) {
     server.wait_for_leader().await;
     assert_eq!(client.join(server.address).await.code, 0);
     wait_for_status(server, "c", "alive").await;
     for node in ["s", "c"] {
-        // A session needs the check of its node.
+        // `exec` creates a session, which requires the node's `serfHealth` check to be passing.
         let path = format!("/v1/health/node/{node}");
         eventually(async || server.get(&path).await.text().contains("passing")).await;
     }

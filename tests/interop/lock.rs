@@ -1,4 +1,4 @@
-//! `herald lock` and `consul lock` contend for one prefix.
+//! `herald lock` and `consul lock` compete for a lock on the same KV prefix.
 
 use super::agents::consul;
 use crate::cli::lock::{Contender, HOLD, TIMED_OUT, lock};
@@ -16,7 +16,7 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
             let start =
                 |binary| Contender::start(binary, address, &format!("-n={limit} -verbose"), HOLD);
             let mut holders = Vec::new();
-            // A semaphore is filled with one holder from each binary.
+            // Take every slot. With a limit of 2 (a semaphore), each binary holds one.
             for binary in [holding, waiting].into_iter().take(limit) {
                 holders.push(start(binary).wait_for_line("held").await);
             }

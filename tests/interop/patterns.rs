@@ -17,6 +17,7 @@ const TOKENS: &str = r"a a b b k A é - - . . _ 0 1 , : & && ~~ < ^ $ | | * + ? 
     \pL \PL \p{Lu} \p{^Ll} \P{^Greek} \p{Any} \p{Nope} \p \Q \E \. \- \_ \< \\ \n \v \e \0 \12 \141 \1 \8 \x61 \x6
     \x{e9} \x{} \x{d800} \x{110000} \";
 
+/// The texts against which each expression is matched.
 const TEXTS: [&str; 16] = [
     "",
     "a",
@@ -36,7 +37,8 @@ const TEXTS: [&str; 16] = [
     "{1,2}<~\\",
 ];
 
-/// Set `GO` to compare with another release, and `SEED` for other expressions.
+/// Set the environment variable `GO` to the path of another `go` binary to compare with that
+/// release. Set `SEED` to generate different expressions.
 #[test]
 #[ignore = "needs Go"]
 fn generated_expressions_behave_as_in_go() {

@@ -1,4 +1,5 @@
-//! The agent RPC client calls Consul and herald servers, with the same requests and expectations.
+//! herald's RPC connection pool calls a Consul server and a herald server, with the same requests
+//! and the same expected results.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -86,7 +87,7 @@ impl Fixture {
         waited.await.expect("the service is registered within 30 s");
     }
 
-    /// Returns the index and the number of instances of `web`.
+    /// Queries the service `web`. Returns the index of the response and the number of instances.
     async fn web(&self) -> (u64, usize) {
         let response = self.call("Health.ServiceNodes", &query(0)).await;
         instances(&response.unwrap())
@@ -101,6 +102,7 @@ fn query(index: u64) -> Value {
     })
 }
 
+/// Returns the index and the number of instances in a `Health.ServiceNodes` response.
 fn instances(response: &[u8]) -> (u64, usize) {
     let index = Reader::new(field(response, "Index")).unsigned().unwrap();
     let nodes = Reader::new(field(response, "Nodes")).array().unwrap();
@@ -126,7 +128,7 @@ fn text(value: &[u8]) -> String {
 
 fn encode(request: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
-    write(&mut Writer::old(&mut bytes), request);
+    write(&mut Writer::old_dialect(&mut bytes), request);
     bytes
 }
 
@@ -152,7 +154,8 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
     }
 }
 
-/// Starts a herald and a Consul server, each a leader with its own connection pool.
+/// Starts a herald server and a Consul server as separate single-server clusters, each with its own
+/// connection pool, and waits until both are leaders.
 async fn servers(config: PoolConfig, extra: Value) -> Vec<Fixture> {
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, extra.clone()).await;
     let consul = HttpAgent::consul("h", loopback(2), Role::Server, extra).await;
@@ -186,8 +189,8 @@ async fn herald_and_consul_servers_answer_calls() {
         fixture.register("web1").await;
         assert_eq!(fixture.web().await.1, 1);
         let unknown = fixture.call("Status.Nope", &json!({})).await.unwrap_err();
-        let start = "rpc error making call: rpc: can't find method Status.Nope";
-        assert_eq!(unknown.to_string(), start);
+        let expected = "rpc error making call: rpc: can't find method Status.Nope";
+        assert_eq!(unknown.to_string(), expected);
         assert!(matches!(unknown, CallError::Remote(_)));
         fixture.call("Status.Ping", &json!({})).await.unwrap();
     }
@@ -223,7 +226,8 @@ async fn three_hundred_blocking_queries_share_a_connection() {
             fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         }
         assert_waiting(&mut calls).await;
-        // They hold every slot of their pool, so use another one.
+        // The blocking queries use up the first connection pool's capacity, so register through a
+        // second pool.
         let other = Fixture::new(fixture.server, PoolConfig::default());
         other.register("web2").await;
         let responses = calls.join_all().await;
@@ -297,7 +301,9 @@ async fn tls_calls_succeed_only_with_a_trusted_ca() {
             let deadline = clock::now() + Duration::from_secs(60);
             let result = other.call(fixture.address, "Status.Ping", &[0x80], deadline);
             let error = result.await.unwrap_err();
-            // Without TLS, the connection is established before the server closes it.
+            // With the wrong CA, the TLS handshake fails, which is a connect error. Without TLS,
+            // the connection succeeds and the server closes it afterwards, so the call fails with a
+            // different error.
             let is_connect_error = matches!(error, CallError::Connect { .. });
             assert_eq!(is_connect_error, is_secure, "{error}");
         }

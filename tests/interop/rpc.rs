@@ -1,9 +1,12 @@
-//! The agent RPC: a Consul 1.8.7 client agent works with a herald server as it does with a Consul
-//! server.
+//! The RPC protocol between agents and servers: a Consul 1.8.7 client agent works with a herald
+//! server as it does with a Consul server.
 //!
-//! Each test starts both, joins them, and queries either. The expected results are what the agent
-//! shows with a Consul server: `HERALD_INTEROP_CONTROL=1` substitutes one for herald, and every
-//! test here must then pass too, except `unsupported_methods_fail_immediately`.
+//! In this module and its submodules, "the agent" is the Consul client agent. Each test starts the
+//! agent and a server, joins them, and queries either one.
+//!
+//! The expected results are those that the agent gives with a Consul server. To verify that, set
+//! `HERALD_INTEROP_CONTROL=1`, which replaces the herald server with a Consul server. Every test
+//! except `unsupported_methods_fail_immediately` must then still pass.
 
 mod blocking;
 mod clean_log;
@@ -26,13 +29,13 @@ use super::agents::{HttpAgent, Role, wait_for_status};
 use crate::support::http::Reply;
 use crate::support::loopback;
 
-/// A server `h`, and a client agent `c` that has joined it and is in its catalog.
+/// A server `h` (normally herald), and a Consul client agent `c` that has joined it.
 struct Pair {
     server: HttpAgent,
     agent: HttpAgent,
 }
 
-/// Returns whether this is a control run, with a Consul server.
+/// Returns whether this is a control run, in which a Consul server replaces the herald server.
 fn is_control() -> bool {
     std::env::var_os("HERALD_INTEROP_CONTROL").is_some()
 }
@@ -91,7 +94,7 @@ async fn wait_within(seconds: u64, description: &str, mut condition: impl AsyncF
 }
 
 impl Pair {
-    /// Registers through the agent's own API.
+    /// Registers a service through the Consul agent's `/v1/agent` API.
     async fn register(&self, service: Value) {
         let reply = self.agent.put("/v1/agent/service/register", &service).await;
         assert_eq!(reply.status, 200, "{service}: {}", reply.text());
@@ -103,7 +106,8 @@ impl Pair {
         assert_eq!(reply.status, 200, "{path}: {}", reply.text());
     }
 
-    /// Waits until the server lists `count` instances of a service for `query`.
+    /// Waits until the server lists `count` instances of `service`. `query` is the URL query
+    /// string.
     async fn wait_for_count(&self, service: &str, query: &str, count: usize) {
         let path = format!("/v1/health/service/{service}?{query}");
         wait_within(15, &format!("{path} has {count}"), async || {
@@ -126,8 +130,8 @@ impl Pair {
         wait_for_answer(&self.server, question, code, &[]).await;
     }
 
-    /// Waits until both return the same response to a read: status, body, and index if there is
-    /// one.
+    /// Waits until the server and the agent return the same status, body and index for a GET of
+    /// `path`. Returns the agent's reply.
     async fn wait_for_same_response(&self, path: &str) -> Reply {
         let deadline = herald_base::clock::now() + Duration::from_secs(10);
         loop {

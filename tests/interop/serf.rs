@@ -1,4 +1,4 @@
-//! herald and plain serf agents.
+//! A herald agent in one gossip pool with agents of HashiCorp's `serf` program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -12,7 +12,8 @@ use super::agents::{
 use crate::support::eventually;
 use crate::support::loopback;
 
-/// Starts a herald server `h` and a serf agent `s` in one pool.
+/// Starts a herald server `h` and a serf agent `s` in one pool. `extra` is added to herald's
+/// configuration, and `flags` to serf's command line.
 async fn pair(extra: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent) {
     let serf = SerfAgent::start("s", loopback(2), flags).await;
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, extra).await;
@@ -48,7 +49,7 @@ async fn each_sees_the_other_alive_with_its_tags() {
         assert_eq!(tags.get(key).map(String::as_str), Some(value), "{key}");
     }
     assert!(tags["impl"].starts_with("herald/"), "{tags:?}");
-    // A member without an agent role does not become a catalog node.
+    // A member whose `role` tag is not that of a Consul agent does not become a catalog node.
     assert!(!herald.has_node("s").await);
 }
 
@@ -110,8 +111,8 @@ async fn force_leave_works_from_either_side() {
         .assert_output(0, "", "");
     wait_for_status(&serf, "t", "left").await;
     wait_for_status(&herald, "t", "left").await;
-    // Prune from the other side. The two remaining members need no confirmation to detect a
-    // failure.
+    // Prune `t` from the serf side. Then kill serf and prune it from the herald side. With only two
+    // members left, herald detects the failure without confirmation from a third.
     let pruned = serf.run(&["force-leave", "-prune", "t"], &[]).await;
     assert_eq!(pruned.code, 0, "{}", pruned.err);
     wait_until_forgotten(&herald, "t").await;
@@ -175,11 +176,11 @@ async fn encrypted_pool_can_be_joined_only_with_its_key() {
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn keys_are_rotated_over_both_kinds_of_agents() {
+async fn keys_are_rotated_across_herald_and_serf_agents() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
     let (herald, serf) = pair(encrypted, &[&flag]).await;
-    // From serf: the LAN pool only.
+    // Switch to the second key with serf's commands. They affect only the LAN pool.
     for step in ["-install", "-use"] {
         let finished = serf
             .run(&["keys", &format!("{step}={}", KEYS[1])], &[])
@@ -194,7 +195,8 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
             listed.out
         );
     }
-    // From herald: return to the first key, in both of its pools, and then remove the second.
+    // Switch back to the first key with herald's commands, which affect its LAN and WAN pools. Then
+    // remove the second key with serf's command.
     for step in ["-install", "-use"] {
         let finished = herald
             .run(&["keyring", &format!("{step}={}", KEYS[0])])
@@ -226,7 +228,7 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn round_trip_times_are_known_to_both() {
+async fn serf_can_estimate_the_round_trip_time_to_herald() {
     let (herald, serf) = pair(json!({}), &[]).await;
     // Coordinates are carried by the acks of probes.
     eventually(async || serf.run(&["rtt", "s", "h"], &[]).await.code == 0).await;

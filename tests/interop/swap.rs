@@ -8,7 +8,7 @@ use crate::support::loopback;
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn herald_servers_take_over_from_consul_servers_under_running_clients() {
+async fn herald_server_replaces_a_consul_server_while_clients_keep_running() {
     let start = async |name: &str, number: u8, role| {
         HttpAgent::consul(name, loopback(number), role, json!({})).await
     };
@@ -37,12 +37,12 @@ async fn herald_servers_take_over_from_consul_servers_under_running_clients() {
     for name in ["c1", "c2"] {
         wait_for_status(&herald, name, "alive").await;
     }
-    // The clients are nodes of the new server.
+    // The clients appear in the new server's catalog, and the old server does not.
     for name in ["c1", "c2", "h"] {
         eventually(async || herald.has_node(name).await).await;
     }
     assert!(!herald.has_node("s").await);
-    // The old server, should it return, is not accepted as one of herald's.
+    // herald lists itself as a live server.
     let listed = herald.run(&["members"]).await;
     assert!(listed.out.contains("server"), "{}", listed.out);
     assert_eq!(herald.statuses().await["h"], "alive");

@@ -1,4 +1,5 @@
-//! Unreachable marks, as Consul and serf agents see them.
+//! A herald server marks a node as unreachable before gossip declares it failed, and omits its
+//! instances from answers. These tests check what Consul and serf agents see meanwhile.
 
 use serde_json::{Value, json};
 
@@ -35,10 +36,11 @@ async fn entries(agent: &HttpAgent) -> [Value; 2] {
 
 #[tokio::test]
 #[ignore = "needs Consul and serf"]
-async fn killed_consul_agent_leaves_answers_while_membership_and_catalog_are_unchanged() {
+async fn killed_consul_agent_is_omitted_from_answers_without_membership_or_catalog_change() {
     let server = HttpAgent::herald("h", loopback(1), Role::Server, slow_suspicion()).await;
     let (mut first, second) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
-    // Serf's slowest timers: a suspect is declared dead after half a minute.
+    // Use serf's slowest timers, with which a suspect member is declared dead only after half a
+    // minute.
     let join = format!("-join={}:{PORT}", server.address);
     let serf = SerfAgent::start("s", loopback(4), &[&join, "-profile=wan"]).await;
     wait_for_instances(&second, 2).await;

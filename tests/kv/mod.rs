@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::http::{Reply, put, request};
 
-/// Sends the request `METHOD path`, where the path is relative to `/v1/`.
+/// Sends a request. `line` is the method and a path relative to `/v1/`, such as `GET kv/a`.
 pub(crate) async fn send(address: SocketAddr, line: &str, body: &str) -> Reply {
     let (method, path) = line.split_once(' ').unwrap();
     request(address, method, &format!("/v1/{path}"), &[], body).await

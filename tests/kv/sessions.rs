@@ -10,7 +10,8 @@ use super::{create_session, send, status_and_text, try_acquire};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// Starts an agent that allows short TTLs, and waits until its node has its check.
+/// Starts an agent that allows short session TTLs, with `limits` as its `limits` setting. Waits
+/// until its node has the `serfHealth` check, which sessions require by default.
 async fn agent(limits: Value) -> TestAgent {
     let config = json!({"session_ttl_min": "100ms", "limits": limits});
     let agent = TestAgent::with_config(&config.to_string()).await;
@@ -79,9 +80,9 @@ async fn invalid_session_is_rejected() {
         )
         .await;
     eventually(async || send(address, "GET health/node/n1", "").await.json()[1].is_object()).await;
-    let ttl = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
+    let ttl_error = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
     for (body, expected) in [
-        (json!({"TTL": "1ms"}), ttl),
+        (json!({"TTL": "1ms"}), ttl_error),
         (json!({"TTL": "25h"}), "500 Invalid Session TTL"),
         (json!({"TTL": "-1s"}), "400 Session TTL '-1s' invalid"),
         (json!({"TTL": 10}), "400 Request decode failed"),
@@ -140,11 +141,16 @@ async fn session_expires_twice_its_ttl_after_the_last_renewal() {
     )
     .await;
     assert!(try_acquire(address, "k", &id).await);
-    let held = send(address, "GET kv/k", "").await.index();
+    let held_index = send(address, "GET kv/k", "").await.index();
+    // Runs a blocking query on the key for at most `time`, and returns the HTTP status.
     let wait = async |time| {
-        send(address, &format!("GET kv/k?index={held}&wait={time}"), "")
-            .await
-            .status
+        send(
+            address,
+            &format!("GET kv/k?index={held_index}&wait={time}"),
+            "",
+        )
+        .await
+        .status
     };
     assert_eq!(wait("500ms").await, 200);
     let renewed = clock::now();
@@ -159,7 +165,7 @@ async fn session_expires_twice_its_ttl_after_the_last_renewal() {
 }
 
 #[tokio::test]
-async fn lock_delay_starts_when_a_check_invalidates_the_holder_and_maintenance_does_not() {
+async fn lock_survives_maintenance_but_losing_its_check_starts_the_lock_delay() {
     let agent = agent(json!({})).await;
     let address = agent.http_address();
     let check = json!({"TTL": "1h", "Status": "passing"});

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{kv_op, send, status_and_text, transact};
 use crate::support::in_process::InProcessApi;
 
+/// Builds a transaction operation on the node `x`. `index` is the `ModifyIndex` for CAS verbs.
 fn node_op(verb: &str, index: u64) -> Value {
     let node = json!({"Node": "x", "Address": "10.0.0.1", "ModifyIndex": index});
     json!({"Node": {"Verb": verb, "Node": node}})
@@ -19,7 +20,7 @@ fn check_op(verb: &str) -> Value {
 }
 
 #[tokio::test]
-async fn operations_see_each_other_and_share_one_index() {
+async fn operations_see_earlier_ones_and_share_one_index() {
     let api = InProcessApi::start().await;
     let address = api.address;
     let service = service_op("cas", &json!({"ID": "s", "Service": "web"}));
@@ -47,7 +48,8 @@ async fn operations_see_each_other_and_share_one_index() {
     let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
-    // A service ID alone is enough, and the preceding reads added no log entry.
+    // Deleting a service needs only its ID. The index then grows by exactly one, which shows that
+    // the read-only transaction above added no Raft log entry.
     let removals = [
         service_op("delete", &json!({"ID": "s"})),
         node_op("delete-cas", index),
@@ -63,7 +65,7 @@ async fn operations_see_each_other_and_share_one_index() {
 }
 
 #[tokio::test]
-async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
+async fn failed_transaction_reports_every_error_and_changes_nothing() {
     let api = InProcessApi::start().await;
     let address = api.address;
     send(address, "PUT kv/k", "old").await;
@@ -93,7 +95,7 @@ async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
         (409, json!({"Results": null, "Errors": errors}))
     );
 
-    // A service operation without an ID must not apply to its node.
+    // A service `delete` without an ID must fail, rather than delete the whole node.
     let invalid = [
         kv_op("set", "k"),
         kv_op("SET", "k"),

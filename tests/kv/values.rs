@@ -125,9 +125,9 @@ async fn keys_with_empty_or_dot_segments_are_distinct() {
 async fn invalid_write_is_rejected_and_changes_nothing() {
     let api = InProcessApi::start().await;
     let address = api.address;
-    let (largest, longest) = ("v".repeat(524_288), "k".repeat(4_096));
+    let (largest_value, longest_key) = ("v".repeat(524_288), "k".repeat(4_096));
     assert_eq!(
-        status_and_text(address, &format!("PUT kv/{longest}"), &largest).await,
+        status_and_text(address, &format!("PUT kv/{longest_key}"), &largest_value).await,
         "200 true"
     );
     let before = send(address, "GET kv/?keys", "").await.index();
@@ -155,7 +155,7 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
         ("PUT kv/a%00", "400 Invalid key"),
         ("PUT kv/a%ff", "400 path is not UTF-8"),
         (
-            &format!("PUT kv/{longest}k"),
+            &format!("PUT kv/{longest_key}k"),
             "400 Invalid key: it has 4097 bytes, at most 4096",
         ),
         ("DELETE kv/k?recurse=0", "200 true"),
@@ -165,7 +165,7 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
     }
     let expected = "413 Request body(524289 bytes) too large, max size: 524288 bytes.";
     assert_eq!(
-        status_and_text(address, "PUT kv/k", &(largest + "v")).await,
+        status_and_text(address, "PUT kv/k", &(largest_value + "v")).await,
         expected
     );
     assert_eq!(send(address, "GET kv/?keys", "").await.index(), before);

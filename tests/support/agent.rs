@@ -21,8 +21,8 @@ use super::http::get;
 /// Timeout of one DNS query or HTTP request.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running agent on free ports of 127.0.0.1. Call `stop` at the end of the test: dropping it
-/// leaves its threads to the runtime.
+/// A running agent on free ports of 127.0.0.1. Call `stop` at the end of the test: dropping the
+/// agent does not stop its threads.
 pub(crate) struct TestAgent {
     agent: Agent,
     pub(crate) http: HttpClient,
@@ -59,7 +59,7 @@ impl TestAgent {
             .expect("the agent starts")
     }
 
-    /// Starts an agent with a configuration that is expected to fail.
+    /// Like `with_config`, but returns the error if the agent fails to start.
     pub(crate) async fn try_with_config(content: &str) -> Result<Self, StartError> {
         Self::try_named("n1", content).await
     }
@@ -78,10 +78,12 @@ impl TestAgent {
         started.expect("the agent starts")
     }
 
+    /// Starts an agent from `files`. With `free_dns_port`, DNS listens on a free port instead of
+    /// the configured one. All other listeners always use free ports.
     async fn start_from(
         name: &str,
         files: Vec<PathBuf>,
-        free_ports: bool,
+        free_dns_port: bool,
     ) -> Result<Self, StartError> {
         let number = |flag, key| Setting {
             flag,
@@ -94,7 +96,7 @@ impl TestAgent {
             number("serf-wan-port", "ports.serf_wan"),
             number("server-port", "ports.server"),
         ];
-        if free_ports {
+        if free_dns_port {
             settings.push(number("dns-port", "ports.dns"));
         }
         settings.push(Setting {
@@ -193,8 +195,8 @@ impl TestAgent {
         self.put("/v1/catalog/register", registration).await;
     }
 
-    /// Stops the agent. The shutdown deadline is checked by a separate test, so that a busy machine
-    /// does not fail every test here.
+    /// Stops the agent without checking the shutdown deadline. A separate test checks the deadline,
+    /// so that a busy machine does not fail every test that uses this helper.
     pub(crate) async fn stop(self) {
         self.agent.stop().await;
     }

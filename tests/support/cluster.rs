@@ -1,7 +1,7 @@
 //! Servers that run as separate processes, each on its own loopback address with the default ports,
 //! and helpers to control and query them.
 //!
-//! Long, since tests query a server in many ways.
+//! Long, because it has a helper for each of the many ways in which tests query a server.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ use herald_testkit::{Directory, Process, Signal};
 
 use super::loopback;
 
-/// Maximum time for servers to converge. Gossip accepts a name at a new address only 30 s after it
-/// failed at the old one.
+/// Maximum time for servers to converge. It is long because gossip accepts a known node name at a
+/// new address only 30 s after the node failed at its old address.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of a DNS query, which never blocks on other servers.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,9 +42,9 @@ pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) ip: Ipv4Addr,
-    /// The address of HTTP and DNS, which may differ from `ip`.
+    /// The address on which HTTP and DNS listen. It may differ from `ip`.
     pub(crate) client: Ipv4Addr,
-    /// Before `directory`, so that it is dropped first.
+    /// Declared before `directory`, so that the process is dropped before its files are removed.
     process: Option<Process>,
     /// The server's files, which survive a restart.
     pub(crate) directory: Directory,
@@ -452,6 +452,8 @@ impl TestCluster {
         leader.expect("`wait_until` saw a leader")
     }
 
+    /// Returns the leader's index in `servers`, if all running servers name the same running server
+    /// as leader.
     async fn agreed_leader(&self) -> Option<usize> {
         let mut leaders = Vec::new();
         for server in self.running() {

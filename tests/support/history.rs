@@ -1,13 +1,15 @@
-//! Records client operations on registers that hold an optional port, and checks the history for
-//! linearizability with the algorithm of Wing, Gong and Lowe.
+//! Records client operations on registers, and checks the history for linearizability with the
+//! algorithm of Wing, Gong and Lowe. A register is a single value that is read and written, here an
+//! optional port number.
 //!
 //! This module owns the history, the client loop and the checker. The caller executes each
 //! operation, since some tests run servers as processes and others in-process.
 //!
-//! Each key is a separate register and is checked alone, since linearizability is local. The search
-//! is exponential in the number of overlapping operations, and an operation with an unknown outcome
-//! overlaps all later ones. So each key takes a bounded number of both, and clients then move on to
-//! the next key.
+//! Each key is a separate register. Keys are checked independently, because a history is
+//! linearizable if the history of each register is. The search is exponential in the number of
+//! overlapping operations, and an operation with an unknown outcome overlaps all later operations.
+//! Each key therefore has a limit on its operations and on its writes with an unknown outcome. When
+//! a limit is reached, clients move on to the next key.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,8 +22,8 @@ use todc_utils::{Action, Specification, WGLChecker};
 
 /// Maximum number of operations per key.
 const MAX_OPERATIONS: usize = 120;
-/// Maximum number of writes with an unknown outcome per key. Writes already in flight may exceed
-/// it.
+/// Maximum number of writes with an unknown outcome per key. Writes that are already in flight when
+/// the limit is reached may take the count above it.
 const MAX_UNKNOWN: usize = 6;
 /// Timeout of the search for one key's linearization, which usually takes milliseconds.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +71,10 @@ pub(crate) enum OperationOutcome {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
+    /// An operation was invoked by the client with this number. The event's position in the history
+    /// is the operation's number.
     Called(Operation, usize),
+    /// The operation with this number ended.
     Completed(usize, OperationOutcome),
 }
 
@@ -83,6 +88,7 @@ pub(crate) struct OperationCounts {
     pub(crate) keys: usize,
     pub(crate) writes: usize,
     pub(crate) reads: usize,
+    /// Successful reads that relied on the leader's lease.
     pub(crate) leased: usize,
     pub(crate) rejected: usize,
     /// Writes with an unknown outcome.
@@ -151,15 +157,16 @@ impl History {
         }
     }
 
-    /// Checks that some sequential order of the operations explains every response.
+    /// Checks that some sequential order of the operations explains every response. Lease-based
+    /// reads are included only if `include_leased` is true.
     ///
     /// # Errors
     /// Returns the shortest non-linearizable prefix of the history, without the operations that are
     /// irrelevant to the violation.
-    pub(crate) fn check(&self, leased: bool) -> Result<(), Violation> {
+    pub(crate) fn check(&self, include_leased: bool) -> Result<(), Violation> {
         let events: Vec<_> = self.events().clone();
         let keep: BTreeSet<_> = (0..events.len())
-            .filter(|number| leased || !is_leased(&events, *number))
+            .filter(|number| include_leased || !is_leased(&events, *number))
             .collect();
         if is_linearizable(&events, &keep) {
             return Ok(());
@@ -240,8 +247,8 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             _ if !keep.contains(&number) => None,
             (OperationOutcome::Saw(value), _) => Some(Step::Read(value)),
             (OperationOutcome::Done, Some(to)) => Some(Step::Write(to)),
-            // A write that no read observed can be omitted: in no valid order does a read directly
-            // follow it.
+            // A write with an unknown outcome can be omitted if no read observed its value, because
+            // then no read directly follows it in any valid order.
             (OperationOutcome::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Write(to)),
             _ => None,
         }
@@ -264,14 +271,16 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             }
         }
     }
-    // Complete the pending operations last, where it no longer matters whether they were applied.
+    // Operations with an unknown outcome complete at the very end. The checker can then order them
+    // after all reads, which is the same as never applying them.
     actions.append(&mut pending);
     actions.is_empty()
         || WGLChecker::<Register>::is_linearizable(todc_utils::History::from_actions(actions))
 }
 
-/// Shrinks a violation by removing reads and unobserved writes. A linearizable history stays
-/// linearizable without them.
+/// Shrinks a violation by removing reads and unobserved writes for as long as the violation
+/// remains. Removing such operations cannot create a new violation. Returns the numbers of the
+/// operations that are left.
 fn shrink(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
     for number in 0..events.len() {
         let Some(operation) = operation(events, number) else {
@@ -380,7 +389,7 @@ pub(crate) fn count(keys: &[Keys]) -> OperationCounts {
     counts
 }
 
-/// Checks every key, both with and without the leased reads.
+/// Checks every key, both with and without the lease-based reads. Returns the operation counts.
 ///
 /// # Panics
 /// Panics if a history is not linearizable or the search times out. The message says which kind of

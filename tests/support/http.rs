@@ -62,7 +62,7 @@ impl Connection {
         }
     }
 
-    /// Sends raw bytes, and returns whether the peer still accepts them.
+    /// Sends raw bytes, and returns whether the write succeeded.
     pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
         self.stream.write_all(bytes).await.is_ok()
     }
@@ -175,6 +175,7 @@ impl Connection {
         self.buffer.drain(..length).collect()
     }
 
+    /// Reads more bytes into the buffer. Returns false if the connection has closed or failed.
     async fn fill_buffer(&mut self) -> bool {
         self.stream
             .read_buf(&mut self.buffer)

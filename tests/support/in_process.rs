@@ -116,7 +116,8 @@ impl InProcessApi {
         .await
     }
 
-    /// Starts with the defaults as a member of these pools. It is a server if it has a WAN pool.
+    /// Starts with the defaults, as a member of the gossip pools in `membership`. The node is a
+    /// server if `membership` includes a WAN pool.
     pub(crate) async fn with_membership(membership: Membership) -> Self {
         let event_receiver = membership.lan.subscribe_events();
         Self::start_inner(
@@ -129,7 +130,7 @@ impl InProcessApi {
         .await
     }
 
-    /// Starts with the defaults, behind `authorizer`.
+    /// Starts with the defaults, and authorizes requests with `authorizer`.
     pub(crate) async fn with_authorizer(authorizer: Arc<dyn Authorizer>) -> Self {
         Self::start_inner(config(), false, None, broadcast::channel(1).1, authorizer).await
     }
@@ -199,7 +200,8 @@ impl Drop for InProcessApi {
     }
 }
 
-/// Starts local services that sync to a separate catalog, so that the API's catalog stays empty.
+/// Starts the agent's local service registry. It syncs to a separate catalog, so that the API's
+/// catalog stays empty.
 async fn start_detached_local(
     api_config: &api::Config,
     metrics: &Metrics,

@@ -7,8 +7,8 @@
 //! 1. no acknowledged registration is lost (it also prints how many were not immediately visible
 //!    on the server that acknowledged them);
 //! 2. once a server has answered a DNS query after starting, it answers all later ones;
-//! 3. the index of stale reads never decreases while a server runs, and the index of default reads
-//!    never decreases at all, whichever servers are queried in turn;
+//! 3. the index of stale reads at one server never decreases while that server runs, and the index
+//!    of default-mode reads never decreases even across servers and restarts;
 //! 4. all servers end up with the same catalog.
 
 use std::collections::BTreeSet;
@@ -31,7 +31,8 @@ use super::cluster::{TestCluster, wait_until};
 const STEADY: &str = "steady";
 /// The address of every service that the load registers.
 const SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 9, 9, 9);
-/// Interval between two requests of one task. It must let several clusters run on two cores.
+/// Interval between two requests of one task. It is long enough for several test clusters to share
+/// two cores.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of a DNS query, including retries. DNS never blocks on other servers.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +51,7 @@ pub(crate) struct Load {
 
 struct Shared {
     targets: Vec<Target>,
-    /// Names of services.
+    /// Names of the services whose registration was acknowledged.
     acknowledged: Mutex<BTreeSet<String>>,
     /// Descriptions of violated invariants.
     violations: Mutex<Vec<String>>,
@@ -71,7 +72,8 @@ struct Target {
 }
 
 impl Load {
-    /// Starts the load on the cluster's current servers, once all of them resolve a first service.
+    /// Registers the [`STEADY`] service, waits until all servers resolve it, and starts the load on
+    /// the cluster's current servers.
     pub(crate) async fn start(cluster: &TestCluster) -> Self {
         wait_until(async || {
             cluster.servers[0]
@@ -189,7 +191,8 @@ impl Shared {
 }
 
 impl Target {
-    /// Returns the server's generation if it is expected to respond.
+    /// Returns the server's generation, which changes on every start and stop, or `None` if the
+    /// server is not expected to respond.
     fn generation(&self) -> Option<u64> {
         Some(self.generation.load(Ordering::SeqCst)).filter(|generation| generation % 2 == 1)
     }
@@ -211,8 +214,9 @@ impl Target {
         .await
     }
 
-    /// Resolves `service` and describes a bad response, unless the server has since stopped or
-    /// restarted.
+    /// Resolves `service`. Returns a description of the problem if the response is wrong or
+    /// missing. Returns `None` if the response is correct, or if the server has stopped or
+    /// restarted since `generation`.
     async fn check_dns(&self, service: &str, generation: u64) -> Option<String> {
         let answer = self.query(service).await;
         let description = match answer {
@@ -245,8 +249,8 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
             shared.rejected.fetch_add(1, Ordering::SeqCst);
             continue;
         }
-        // The acknowledging server shows the write immediately, unless the leader is slow to
-        // announce the commit.
+        // The write is normally visible at once on the server that acknowledged it. It is not if
+        // the leader is slow to announce the commit, so this is only counted.
         if target.check_dns(&name, generation).await.is_some() {
             shared.not_yet_visible.fetch_add(1, Ordering::SeqCst);
         }
@@ -258,7 +262,7 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
 /// Resolves the steady service at one server in a loop.
 async fn resolve(shared: Arc<Shared>, server_index: usize) {
     let target = &shared.targets[server_index];
-    let mut answered = None;
+    let mut answered_generation = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(generation) = target.generation() else {
@@ -267,12 +271,14 @@ async fn resolve(shared: Arc<Shared>, server_index: usize) {
         let problem = target.check_dns(STEADY, generation).await;
         match problem {
             None if target.generation() == Some(generation) => {
-                answered = Some(generation);
+                answered_generation = Some(generation);
                 shared.answers.fetch_add(1, Ordering::SeqCst);
             }
             // A server that is still starting may have no data, so only failures after its first
             // answer count.
-            Some(problem) if answered == Some(generation) => shared.record_violation(problem),
+            Some(problem) if answered_generation == Some(generation) => {
+                shared.record_violation(problem)
+            }
             _ => {}
         }
     }
@@ -286,17 +292,17 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
     } else {
         "/v1/catalog/services"
     };
-    let (mut seen, mut seen_in) = (0, 0);
+    let (mut last_index, mut last_generation) = (0, 0);
     loop {
         tokio::time::sleep(2 * INTERVAL).await;
         let Some(generation) = target.generation() else {
             continue;
         };
-        if stale && seen_in != generation {
-            (seen, seen_in) = (0, generation);
+        if stale && last_generation != generation {
+            (last_index, last_generation) = (0, generation);
         }
         let min_index = if stale {
-            seen
+            last_index
         } else {
             shared.highest_index.load(Ordering::SeqCst)
         };
@@ -311,7 +317,7 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
             ));
         }
         if stale {
-            seen = index;
+            last_index = index;
         } else {
             shared.highest_index.fetch_max(index, Ordering::SeqCst);
         }
@@ -319,7 +325,9 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
 }
 
 async fn index(http: &HttpClient, path: &str) -> Result<u64, RequestError> {
-    let (headers, _) = http.read::<Value>(Method::GET, path, String::new()).await?;
+    let (headers, _) = http
+        .send_and_decode::<Value>(Method::GET, path, String::new())
+        .await?;
     let index = headers.get("X-Consul-Index").expect("reads have an index");
     Ok(index.to_str().unwrap().parse().unwrap())
 }

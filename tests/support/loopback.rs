@@ -25,10 +25,12 @@ fn next_subnet() -> [u8; 2] {
     free.pop().unwrap()
 }
 
-/// Reserves a /16 against other test processes, and returns its second byte.
+/// Reserves a /16 in 127.0.0.0/8 so that other test processes do not use it, and returns the second
+/// byte of its addresses. The lock is an abstract Unix socket.
 fn reserve_block() -> u8 {
     loop {
-        // At random, since agents of a run that was killed may still hold its addresses.
+        // Choose at random, because agents left over from a killed test run may still be bound to
+        // that run's addresses.
         let second = rand::random_range(16..216);
         let name = SocketAddr::from_abstract_name(format!("herald-test-127.{second}")).unwrap();
         match UnixListener::bind_addr(&name) {

@@ -1,6 +1,6 @@
-//! A private network in which a test can partition machines: network namespaces joined by two
-//! bridges. Servers talk to each other over one bridge, where packets can be dropped. The test
-//! queries them over the other, which is never cut.
+//! A private network in which a test can partition machines. Each machine is a network namespace
+//! attached to two bridges. Servers talk to each other over the bridge `servers`, where packets can
+//! be dropped. The test queries them over the bridge `queries`, which is never partitioned.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -50,7 +50,7 @@ impl Network {
     fn create_namespaces(&mut self, machines: u8) -> Result<(), String> {
         let hub = self.name.clone();
         run(&["ip", "netns", "add", &hub])?;
-        for bridge in ["servers", "asked"] {
+        for bridge in ["servers", "queries"] {
             let link = ["ip", "-n", &hub, "link"];
             run(&[&link[..], &["add", bridge, "type", "bridge"]].concat())?;
             run(&[&link[..], &["set", bridge, "up"]].concat())?;
@@ -64,14 +64,17 @@ impl Network {
             "add",
             hub_address,
             "dev",
-            "asked",
+            "queries",
         ])?;
         for number in 1..=machines {
             let machine = self.namespace(number);
             run(&["ip", "netns", "add", &machine])?;
             self.machines = number;
             run(&["ip", "-n", &machine, "link", "set", "lo", "up"])?;
-            for (bridge, ip) in [("servers", Self::ip(number)), ("asked", client_ip(number))] {
+            for (bridge, ip) in [
+                ("servers", Self::ip(number)),
+                ("queries", client_ip(number)),
+            ] {
                 let port = format!("{bridge}{number}");
                 let link = ["ip", "-n", &hub, "link"];
                 let pair = ["type", "veth", "peer", "name", bridge, "netns", &machine];
@@ -195,6 +198,8 @@ impl Network {
         reset_firewall(&self.machine(index)).unwrap();
     }
 
+    /// Returns the namespace of the server with this index. Indexes start at 0, and machine numbers
+    /// at 1.
     fn machine(&self, index: usize) -> String {
         self.namespace(u8::try_from(index + 1).expect("fewer than 256 machines"))
     }

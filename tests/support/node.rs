@@ -1,5 +1,5 @@
-//! A single in-process node with the store, Raft, local services and the HTTP API, but no DNS
-//! sockets.
+//! A single in-process node with the store, Raft, the agent's local service registry and the HTTP
+//! API, but no DNS sockets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

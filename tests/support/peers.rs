@@ -17,7 +17,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A connection that a peer has accepted.
+/// A connection that a [`Peer`] has accepted.
 pub(crate) type Accepted = Box<dyn Stream>;
 
 /// A running check target. It stops when dropped.
@@ -68,7 +68,7 @@ impl Peer {
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (tasks, acceptor) = (Tasks::new(), identity.map(|own| own.acceptor.clone()));
+        let (tasks, acceptor) = (Tasks::new(), identity.map(|it| it.acceptor.clone()));
         let spawner = tasks.clone();
         tasks.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -83,8 +83,8 @@ impl Peer {
         Self { address, tasks }
     }
 
-    /// Starts an HTTP/1 server that sends the response that the closure builds from the request,
-    /// then closes.
+    /// Starts an HTTP/1 server. For each connection, it passes the text of the request to
+    /// `respond`, sends the returned text as the response, and closes the connection.
     pub(crate) async fn http<F>(identity: Option<&Identity>, respond: F) -> Self
     where
         F: Fn(&str) -> String + Clone + Send + Sync + 'static,
@@ -103,6 +103,8 @@ impl Peer {
     }
 }
 
+/// Performs the TLS handshake if there is an `acceptor`, and otherwise returns the plain stream.
+/// Returns `None` if the handshake fails.
 async fn accept_tls(stream: TcpStream, acceptor: Option<TlsAcceptor>) -> Option<Accepted> {
     match acceptor {
         None => Some(Box::new(stream)),

@@ -1,4 +1,4 @@
-//! Proxies in front of a running agent: TLS, a Unix socket, or another address.
+//! Proxies that make a running agent reachable over TLS, over a Unix socket, or at another address.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -42,16 +42,16 @@ impl Proxy {
         proxy
     }
 
-    /// Terminates TLS with a certificate for `name`. If `clients` is given, clients must present a
-    /// certificate signed by it.
+    /// Terminates TLS with a certificate for `name` signed by `authority`. If `client_ca` is given,
+    /// clients must present a certificate signed by that CA.
     pub(crate) async fn tls(
         agent: SocketAddr,
         authority: &TestCa,
         name: &str,
-        clients: Option<&TestCa>,
+        client_ca: Option<&TestCa>,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let acceptor = TlsAcceptor::from(Arc::new(authority.server_config(name, clients)));
+        let acceptor = TlsAcceptor::from(Arc::new(authority.server_config(name, client_ca)));
         let proxy = Self::new(listener.local_addr().unwrap());
         let tasks = proxy.tasks.clone();
         proxy.tasks.spawn(async move {
@@ -119,7 +119,7 @@ impl TestCa {
         self.directory.0.join(name)
     }
 
-    /// Signs a certificate for `name` into `NAME.pem`, its key in `NAME.key`.
+    /// Issues a certificate for `name`, and writes it to `{name}.pem` and its key to `{name}.key`.
     pub(crate) fn sign(&self, name: &str) {
         let (certificate, key) = self.issue(name);
         self.directory
@@ -142,16 +142,16 @@ impl TestCa {
         store
     }
 
-    fn server_config(&self, name: &str, clients: Option<&Self>) -> ServerConfig {
+    fn server_config(&self, name: &str, client_ca: Option<&Self>) -> ServerConfig {
         let (certificate, key) = self.issue(name);
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .unwrap();
-        let builder = match clients {
-            Some(clients) => {
-                let roots = Arc::new(clients.roots());
+        let builder = match client_ca {
+            Some(client_ca) => {
+                let roots = Arc::new(client_ca.roots());
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
                 builder.with_client_cert_verifier(verifier.build().unwrap())
             }

@@ -16,7 +16,8 @@ use herald_base::task::Tasks;
 /// The TTL of all scripted records, in seconds.
 pub(crate) const DAY: u32 = 86_400;
 
-/// Serves UDP until the test ends. A query is dropped if `respond` returns `None`.
+/// Starts a recursor that answers UDP queries with `respond` until the test ends, and returns its
+/// address. A query is dropped if `respond` returns `None`.
 pub(crate) async fn scripted(
     respond: impl FnMut(&Message) -> Option<Message> + Send + 'static,
 ) -> SocketAddr {

@@ -11,7 +11,8 @@ use herald_base::task::Tasks;
 /// Capacity of the queue of received requests.
 const MAX_REQUESTS: usize = 64;
 
-/// Serves connections one at a time: sends the next scripted response, then closes.
+/// A server that handles one connection at a time. On each, it sends the next scripted response and
+/// then closes the connection.
 pub(crate) struct ScriptedServer {
     /// The listen address.
     pub(crate) address: SocketAddr,

@@ -1,4 +1,4 @@
-//! The CPU per DNS query at a client agent, beside a server of the same cluster.
+//! Compares the CPU per DNS query at a client agent with that at a server of the same cluster.
 
 use std::time::Duration;
 

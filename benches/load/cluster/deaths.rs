@@ -1,5 +1,6 @@
-//! How long a dead client agent's instance stays in DNS and in `health/service?passing`, on three
-//! servers and on another client agent. All clusters lose an agent at the same moment.
+//! Measures how long a dead client agent's instance stays in DNS and in `health/service?passing`,
+//! as seen by three servers and by another client agent. The clusters being compared are measured
+//! concurrently.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -29,7 +30,7 @@ pub(crate) struct Options {
     /// Measure only this case
     #[arg(long)]
     case: Option<Case>,
-    /// Deaths of each kind
+    /// Number of agents to fail for each kind of fault
     #[arg(long, default_value_t = size(10, 1))]
     deaths: usize,
 }
@@ -45,31 +46,33 @@ impl Options {
 enum Case {
     /// How long a dead agent's instance stays in the answers of a cluster
     Answers,
-    /// How soon gossip declares one of three agents failed, beside serf
+    /// How soon gossip declares one of three agents failed, compared with serf
     Detection,
 }
 
+/// A way in which the victim, a client agent, fails.
 #[derive(Clone, Copy)]
 pub(super) enum Fault {
-    /// SIGKILL: its connections close, and its host refuses new ones.
+    /// The agent gets SIGKILL. Its connections close, and its host refuses new ones.
     Killed,
-    /// Its connections close, and new ones get no response.
+    /// The agent's container disappears. Its connections close, and new ones get no response.
     ContainerGone,
-    /// All its packets are dropped.
+    /// The agent's machine disappears. All packets to and from it are dropped.
     Vanished,
-    /// SIGSTOP.
+    /// The agent gets SIGSTOP.
     Frozen,
 }
 
 /// Which of the victim's two instances is watched.
 #[derive(Clone, Copy)]
 pub(super) enum Instance {
-    /// The instance whose service has a second one on a healthy agent.
+    /// The instance whose service also has an instance on a healthy agent.
     OneOfTwo,
     /// The only instance of its service.
     Only,
 }
 
+/// Each fault, with its row title and its target in the result table.
 const FAULTS: [(Fault, &str, &str); 4] = [
     (
         Fault::Killed,
@@ -87,13 +90,15 @@ const FAULTS: [(Fault, &str, &str); 4] = [
 
 /// The measured effects of restarting an agent.
 struct Restart {
+    /// The time from when the agent's HTTP port opened until its instance was in answers again.
     back_after: Duration,
     lookups: usize,
     failed_lookups: usize,
 }
 
-/// Replaces this process by one in a new network namespace, so that the faults' packet filter rules
-/// cannot affect the machine. With `in_namespace`, this is already the new process.
+/// Re-executes this program in a new network namespace, so that the packet filter rules of the
+/// faults cannot affect the host. `in_namespace` is true in the re-executed process, which only
+/// brings up the loopback interface.
 pub(crate) fn enter_network_namespace(in_namespace: bool) -> Result<()> {
     require("nft", "nftables")?;
     if in_namespace {
@@ -117,7 +122,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     match options.case {
         Some(Case::Answers) => answers.await,
         Some(Case::Detection) => detection.await,
-        // Both wait nearly all the time.
+        // Both measurements spend nearly all their time waiting, so they can run concurrently.
         None => tokio::try_join!(answers, detection).map(drop),
     }
 }
@@ -166,9 +171,11 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
     Ok(())
 }
 
-/// Starts three servers, the victims and an observer. Each victim has an instance of the service of
-/// its own name, and the only instance of `only-NAME`. The observer, which is the last client, has
-/// a second instance of each of the former.
+/// Starts three servers, `victims` client agents that will be made to fail, and one more client
+/// agent as an observer.
+///
+/// A victim named `NAME` has an instance of the service `NAME` and the only instance of the service
+/// `only-NAME`. The observer is the last client, and has a second instance of each service `NAME`.
 pub(super) async fn start(
     bench: &Bench,
     name: &'static str,
@@ -195,7 +202,8 @@ fn restart_delay() -> Duration {
     Duration::from_secs(size(3, 1))
 }
 
-/// Kills an agent and restarts it as a supervisor would, while its only instance is looked up.
+/// Kills an agent and restarts it as a supervisor would. Meanwhile, counts the failed lookups of
+/// the service whose only instance is on that agent.
 async fn restart(cluster: &mut Cluster, victim: usize) -> Result<Restart> {
     let service = format!("only-{}", client_name(victim));
     cluster.clients[victim].daemon.process.kill()?;
@@ -223,8 +231,8 @@ async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> (usi
     (lookups, failures)
 }
 
-/// Hits an agent with a fault and then restores it. Returns how long its instance was still
-/// answered.
+/// Injects `fault` into the client agent with the index `victim`, and then restores the agent.
+/// Returns how long `instance` remained in answers after the fault.
 pub(super) async fn inject(
     cluster: &mut Cluster,
     victim: usize,
@@ -243,7 +251,7 @@ pub(super) async fn inject(
         Fault::Killed | Fault::Frozen => String::new(),
     };
     let table = format!("table ip fault{}", ip.to_bits());
-    // Faults must not keep step with the probes.
+    // Wait a random time, so that faults are not synchronized with the probes.
     sleep(Duration::from_secs_f64(size(rand::random(), 0.0))).await;
     nft(format!(
         "{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
@@ -252,7 +260,8 @@ pub(super) async fn inject(
     let start = monotonic();
     match fault {
         Fault::Killed | Fault::ContainerGone => agent.daemon.process.kill()?,
-        // The rules miss connections from another source address, which a dead machine never opens.
+        // The drop rules do not match connections that the agent opens from another source address.
+        // A dead machine would open none, so a vanished agent is also stopped.
         Fault::Vanished | Fault::Frozen => agent.daemon.process.signal(Signal::SIGSTOP)?,
     }
     wait_for_instances(cluster, &service, remaining).await?;
@@ -264,12 +273,14 @@ pub(super) async fn inject(
     Ok(answered_for)
 }
 
-/// Runs on another thread, since the other clusters are being timed on this one.
+/// Runs an `nft` command on a blocking thread, because the other clusters are being timed on the
+/// current thread.
 async fn nft(command: String) -> Result<()> {
     tokio::task::spawn_blocking(move || output(&["nft", &command]).map(drop)).await?
 }
 
-/// Returns the time from a restarted agent's open HTTP port until its instance is answered again.
+/// Waits for a restarted agent. Returns the time from when its HTTP port opens until its instance
+/// is in answers again.
 async fn wait_until_back(cluster: &Cluster, victim: usize) -> Result<Duration> {
     let agent = &cluster.clients[victim];
     let connected = retry(TIMEOUT, POLL_INTERVAL, async || agent.connect().await).await;
@@ -280,7 +291,7 @@ async fn wait_until_back(cluster: &Cluster, victim: usize) -> Result<Duration> {
 }
 
 async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
-    // Polling so often would be most of a smoke run's CPU.
+    // A smoke run polls less often, because polling would otherwise use most of its CPU time.
     let interval = size(1, 10) * POLL_INTERVAL;
     for agent in observers(cluster) {
         let has_them = async || expect_instances(agent, service, count).await;

@@ -16,7 +16,7 @@ use crate::rounds::side_by_side;
 use crate::table::Table;
 use crate::time::retry;
 
-/// The agents `a1`, `a2` and `a3`, of which the last is killed.
+/// A gossip pool of the agents `a1`, `a2` and `a3`. The measurement kills `a3`.
 struct Pool {
     name: &'static str,
     agents: Vec<Daemon>,
@@ -95,9 +95,11 @@ impl Pool {
         })
     }
 
-    /// Kills `a3` and restarts it. Returns the times until the first and the second survivor knew.
+    /// Kills `a3` and restarts it. Returns how long each of the two survivors took to log the
+    /// failure, shortest first.
     async fn kill_last(&mut self) -> Result<Vec<Duration>> {
-        // Lets the last join spread. The random part keeps the kills out of step with the probes.
+        // Wait until gossip has spread the previous join. The random part keeps the kills from
+        // being synchronized with the probes.
         tokio::time::sleep(Duration::from_secs_f64(2.0 + rand::random::<f64>())).await;
         let failures = self.count(self.failed);
         self.agents[2].process.kill()?;
@@ -113,8 +115,8 @@ impl Pool {
         [0, 1].map(|index| self.agents[index].process.log().matches(message).count())
     }
 
-    /// Waits until each survivor has logged `message` more often than `before`. Returns the sorted
-    /// times that this took.
+    /// Waits until each survivor has logged `message` more often than its count in `before`.
+    /// Returns how long each survivor took, shortest first.
     async fn wait_for(&self, message: &str, before: [usize; 2]) -> Result<Vec<Duration>> {
         let start = monotonic();
         let waits = self.agents.iter().zip(before).map(|(agent, before)| {

@@ -1,4 +1,5 @@
-//! The bytes on port 8300 for reads at a client agent that select ten instances of a large service.
+//! Measures the bytes transferred on the RPC port (8300) when a read at a client agent selects ten
+//! instances of a large service.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -11,6 +12,7 @@ use crate::bench::{Bench, Program, size};
 use crate::rounds::interleave;
 use crate::table::Table;
 
+/// Number of instances that each read selects.
 const SELECTED: usize = 10;
 
 #[derive(clap::Args)]

@@ -1,7 +1,8 @@
 //! What idle client agents cost: traffic on port 8300, server CPU, and memory.
 //!
-//! Each program has a cluster with many agents, and a control with one. The difference in the CPU
-//! of their servers is the cost of the agents. All clusters run at the same time.
+//! Each program runs one cluster with many client agents, and a control cluster with a single
+//! client agent. The difference in server CPU between the two is the cost of the additional agents.
+//! All clusters run at the same time.
 
 use std::time::Duration;
 
@@ -35,10 +36,11 @@ const METRICS: [(&str, &str); 7] = [
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Rounds. The agents first settle for as long as all rounds take
+    /// Rounds. Before the first round, the agents are left to settle for the total duration of all
+    /// rounds
     #[arg(long, default_value_t = size(10, 1))]
     rounds: u32,
-    /// Seconds of each round; agents have timers of minutes
+    /// Seconds per round; some periodic tasks of an agent run only every few minutes
     #[arg(long = "seconds", value_parser = seconds, default_value = size("18", "1"))]
     time: Duration,
     /// Client agents, each with one service
@@ -49,7 +51,7 @@ pub(crate) struct Options {
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let programs = bench.programs()?;
     let mut pairs = Vec::new();
-    // One program after the other, since many joining agents take all cores.
+    // Start one program at a time, because many agents joining at once use all cores.
     for program in &programs {
         let starts = [options.agents.into(), 1].map(|agents| start(bench, program, agents));
         pairs.push(try_join_all(starts).await?);
@@ -82,6 +84,7 @@ pub(super) async fn start(bench: &Bench, program: &Program, agents: usize) -> Re
     Ok(cluster)
 }
 
+/// Observes both clusters for `time`, and returns the values of [`METRICS`] in order.
 async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<[f64; 7]> {
     let cpu_times = || anyhow::Ok([total_cpu(&cluster.servers)?, total_cpu(&control.servers)?]);
     let mut traffic = Traffic::default();
@@ -109,6 +112,7 @@ async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<
     ])
 }
 
+/// Returns the largest resident memory of any of `agents`, in MB.
 pub(super) fn max_megabytes(agents: &[Agent]) -> Result<f64> {
     let mut bytes = 0;
     for agent in agents {

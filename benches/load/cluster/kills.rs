@@ -1,5 +1,6 @@
-//! Kills the leader repeatedly: how long no write is acknowledged, and whether DNS on the other two
-//! servers fails meanwhile. Every acknowledged write must be on every server in the end.
+//! Kills the leader repeatedly, and measures how long no write is acknowledged and whether DNS
+//! lookups on the other two servers fail meanwhile. At the end, every acknowledged write must be on
+//! every server.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -84,7 +85,7 @@ pub(super) async fn start(bench: &Bench, programs: &[&Program]) -> Result<Vec<Cl
     Ok(clusters)
 }
 
-/// Kills the leader, waits for its successor, and restarts it.
+/// Kills the leader, waits until a write is acknowledged again, and restarts the killed server.
 pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<Sample> {
     // The server that was restarted last must have caught up.
     cluster.wait_for_service(SERVICE).await?;
@@ -125,9 +126,11 @@ pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<S
     })
 }
 
-/// Starts writes at a steady rate until one is acknowledged, since a server may hold a request far
-/// longer than the election takes. Returns that time, and all services acknowledged within
-/// [`MARGIN`].
+/// Starts new writes at a steady rate until one is acknowledged. Waiting for a single write would
+/// overstate the outage, because a server may hold a request far longer than the election takes.
+///
+/// Returns the time until the first acknowledgement, and the names of all services acknowledged up
+/// to [`MARGIN`] after it.
 async fn write_until_acknowledged(
     servers: [SocketAddr; 2],
     round: usize,

@@ -1,5 +1,5 @@
-//! Measurements of whole clusters. Servers store their data on a real disk, and share all cores
-//! with each other and with the load, so CPU bounds the rates.
+//! Measurements of whole clusters. Servers store their data on a real disk. They share all cores
+//! with each other and with the load generator, so throughput is limited by CPU.
 
 pub(crate) mod clients;
 pub(crate) mod deaths;
@@ -31,7 +31,7 @@ use crate::time::{CONVERGENCE, eventually, retry};
 
 /// The agents of one datacenter.
 struct Cluster {
-    /// Its column in tables.
+    /// The heading of this cluster's column in result tables.
     name: &'static str,
     servers: Vec<Agent>,
     clients: Vec<Agent>,
@@ -67,7 +67,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts three servers of each program. All start at once, since an election takes seconds.
+    /// Starts a cluster of three servers for each program. The clusters start concurrently, because
+    /// an election takes seconds.
     async fn start_each(bench: &Bench, programs: &[&Program]) -> Result<Vec<Self>> {
         try_join_all(
             programs
@@ -100,8 +101,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts `count` client agents, each with a service of its own name. Waits until every server
-    /// has these in DNS and every agent sees all others alive; the caller sets the timeout.
+    /// Starts `count` client agents, each with one service named after the agent. Waits until every
+    /// server has these services in DNS and every agent sees all other agents as alive. The caller
+    /// should apply an overall timeout.
     async fn join_clients(&mut self, bench: &Bench, program: &Program, count: usize) -> Result<()> {
         for number in 0..count {
             self.add_client(bench, program, &[client_name(number)])?;
@@ -126,7 +128,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all servers agree on the leader and count each other as voters.
+    /// Waits until all servers agree on the leader and count each other as voters. Returns the
+    /// leader's index in `servers`.
     async fn leader_index(&self) -> Result<usize> {
         let agreed = eventually(async || {
             let mut leaders = Vec::new();
@@ -158,7 +161,7 @@ impl Cluster {
         Ok(&self.servers[self.leader_index().await?])
     }
 
-    /// Waits until every server has the only instance of `service` in DNS.
+    /// Waits until every server resolves `service` to exactly one address.
     async fn wait_for_service(&self, service: &str) -> Result<()> {
         for server in &self.servers {
             let known = server
@@ -195,7 +198,7 @@ impl Cluster {
     /// Deregisters the nodes of [`crate::agent::registration`], and waits until no server has a
     /// service whose name starts with `prefix`.
     async fn clear(&self, prefix: &str) -> Result<()> {
-        // The load before may have cost the cluster its leader.
+        // The preceding load may have caused the cluster to lose its leader, so retry.
         let deregister = async || {
             let mut connection = self.leader().await?.connect().await?;
             for node in 0..node_count() {
@@ -216,7 +219,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Signal all clients first: on a busy machine each is slow to exit while the others run.
+        // Kill all clients before waiting for any of them. On a busy machine, a process is slow to
+        // exit while the others are still running.
         for client in self
             .clients
             .iter()
@@ -254,8 +258,8 @@ async fn wait_until_gone(agent: &Agent, path: &str, prefix: &str) -> Result<()> 
     .await
 }
 
-/// Polls slowly, since each attempt reads a whole catalog. The timeout allows for the minute
-/// between two of an agent's full syncs.
+/// Retries `attempt` until it succeeds. Polls slowly, because each attempt reads the whole catalog.
+/// The timeout is long enough for an agent's next full sync, which happens once a minute.
 async fn wait_for_catalog(attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
     retry(
         Duration::from_secs(150),

@@ -35,7 +35,7 @@ pub(crate) struct Options {
     /// Seconds of each load
     #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.2"))]
     time: Duration,
-    /// End a load at one agent after this many services; an agent takes 20,000 at most
+    /// Maximum registrations per round in the agent case; an agent accepts at most 20,000 services
     #[arg(long, default_value_t = 20_000)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=20_000))]
     count: u16,
@@ -54,7 +54,7 @@ pub(super) struct Sample {
     /// Server CPU including deferred work.
     total_cpu: Duration,
     pub(super) acknowledged: usize,
-    /// Acknowledged services that the catalog lacked when the last one was acknowledged.
+    /// Number of acknowledged services that were not yet in the catalog when the load ended.
     pending: usize,
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let clusters = Cluster::start_each(bench, &programs).await?;
         compare(options, Case::Cluster, clusters).await?;
     }
-    // This case comes last, since the load stays pinned.
+    // This case runs last, because the load generator stays pinned to one core afterwards.
     if options.case != Some(Case::Cluster) {
         bench.pin_load()?;
         let mut clusters = Vec::new();
@@ -117,7 +117,7 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
                 |it| (it.pending, it.acknowledged),
             ),
         };
-        // A lost registration has failed the round already.
+        // This count is always 0, because a lost registration would already have failed the round.
         table
             .fraction("… acknowledged and lost", &results, |it| {
                 (0, it.acknowledged)
@@ -149,7 +149,8 @@ pub(super) async fn measure_cluster(
     })
 }
 
-/// Writes to the catalog while `proceed` holds, and returns the services that were acknowledged.
+/// Registers new services in the catalog while `proceed` returns true. Returns the throughput and
+/// the names of the services that were acknowledged.
 pub(super) async fn register(
     cluster: &Cluster,
     connections: Vec<Connection>,
@@ -165,7 +166,8 @@ pub(super) async fn register(
             acknowledged.borrow_mut().insert(service);
             return Ok(());
         };
-        // An overloaded cluster may lose its leader. That is a result, not an error of the run.
+        // An overloaded cluster may lose its leader. Count the write as unacknowledged instead of
+        // failing the run.
         if !has_failed.replace(true) {
             eprintln!("{}: not acknowledged: {error:#}", cluster.name);
         }
@@ -196,7 +198,8 @@ async fn measure_agent(
     let has_time = during(options.time);
     let proceed = |number| number < options.count.into() && has_time(number);
     let load = Throughput::measure(agents, drive(connections, proceed, register)).await?;
-    // This one read costs little beside all the registrations.
+    // This read is included in the measured CPU time, but is negligible compared with the
+    // registrations.
     let in_catalog = keys(agent, CATALOG_SERVICES).await?;
     let total_cpu = wait_until_idle(agents).await?.saturating_sub(cpu);
 

@@ -1,5 +1,5 @@
-//! Kills and restarts a server with a large catalog: the time until DNS is correct again, and the
-//! memory that this takes.
+//! Kills and restarts a server with a large catalog. Measures the time until DNS answers are
+//! correct again, and the memory used during the restart.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Services, with 100 instances each, and nodes
+    /// Number of services, each with 100 instances; also the number of nodes
     #[arg(long, default_value_t = size(10_000, 4))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     services: u16,
@@ -113,7 +113,8 @@ async fn fill(server: &Agent, services: usize) -> Result<()> {
         .await
 }
 
-/// Checks that evenly spread services, and the last one, have all their instances passing.
+/// Checks that all instances are present and passing, for an evenly spaced sample of the services
+/// and for the last service.
 async fn verify(server: &Agent, services: usize) -> Result<()> {
     let spread = (0..services).step_by(services.div_ceil(VERIFIED_SERVICES));
     for number in spread.chain([services - 1]) {

@@ -1,5 +1,5 @@
-//! The time until client agents that start at once are in DNS on all servers, and all know each
-//! other.
+//! Starts many client agents at once. Measures the time until every server has their services in
+//! DNS and every agent knows all other agents.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    // A round is abandoned after this time, and counts with it.
+    // A round that reaches this limit is abandoned, and the limit is recorded as its duration.
     let limit = scaled(Duration::from_secs(60));
     let measure = async |program: &mut &Program, _| {
         let mut cluster = Cluster::start(bench, program, 3).await?;

@@ -1,4 +1,5 @@
-//! The table of the README: one result from each of the main measurements, all from one run.
+//! Produces the table in the README: one result from each of the main measurements, all from one
+//! run.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     add_failures(&mut table, bench, &programs, options.rounds).await?;
     add_writes(&mut table, bench, &programs, options).await?;
     add_memory(&mut table, bench, &programs).await?;
-    // DNS comes last, since the load stays pinned to one core afterwards.
+    // DNS runs last, because the load generator stays pinned to one core afterwards.
     add_dns(&mut table, bench, &programs, options).await?;
     table.print();
     Ok(())
@@ -93,7 +94,7 @@ async fn add_writes(
 
 async fn add_memory(table: &mut Table, bench: &Bench, programs: &[&Program]) -> Result<()> {
     let mut clusters = try_join_all(programs.iter().map(|it| idle::start(bench, it, 1))).await?;
-    // Allocators return the memory of the start-up only after a while.
+    // Allocators take a while to release the memory that was used during startup.
     sleep(Duration::from_secs(size(60, 0))).await;
     let measure = async |it: &mut Cluster, _| {
         let servers = idle::max_megabytes(&it.servers)?;

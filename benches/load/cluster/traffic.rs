@@ -1,4 +1,5 @@
-//! Counts the TCP payload between client agents and port 8300 of their servers.
+//! Counts the TCP payload bytes exchanged between client agents and the RPC port (8300) of their
+//! servers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,7 +8,8 @@ use anyhow::Result;
 use crate::agent::Agent;
 use crate::daemon::{number_after, output};
 
-/// The bytes that each connection had carried at the last reading, by its two addresses.
+/// The byte count of each connection at the previous reading, keyed by its local and peer
+/// addresses.
 #[derive(Default)]
 pub(super) struct Traffic(HashMap<String, u64>);
 

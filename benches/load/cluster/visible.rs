@@ -1,5 +1,5 @@
-//! The time from the acknowledgement of a registration until it is in DNS, at the server that
-//! acknowledged it and at all three. Each server is polled without a pause.
+//! Measures the time from the acknowledgement of a registration until the service is in DNS, both
+//! at the server that acknowledged it and at all three servers. Each server is polled continuously.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -71,7 +71,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Times `samples` registrations while `others` connections register as fast as they can.
+/// Times `samples` registrations, while background load registers services as fast as possible over
+/// `others` additional connections.
 async fn measure(cluster: &Cluster, prefix: &str, samples: usize, others: usize) -> Result<Delays> {
     cluster.leader().await?;
     wait_until_idle(&cluster.servers).await?;
@@ -88,7 +89,8 @@ async fn measure(cluster: &Cluster, prefix: &str, samples: usize, others: usize)
     Ok(delays)
 }
 
-/// Registers one service after another, each at the next server.
+/// Registers services one at a time, using the servers in round-robin order, and measures how long
+/// each takes to appear in DNS.
 async fn sample(servers: &[Agent], prefix: &str, samples: usize) -> Result<Delays> {
     let mut connections = connect(servers, servers.len()).await?;
     let mut delays = Delays::default();

@@ -1,8 +1,8 @@
 //! herald's DNS engine without the rest of an agent, in a child process: `load serve IP MODE`.
 //!
-//! The child answers DNS on port 8600 with one worker. Once it is ready it accepts one control
-//! connection, on which it reads commands and writes replies, a line each. It exits when that
-//! closes.
+//! The child answers DNS on port 8600 with one worker. Once it is ready, it accepts one control
+//! connection, on which each command and each reply is one line. The child exits when the control
+//! connection closes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -18,7 +18,7 @@ use herald_base::clock::monotonic;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_dns::{
-    self as dns, Config, Handle, Handler, ReceivedQuery, Reply, Responder, StaticZones,
+    self as dns, Action, Config, Handle, Handler, ReceivedQuery, Responder, StaticZones,
 };
 use herald_store::{Reader, Writer, open_server};
 use herald_types::Status;
@@ -42,7 +42,8 @@ pub(crate) struct Options {
 pub(crate) enum Mode {
     /// The real responder, with one instance of `web` on the node `n1`.
     Single,
-    /// The real responder, with `instances` each of `service-0`, `service-1` and so on.
+    /// The real responder, with the services `service-0`, `service-1` and so on, each of which has
+    /// `instances` instances.
     Filled {
         services: usize,
         instances: usize,
@@ -110,14 +111,15 @@ impl Engine {
         self.request("outcomes")
     }
 
-    /// Fails or recovers the first node, and returns how long the change took to be published.
+    /// Sets the check of the first node to critical or back to passing. Returns how long the
+    /// catalog took to publish the change.
     pub(crate) fn set_node_failing(&mut self, is_failing: bool) -> Result<Duration> {
         self.request(if is_failing { "fail" } else { "recover" })
     }
 
     fn request<T: DeserializeOwned>(&mut self, command: &str) -> Result<T> {
         let mut line = String::new();
-        // One write, or Nagle's algorithm would delay the rest.
+        // Send the line in a single write, because Nagle's algorithm would delay a second one.
         self.control
             .get_mut()
             .write_all(format!("{command}\n").as_bytes())?;
@@ -165,6 +167,7 @@ fn sources(catalog: Reader) -> Result<dns::Sources> {
     Ok(support::dns_sources(catalog, options))
 }
 
+/// Accepts the control connection, and executes its commands until it closes.
 fn control(ip: Ipv4Addr, handle: &Handle, writer: &mut Writer) -> Result<()> {
     let (stream, _) = TcpListener::bind((ip, CONTROL_PORT))?.accept()?;
     let mut previous = handle.totals();
@@ -198,18 +201,19 @@ fn set_node_status(writer: &mut Writer, status: Status) -> Duration {
 struct Identity;
 
 impl Handler for Identity {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         match buffer.get_mut(2) {
             Some(flags) if *flags & 0x80 == 0 => {
                 *flags |= 0x80;
-                Reply::Send(received.length)
+                Action::Send(received.length)
             }
-            _ => Reply::Drop,
+            _ => Action::Drop,
         }
     }
 }
 
-/// Takes no commands, and runs until it is killed.
+/// Sends each query back with the response bit set, until the process is killed. Control commands
+/// are not supported.
 fn echo(ip: Ipv4Addr) -> Result<()> {
     let socket = UdpSocket::bind((ip, DNS_PORT))?;
     let _control = TcpListener::bind((ip, CONTROL_PORT))?;

@@ -1,8 +1,9 @@
-//! A generator of DNS queries over UDP that is cheaper than the server.
+//! A generator of DNS queries over UDP that uses less CPU per query than the server does.
 //!
-//! Queries leave as segments of large datagrams (udp(7), `UDP_SEGMENT`), so that one core can send
-//! more than another can answer. A latency runs from the return of the call that sent the query to
-//! the kernel's timestamp on the response, so this program's own waits for a core do not count.
+//! Queries are sent in batches with UDP segmentation offload (`UDP_SEGMENT` in udp(7)), so that one
+//! core can send more queries than another core can answer. Latency is measured from the return of
+//! the send call to the kernel's receive timestamp on the response. It therefore excludes time that
+//! this program spends waiting to be scheduled.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -24,7 +25,8 @@ use herald_base::clock::{monotonic, since_epoch};
 use crate::stats::{Latencies, per_second};
 use crate::time::scaled;
 
-/// Message ids wrap after 65,536 queries of a socket. With this many sockets that takes seconds.
+/// Number of sockets to send from. A socket's message IDs wrap around after 65,536 queries. With
+/// this many sockets, that takes seconds.
 const SOCKETS: usize = 16;
 /// Queries in one send.
 const SEGMENTS: usize = 32;
@@ -42,7 +44,7 @@ pub(crate) struct LoadStats {
     /// Responses whose RCODE is not NOERROR.
     pub(crate) errors: usize,
     pub(crate) latencies: Latencies,
-    /// The maximum lag of an open loop behind its schedule.
+    /// The longest time by which [`Generator::open_loop`] fell behind its sending schedule.
     pub(crate) max_lag: Duration,
 }
 
@@ -52,7 +54,7 @@ impl LoadStats {
     }
 }
 
-/// Sends one question to one server. All methods block the thread.
+/// Repeatedly sends one question to one server. All methods block the thread.
 pub(crate) struct Generator {
     clients: Vec<Client>,
     next_client: usize,
@@ -124,7 +126,7 @@ impl Generator {
         Ok(stats)
     }
 
-    /// Sends `rate` queries per second for `time`, whatever comes back. Sleeps between the sends,
+    /// Sends `rate` queries per second for `time`, regardless of responses. Sleeps between sends,
     /// so that other threads can use the core.
     pub(crate) fn open_loop(
         &mut self,
@@ -141,7 +143,7 @@ impl Generator {
             }
             stats.max_lag = stats.max_lag.max(start.elapsed().saturating_sub(due));
             self.send(stats)?;
-            // Receiving polls every socket, so it is done once for several sends.
+            // Receiving polls every socket, so do it only after every eighth send.
             if sends % 8 == 7 {
                 self.receive(stats);
             }
@@ -163,7 +165,7 @@ impl Generator {
 
     /// Counts the responses that the kernel has dropped at the generator's own sockets.
     pub(crate) fn kernel_drops(&self) -> Result<usize> {
-        // procfs does not parse the column of drops.
+        // Parse the file by hand, because the procfs crate does not expose the `drops` column.
         let table = std::fs::read_to_string("/proc/net/udp")?;
         let mut drops = 0;
         for client in &self.clients {

@@ -38,7 +38,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let (few, many) = (start(1, 10).await?, start(1, instances).await?);
     let (small, large) = (start(100, 10).await?, start(services, 10).await?);
     let catalogs = format!("{} and 1000 instances, one name", services * 10);
-    // Each side is an engine and the number of services whose names are queried.
+    // Each comparison has a title, two sides and a target ratio. A side is an engine and the number
+    // of distinct services to query.
     let comparisons = [
         (
             format!("3 of {instances} and of 10 instances"),
@@ -74,7 +75,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Writes a file of questions for random ones of the first `services` services.
+/// Writes a dnsperf input file. Each question names a service chosen at random from the first
+/// `services` services.
 fn write_questions(bench: &Bench, services: usize) -> Result<PathBuf> {
     let question = |_| {
         format!(

@@ -1,7 +1,8 @@
-//! Instructions per DNS query, counted by callgrind. A busy machine does not change the counts, and
-//! the kernel's work is not in them.
+//! Instructions per DNS query, counted by callgrind. The counts do not depend on how busy the
+//! machine is, and exclude the kernel's work.
 //!
-//! The engine is part of this program, so `--before` names another build of this program.
+//! The DNS engine is linked into this benchmark binary. Here, `--before` must therefore name
+//! another build of the benchmark, not a herald binary.
 
 use std::fs;
 use std::path::PathBuf;
@@ -32,7 +33,7 @@ const SINGLE: Questions = &[
     ("web.service.consul AAAA", true),
 ];
 
-/// For a service of 100 instances.
+/// Questions for a catalog whose services have 100 instances each.
 const FILLED: Questions = &[
     ("service-0.service.consul SRV", false),
     ("service-0.service.consul SRV", true),
@@ -49,7 +50,7 @@ pub(crate) struct Options {
 /// An engine under callgrind.
 struct Profiled {
     engine: Engine,
-    /// Dump number N goes to this path with the extension N.
+    /// The base path of callgrind's output. Dump number N is written to `{profile}.N`.
     profile: PathBuf,
     dumps: usize,
 }
@@ -111,7 +112,8 @@ impl Profiled {
         Ok((total as f64 / queries as f64, bytes))
     }
 
-    /// Sends one query at a time, so that each is a batch of its own.
+    /// Sends `question` `queries` times, and returns the length of the last response. Only one
+    /// query is in flight at a time, so that the engine cannot batch them.
     async fn send(&self, question: &Question, queries: usize) -> Result<usize> {
         let (server, timeout) = (self.engine.address, scaled(Duration::from_secs(40)));
         let mut bytes = 0;

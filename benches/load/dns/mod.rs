@@ -1,4 +1,5 @@
-//! Measurements of DNS over UDP. Each server has one worker on one core, and the load another core.
+//! Measurements of DNS over UDP. Each server runs one worker on one core, and the load generator
+//! runs on another core.
 
 pub(crate) mod engine;
 pub(crate) mod floods;
@@ -24,15 +25,18 @@ use crate::stats::{micros_each, per_second, percent_of_core};
 /// The question that most measurements send.
 pub(crate) const QUESTION: &str = "web.service.consul SRV";
 
-/// Queries in flight when servers are compared: what a socket buffer of the default size holds.
+/// Number of queries in flight when servers are compared. This many fit in a socket buffer of the
+/// default size.
 const WINDOW: usize = 200;
 
 /// A load with [`WINDOW`] queries in flight from 16 sockets.
 #[derive(Clone, Copy)]
 pub(crate) enum Load<'a> {
-    /// Sends one question. Cheaper than any server, so queries are always waiting.
+    /// Repeats one question using [`Generator`]. The generator is faster than any of the servers,
+    /// so queries are always waiting.
     Saturating(&'a str),
-    /// Sends the questions of a file. Costs more than a fast server, so it cannot saturate one.
+    /// Sends the questions in a file using dnsperf. dnsperf needs more CPU per query than a fast
+    /// server, so it cannot saturate such a server.
     Dnsperf(&'a Path),
 }
 

@@ -19,7 +19,8 @@ use crate::time::seconds;
 
 /// The time between two changes of the node.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The offered share of the saturation rate: so low that no queue builds up by itself.
+/// The query rate as a fraction of the saturation rate. It is low enough that the load alone causes
+/// no queueing.
 const LOAD: f64 = 0.25;
 
 #[derive(clap::Args)]
@@ -27,7 +28,7 @@ pub(crate) struct Options {
     /// Rounds
     #[arg(long, default_value_t = size(5, 1))]
     rounds: usize,
-    /// Seconds without changes in each round, and seconds with them
+    /// Seconds for each of a round's two phases: without changes to the node, and with changes
     #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "1"))]
     time: Duration,
 }
@@ -73,12 +74,13 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Changes the node for `time`, and returns how long each change took the engine.
+/// Alternately fails and recovers the node for `time`, and returns how long the engine took to
+/// publish each change.
 fn fail_and_recover(engine: &mut Engine, time: Duration) -> Result<Latencies> {
     let (start, mut changes) = (monotonic(), Latencies::default());
     let due = |changes: &Latencies| INTERVAL * changes.len() as u32;
     while due(&changes) < time {
-        // In pairs, so that the node is healthy in the next round.
+        // Always follow a failure with a recovery, so that the node is healthy in the next round.
         for is_failing in [true, false] {
             std::thread::sleep(due(&changes).saturating_sub(start.elapsed()));
             changes.push(engine.set_node_failing(is_failing)?);

@@ -1,5 +1,10 @@
-//! Server CPU per UDP query: herald beside its engine with an identity handler, a plain echo
-//! server, Knot DNS and NSD with the same records in a static zone, and Consul.
+//! Compares the server CPU per UDP query of:
+//!
+//! - herald;
+//! - herald's DNS engine with an identity handler, which only sets the response bit;
+//! - a plain echo server;
+//! - Knot DNS and NSD, with the same records in a static zone;
+//! - Consul.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -82,7 +87,8 @@ zone:
     zonefile: consul.zone
 "#;
 
-/// The ratios of CPU per response that have a target.
+/// Targets for ratios of CPU per response: the numerator's server, the denominator's server, and
+/// the target.
 const RATIOS: [(&str, &str, &str); 5] = [
     ("identity", "echo", "< 1"),
     ("herald", "identity", "<= 1.10"),
@@ -102,7 +108,7 @@ pub(crate) struct Options {
     /// The name and type to query
     #[arg(long, default_value = QUESTION)]
     question: String,
-    /// Consul's GOMAXPROCS; on one core, 1 is its cheapest setting
+    /// GOMAXPROCS for Consul; on one core, Consul uses the least CPU with 1
     #[arg(long, default_value_t = 1)]
     consul_threads: usize,
 }
@@ -145,7 +151,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     });
     let mut servers = servers.collect_vec();
     compare_records(&servers, &options.question.parse()?).await?;
-    // Knot chooses cores for its threads itself.
+    // Knot sets the CPU affinity of its own threads, so pin it again now that it has started.
     pin(knot.process.id(), bench.server_cpu)?;
 
     let questions = bench.new_directory()?.join("questions");
@@ -183,8 +189,8 @@ fn start_name_server(
     Ok(((ip, 8600).into(), Daemon::spawn(bench, arguments)?))
 }
 
-/// Starts a `-dev` agent with one instance of `web` on the server's core. `threads` only affects
-/// Consul.
+/// Starts a `-dev` agent, pinned to the core reserved for servers, and registers one instance of
+/// `web`. `threads` sets `GOMAXPROCS`, which only affects Consul.
 pub(crate) async fn start_agent(bench: &Bench, program: &Program, threads: usize) -> Result<Agent> {
     let mut launch = Launch::new("agent", &["-dev"]).pinned(bench);
     launch
@@ -197,7 +203,8 @@ pub(crate) async fn start_agent(bench: &Bench, program: &Program, threads: usize
     Ok(agent)
 }
 
-/// Waits until each real server answers, and warns if its records differ from herald's.
+/// Waits until each server other than `identity` and `echo` answers, and warns if its records
+/// differ from herald's.
 async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<()> {
     let mut expected = None;
     for server in servers
@@ -233,7 +240,7 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
     Ok(())
 }
 
-/// Lists a process and its descendants. NSD answers in a grandchild.
+/// Returns the IDs of a process and its descendants. NSD answers queries in a grandchild process.
 fn process_tree(root: u32) -> Vec<u32> {
     // pgrep fails if there are no children.
     let children = output(&["pgrep", "-P", &root.to_string()]).unwrap_or_default();

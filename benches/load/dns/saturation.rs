@@ -1,7 +1,9 @@
-//! The DNS engine at twice the rate that it can answer, with every query accounted for, and then at
-//! half that rate while its process is stopped for a moment.
+//! Measures the DNS engine in two situations. First, it receives twice the query rate that it can
+//! answer, and every query must be accounted for. Second, it receives half the rate that it can
+//! answer, and its process is briefly stopped.
 //!
-//! The first 100 ms of an overload may be answered late, so a short run says nothing about the p99.
+//! Queries in the first 100 ms of an overload may be answered late, so the p99 latency of a short
+//! run is not meaningful.
 
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ use crate::stats::per_second;
 use crate::table::Table;
 use crate::time::seconds;
 
-/// The age at which the engine sheds a query.
+/// The engine sheds (drops) queries that have waited longer than this.
 const DEADLINE: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -46,6 +48,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     pause(&mut engine, &mut generator, saturation / 2.0)
 }
 
+/// Sends queries at twice the `saturation` rate for `time`, and prints what happened to them.
 fn overload(
     engine: &mut Engine,
     generator: &mut Generator,
@@ -93,6 +96,8 @@ fn overload(
     Ok(())
 }
 
+/// Sends `rate` queries per second before, during and after a pause of the engine's process, and
+/// prints what happened to them.
 fn pause(engine: &mut Engine, generator: &mut Generator, rate: f64) -> Result<()> {
     let mut stats = LoadStats::default();
     generator.open_loop(rate, PAUSE, &mut stats)?;

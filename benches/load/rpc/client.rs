@@ -39,7 +39,8 @@ impl Session {
         Self { pool, server }
     }
 
-    /// Registers an instance with a passing check. Its service is its id up to the last `:`.
+    /// Registers an instance with a passing check. The service name is the part of `id` before the
+    /// last `:`, or all of `id` if it has no `:`.
     pub(crate) async fn register(&self, id: &str, port: u16) -> Result<()> {
         let service = id.rsplit_once(':').map_or(id, |(service, _)| service);
         let body = encode(|writer| {
@@ -134,7 +135,7 @@ impl Session {
 
 fn encode(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    write(&mut Writer::old(&mut bytes));
+    write(&mut Writer::old_dialect(&mut bytes));
     bytes
 }
 

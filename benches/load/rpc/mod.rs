@@ -1,4 +1,5 @@
-//! What the agent RPC on port 8300 costs a server in `-dev` mode on one core.
+//! Measures the CPU and memory that the agent RPC (port 8300) uses on a `-dev` server pinned to one
+//! core.
 
 pub(crate) mod client;
 
@@ -22,10 +23,11 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::{retry, seconds};
 
-/// The services that blocking queries wait for, each with the same number of queries.
+/// Number of services that the blocking queries watch. Each service has the same number of queries.
 const SERVICES: usize = 100;
 const QUERIES_PER_SESSION: usize = 200;
-/// How long queries get to block, and those of other services get to wake spuriously.
+/// Time allowed for queries to start blocking, and for any spurious wake-ups of other services'
+/// queries to arrive.
 const GRACE: Duration = Duration::from_millis(500);
 const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -60,7 +62,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         servers.push(Agent::start_single(bench, program, launch).await?);
     }
     let mut table = Table::new("agent RPC", programs.iter().map(|it| it.name));
-    // Memory comes first, while a server has no freed memory that it could reuse.
+    // Measure memory first, before the servers have freed any memory that they could reuse.
     idle_sessions(options, &mut servers, &mut table).await?;
     blocking_queries(options, &servers, &mut table).await?;
     calls(options, &mut servers, &mut table).await?;
@@ -77,14 +79,14 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
         for session in &sessions {
             session.health("web", 0, 0).await?;
         }
-        // The server frees what it needed only for the handshakes.
+        // Give the server time to free the memory that it needed only for the handshakes.
         sleep(size(Duration::from_secs(2), GRACE)).await;
         let (cpu, start) = (server.daemon.cpu_time()?, monotonic());
         sleep(options.idle_time).await;
         let cpu = server.daemon.cpu_time()?.saturating_sub(cpu);
         let micros = micros_each(cpu, count) / start.elapsed().as_secs_f64();
         let bytes = server.daemon.resident_bytes()?.saturating_sub(empty_bytes);
-        // The cost counts only if the sessions still work.
+        // The measurement is valid only if the sessions still work.
         for session in &sessions {
             session.health("web", 0, 0).await?;
         }
@@ -114,6 +116,7 @@ struct Watchers<'a> {
 /// The wake-ups caused by one change.
 struct Wakeups {
     latencies: Latencies,
+    /// Number of queries woken although their service did not change.
     other_services: usize,
     cpu: Duration,
 }
@@ -152,7 +155,8 @@ async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Tabl
 }
 
 impl Watchers<'_> {
-    /// Starts `count` blocking queries, and returns the bytes by which the server has grown.
+    /// Starts `count` blocking queries, and returns the growth of the server's resident memory, in
+    /// bytes.
     async fn start(&mut self, count: usize, tasks: &Tasks) -> Result<u64> {
         for service in 0..SERVICES {
             self.writer
@@ -185,7 +189,7 @@ impl Watchers<'_> {
             .saturating_sub(empty_bytes))
     }
 
-    /// Changes one service, which must wake exactly its `expected` queries.
+    /// Changes one service, and checks that exactly `expected` queries for that service are woken.
     async fn change(&mut self, round: usize, expected: usize) -> Result<Wakeups> {
         let (service, port) = (round % SERVICES, 2_000 + u16::try_from(round)?);
         let (cpu, sent) = (self.server.daemon.cpu_time()?, monotonic());
@@ -209,7 +213,8 @@ impl Watchers<'_> {
         })
     }
 
-    /// Waits for `count` responses and then for stragglers, and returns all of them.
+    /// Waits for `count` responses, and then a little longer for any extra ones. Returns the
+    /// service number and arrival time of each response.
     async fn take_responses(&mut self, count: usize) -> Result<Vec<(usize, Instant)>> {
         let responses = || self.responses.lock().expect("the lock is never poisoned");
         let arrived = async {
@@ -229,7 +234,8 @@ impl Watchers<'_> {
     }
 }
 
-/// Measures reads of three instances, and writes of new services, over one session.
+/// Measures two methods over one session: reading a service with three instances, and registering
+/// new services.
 async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> Result<()> {
     let tasks = Tasks::new();
     for (method, is_write) in [("Health.ServiceNodes", false), ("Catalog.Register", true)] {

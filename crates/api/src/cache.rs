@@ -75,18 +75,10 @@ impl Caches {
                 // The view may lag behind the caller's index, so give it a moment to catch up. If
                 // it does not, the servers' indexes were reset, and the query returns so that the
                 // caller notices.
-                if timeout(
-                    FUTURE_INDEX_WAIT,
-                    versions.wait_for(|version| version.index >= min_index),
-                )
-                .await
-                .is_ok()
-                {
-                    drop(
-                        versions
-                            .wait_for(|version| version.index != min_index)
-                            .await,
-                    );
+                let caught_up = versions.wait_for(|version| version.index >= min_index);
+                if timeout(FUTURE_INDEX_WAIT, caught_up).await.is_ok() {
+                    let changed = versions.wait_for(|version| version.index != min_index);
+                    drop(changed.await);
                 }
             };
             // A timeout is not an error: a blocking query then returns the unchanged response.
@@ -106,11 +98,8 @@ impl Caches {
         if context.cache.is_none() || context.peer.is_some() {
             return None;
         }
-        match context
-            .datacenter
-            .clone()
-            .filter(|_| config.is_remote(context))
-        {
+        let datacenter = context.datacenter.clone();
+        match datacenter.filter(|_| config.is_remote(context)) {
             Some(datacenter) => {
                 let views = self.remote.get()?(datacenter);
                 views.await

@@ -43,7 +43,10 @@ pub struct Api {
 
 /// How an agent executes calls: by itself, or through its servers.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "an agent has only a few")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "an agent holds only a few of these values"
+)]
 enum Role {
     Server(Server),
     /// Two forwarders to the same servers: `local` for calls to this datacenter, and `relays` for
@@ -158,11 +161,7 @@ impl Api {
             self.authorize(context, &method.required_permissions())?;
             let (mut source, meta) = match route {
                 Ok(Route::Local(server)) => {
-                    let scopes: Vec<_> = method
-                        .scopes(&server.reader.state())
-                        .into_iter()
-                        .map(Into::into)
-                        .collect();
+                    let scopes = scopes_of(&method, &server.reader.state());
                     let (state, meta) = server.blocking_query(context, &scopes).await?;
                     (RowSource::State(state), meta)
                 }
@@ -256,12 +255,10 @@ impl Api {
         &self,
         context: &RequestContext,
     ) -> Result<M::Reply, MethodError> {
+        let datacenter = context.datacenter.clone();
         let context = RequestContext {
             token: context.token.clone(),
-            datacenter: context
-                .datacenter
-                .clone()
-                .filter(|_| M::ROUTED_BY_DATACENTER),
+            datacenter: datacenter.filter(|_| M::ROUTED_BY_DATACENTER),
             // A lookup must work without a leader.
             consistency: Consistency::Stale,
             ..RequestContext::default()
@@ -286,10 +283,8 @@ impl Api {
     ) -> Result<Arc<dyn TokenPermissions>, MethodError> {
         let permissions = Arc::clone(&self.authorizer).resolve_token(context.token.as_deref());
         let permissions = permissions.ok_or(AccessDenied::UnknownToken)?;
-        if !needed
-            .iter()
-            .all(|permission| permissions.allows(*permission))
-        {
+        let is_allowed = |permission: &Permission<'_>| permissions.allows(*permission);
+        if !needed.iter().all(is_allowed) {
             return Err(AccessDenied::MissingPermission.into());
         }
         Ok(permissions)
@@ -324,16 +319,15 @@ impl Api {
     /// Decides where a call is executed. A client agent reaches other datacenters through its own
     /// servers.
     pub(super) fn route(&self, context: &RequestContext) -> Result<Route<'_>, MethodError> {
-        Ok(Route::Forward(
-            match (&self.role, self.is_remote(context)) {
-                (Role::Server(server), false) => return Ok(Route::Local(server)),
-                (Role::Server(server), true) => {
-                    server.remote(self.config.target_datacenter(context))?
-                }
-                (Role::Client { local, .. }, false) => Arc::clone(local),
-                (Role::Client { relays, .. }, true) => Arc::clone(relays),
-            },
-        ))
+        let forwarder = match (&self.role, self.is_remote(context)) {
+            (Role::Server(server), false) => return Ok(Route::Local(server)),
+            (Role::Server(server), true) => {
+                server.remote(self.config.target_datacenter(context))?
+            }
+            (Role::Client { local, .. }, false) => Arc::clone(local),
+            (Role::Client { relays, .. }, true) => Arc::clone(relays),
+        };
+        Ok(Route::Forward(forwarder))
     }
 
     pub(super) fn server(&self) -> Result<&Server, MethodError> {
@@ -408,20 +402,15 @@ impl Api {
                 Arc::new(Forwarder::clone(relays).with_view_datacenter(datacenter.clone()))
             }
         };
-        let on_contact = Arc::new(on_contact);
         let dependencies = views::Dependencies {
             writer,
             reader,
             source,
-            on_contact,
+            on_contact: Arc::new(on_contact),
         };
         // Use a throwaway registry: the agent's view metrics cover only its own datacenter.
-        Ok(Views::start(
-            views::Config::remote(),
-            dependencies,
-            &Metrics::new(),
-            tasks,
-        ))
+        let (config, metrics) = (views::Config::remote(), Metrics::new());
+        Ok(Views::start(config, dependencies, &metrics, tasks))
     }
 
     /// Sets the callback that finds or starts the views for cached reads of a remote datacenter.
@@ -437,10 +426,8 @@ impl Api {
     /// # Errors
     /// Fails if no leader responds in time, or if this is a client agent.
     pub async fn catch_up(&self) -> Result<(), MethodError> {
-        self.server()?
-            .raft
-            .wait_until_fresh(Consistency::Default)
-            .await?;
+        let raft = &self.server()?.raft;
+        raft.wait_until_fresh(Consistency::Default).await?;
         Ok(())
     }
 
@@ -494,6 +481,10 @@ impl Api {
     }
 }
 
+fn scopes_of<M: Read>(method: &M, state: &State) -> Vec<Scope> {
+    method.scopes(state).into_iter().map(Into::into).collect()
+}
+
 async fn forward_read<M: Read>(
     forwarder: &Forwarder,
     context: &RequestContext,
@@ -503,10 +494,8 @@ async fn forward_read<M: Read>(
     // Consul's servers cannot evaluate this selection, so fetch all instances and evaluate it here.
     if method.needs_full_catalog_from_consul() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
-        let mut watches_checks = false;
-        for scope in method.scopes(&State::default()) {
-            watches_checks |= scope.into() == Scope::from(WatchKey::Checks);
-        }
+        let checks = Scope::from(WatchKey::Checks);
+        let watches_checks = scopes_of(method, &State::default()).contains(&checks);
         let (state, meta) = forwarder
             .fetch_all_instances(context, watches_checks)
             .await?;

@@ -14,6 +14,7 @@ use herald_base::metrics::Metrics;
 use herald_store::catalog::{Catalog, NodeEntry, Operation, Registration};
 use herald_store::txn::Step;
 use herald_store::{self as store, Reader, State, session};
+use herald_types::excerpt::truncate_utf8;
 use herald_types::{Check, NODE_MAINTENANCE, maintained_service};
 
 /// Maximum size of a maintenance check that a full catalog still accepts. A node or service has at
@@ -92,14 +93,12 @@ impl Capacity {
     pub fn register_metrics(&self, metrics: &Metrics) {
         for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
             let table = budget.table;
-            #[expect(clippy::cast_precision_loss, reason = "a metric value")]
-            metrics.register_gauge_fn(
-                &format!("{table}_max_bytes"),
-                &format!(
-                    "Value of {table}_bytes at which new entries are rejected; 0 means unlimited"
-                ),
-                move || budget.max_bytes() as f64,
+            let help = format!(
+                "Value of {table}_bytes at which new entries are rejected; 0 means unlimited"
             );
+            #[expect(clippy::cast_precision_loss, reason = "a metric value")]
+            let read = move || budget.max_bytes() as f64;
+            metrics.register_gauge_fn(&format!("{table}_max_bytes"), &help, read);
         }
     }
 
@@ -151,10 +150,8 @@ impl Capacity {
         registrations: &mut [&mut Registration],
     ) -> Result<Option<CapacityPermit>, TableFullError> {
         // If any entry is new, reserve the full size of all registrations as an upper bound.
-        if let Some(entry) = registrations
-            .iter()
-            .find_map(|it| first_new_entry(catalog, it))
-        {
+        let new_entry = |it: &&mut Registration| first_new_entry(catalog, it);
+        if let Some(entry) = registrations.iter().find_map(new_entry) {
             let bytes = registrations.iter().map(|it| it.bytes()).sum();
             return self.catalog.admit(reader, bytes, &entry).map(Some);
         }
@@ -164,13 +161,9 @@ impl Capacity {
                 stored_node(catalog, it)
                     .map_or(0, |node_entry| node_entry.growth(it, MAINTENANCE_BYTES))
             };
-            match registrations.iter().map(growth).sum::<u64>() {
-                0 => Ok(None),
-                bytes => self
-                    .catalog
-                    .admit(reader, bytes, "a larger entry")
-                    .map(Some),
-            }
+            let bytes = registrations.iter().map(growth).sum::<u64>();
+            let permit = (bytes > 0).then(|| self.catalog.admit(reader, bytes, "a larger entry"));
+            permit.transpose()
         };
         if let Ok(permit) = admit_growth(registrations) {
             return Ok(permit);
@@ -218,11 +211,8 @@ impl TableBudget {
         };
         // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
         // never missed.
-        let (table, used_bytes, limit) = (
-            self.table,
-            (self.stored_bytes)(&reader.state()),
-            self.max_bytes(),
-        );
+        let used_bytes = (self.stored_bytes)(&reader.state());
+        let (table, limit) = (self.table, self.max_bytes());
         if self.should_warn(used_bytes, limit) {
             tracing::warn!(
                 "the {table} table uses {used_bytes} bytes of memory; at {limit} new entries will be rejected \
@@ -278,28 +268,22 @@ fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
             Some(stored) if stored.check.status != check.status => {
                 *check = Check {
                     status: check.status,
-                    output: truncate(&check.output, stored.check.output.len()).into(),
+                    output: truncate_utf8(&check.output, stored.check.output.len()).into(),
                     service_id: check.service_id.clone(),
                     ..stored.check.clone()
                 };
             }
             // An existing check with the same status carries no status change to preserve.
             Some(_) => {}
-            None => check.notes = truncate(&check.notes, REASON_BYTES).into(),
+            None => check.notes = truncate_utf8(&check.notes, REASON_BYTES).into(),
         }
     }
 }
 
-fn truncate(text: &str, max_bytes: usize) -> &str {
-    // Cut at a character boundary: slicing inside a character would panic.
-    let end = (0..=max_bytes).rfind(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or(0)]
-}
-
 /// Describes the first node, service or check of `registration` that is not in the catalog yet.
 /// Returns `None` if the registration only updates existing entries.
-fn first_new_entry(state: &Catalog, registration: &Registration) -> Option<String> {
-    let Some(node_entry) = stored_node(state, registration) else {
+fn first_new_entry(catalog: &Catalog, registration: &Registration) -> Option<String> {
+    let Some(node_entry) = stored_node(catalog, registration) else {
         return Some(format!("node {:?}", registration.node.name.as_str()));
     };
     if let Some(service) = &registration.service

@@ -162,10 +162,8 @@ impl Replica<'_> {
 /// of the node. Returns an empty filter, which selects everything, if the ID cannot be written
 /// between backticks.
 fn filter_for(id: &CheckId) -> String {
-    if id
-        .as_str()
-        .contains(|ch: char| ch == '`' || ch.is_control())
-    {
+    let is_unquotable = |ch: char| ch == '`' || ch.is_control();
+    if id.as_str().contains(is_unquotable) {
         return String::new();
     }
     format!("CheckID == `{id}`")

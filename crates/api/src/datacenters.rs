@@ -83,17 +83,11 @@ impl WanRouter {
 
     /// Returns the forwarder to a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
-        let forwarder = self
-            .routes()
-            .datacenters
-            .get(datacenter)
-            .map(|it| Arc::clone(&it.forwarder));
+        let forwarder_of = |route: &RemoteDatacenter| Arc::clone(&route.forwarder);
+        let forwarder = self.routes().datacenters.get(datacenter).map(forwarder_of);
         let is_in_datacenter = |member: &Member| {
-            is_listed(member)
-                && member
-                    .tags
-                    .get("dc")
-                    .is_some_and(|it| it == datacenter.as_str())
+            let tag = member.tags.get("dc");
+            is_listed(member) && tag.is_some_and(|it| it == datacenter.as_str())
         };
         match forwarder {
             Some(forwarder) if forwarder.server_count() > 0 => Ok(forwarder),
@@ -110,13 +104,10 @@ impl WanRouter {
     /// Returns whether gossip reports all servers of a datacenter as failed, or a call has just
     /// failed on all of them.
     pub(super) fn is_unreachable(&self, datacenter: &Datacenter, consistency: Consistency) -> bool {
-        self.routes()
-            .datacenters
-            .get(datacenter)
-            .is_none_or(|route| {
-                route.addresses.alive.is_empty()
-                    || route.forwarder.servers.failed_recently(consistency)
-            })
+        let routes = self.routes();
+        routes.datacenters.get(datacenter).is_none_or(|route| {
+            route.addresses.alive.is_empty() || route.forwarder.servers.failed_recently(consistency)
+        })
     }
 
     /// Returns whether calls to other datacenters use TLS and verify the server.
@@ -176,24 +167,24 @@ fn is_listed(member: &Member) -> bool {
 
 /// Groups the servers' RPC addresses by datacenter.
 fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAddresses> {
-    let servers = members
-        .iter()
-        .filter(|it| is_listed(it))
-        .filter_map(tags::Server::from_member);
+    let listed = members.iter().filter(|it| is_listed(it));
+    let servers = listed.filter_map(tags::Server::from_member);
     // Sort, so that unchanged addresses compare equal to the previous list.
     let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
+    let is_reused = |address| {
+        servers
+            .iter()
+            .any(|it| is_alive(it) && it.address == address)
+    };
     let mut by_datacenter: BTreeMap<_, ServerAddresses> = BTreeMap::new();
     for server in &servers {
         let entry = by_datacenter.entry(server.datacenter.clone()).or_default();
         entry.has_consul |= !server.is_herald();
         if is_alive(server) {
             entry.alive.push(server.address);
-        } else if !servers
-            .iter()
-            .any(|it| is_alive(it) && it.address == server.address)
-        {
-            // No live server has taken over this address.
+        } else if !is_reused(server.address) {
+            // An address counts as failed only if no live server has taken it over.
             entry.failed.push(server.address);
         }
     }
@@ -224,10 +215,10 @@ pub(super) fn sorted_by_distance(
     others.sort_unstable();
     // Measured distances fluctuate. Treat similar ones as equal, so that the order is stable
     // between calls.
-    let mut nearest: Option<Duration> = None;
+    let mut group_distance: Option<Duration> = None;
     for (distance, _) in &mut others {
         let is_close = |it: &Duration| *distance <= it.saturating_add(*it / 5 + DISTANCE_TOLERANCE);
-        *distance = *nearest.insert(nearest.filter(is_close).unwrap_or(*distance));
+        *distance = *group_distance.insert(group_distance.filter(is_close).unwrap_or(*distance));
     }
     // Within a group of equal distances, this sorts by name.
     others.sort_unstable();

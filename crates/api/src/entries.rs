@@ -37,13 +37,8 @@ impl Api {
         subset: CatalogSubset<'_>,
     ) -> Result<Arc<State>, MethodError> {
         let route = self.route(context)?;
-        self.authorize(
-            context,
-            &[
-                Resource::NODE.read(subset.node()),
-                Resource::SERVICE.read(""),
-            ],
-        )?;
+        let read_node = Resource::NODE.read(subset.node());
+        self.authorize(context, &[read_node, Resource::SERVICE.read("")])?;
         // Clear the index, so that the read never blocks.
         let context = RequestContext {
             index: None,
@@ -167,10 +162,8 @@ fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
         Operation::Register(registration) => {
             let node = || registration.node.name.clone();
             let registered_service = registration.service.as_ref();
-            let mut touched: Vec<EntryKey> = registered_service
-                .map(|it| (node(), service(it.id.as_str())))
-                .into_iter()
-                .collect();
+            let mut touched: Vec<EntryKey> = Vec::new();
+            touched.extend(registered_service.map(|it| (node(), service(it.id.as_str()))));
             for it in &registration.checks {
                 touched.push((node(), check(it.id.as_str())));
                 // A service's check must stay in order with changes to the service itself.

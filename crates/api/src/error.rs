@@ -36,7 +36,7 @@ pub enum MethodError {
     /// Like `MethodError::Invalid`, but returned with HTTP status 500 and Consul's exact message,
     /// which clients depend on.
     #[error("{0}")]
-    InvalidCompat(String),
+    InvalidAs500(String),
     /// The request exceeds a size limit; a retry fails again.
     #[error("{0}")]
     TooLarge(String),
@@ -117,9 +117,9 @@ impl MethodError {
         if inner == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
         }
-        let mut misses = [QueryLookupError::NotFound, QueryLookupError::TemplateById].into_iter();
-        if let Some(miss) = misses.find(|miss| inner == miss.to_string()) {
-            return miss.into();
+        let lookup_errors = [QueryLookupError::NotFound, QueryLookupError::TemplateById];
+        if let Some(error) = lookup_errors.into_iter().find(|it| inner == it.to_string()) {
+            return error.into();
         }
         let contains = |fragment| inner.contains(fragment);
         // Check for rejections first: they quote user-supplied names, which could contain the

@@ -91,12 +91,7 @@ impl Api {
             pool.keyring_operation(operation.clone(), options.relay_factor)
                 .await
         };
-        let query_wan = async {
-            match wan {
-                Some(pool) => Some(query(pool).await),
-                None => None,
-            }
-        };
+        let query_wan = async { Some(query(wan?).await) };
         // Only a server can reach remote datacenters; a client agent skips them.
         let server = self.server().ok().filter(|_| !options.lan_only);
         let remote_results = server.iter().flat_map(|server| {
@@ -136,11 +131,8 @@ impl Server {
         let queried = async {
             // Requests and responses contain gossip keys, so never exchange them with an unverified
             // peer.
-            if !self
-                .wan_router
-                .as_ref()
-                .is_some_and(|wan| wan.uses_verified_tls())
-            {
+            let router = self.wan_router.as_ref();
+            if !router.is_some_and(|wan| wan.uses_verified_tls()) {
                 return Err(MethodError::invalid(UNVERIFIED_TLS_MESSAGE));
             }
             let forwarder = self.remote(&datacenter)?;
@@ -195,19 +187,18 @@ impl PoolKeys {
     /// Converts the result to its agent RPC form.
     pub(super) fn to_response(&self) -> KeyringResponse<'_> {
         fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
-            Map(counts
+            let pairs = counts
                 .iter()
-                .map(|(key, count)| (key.into(), *count as u64))
-                .collect())
+                .map(|(key, count)| (key.into(), *count as u64));
+            Map(pairs.collect())
         }
         let messages = self.messages.iter();
+        let messages = messages.map(|(name, text)| (name.into(), text.into()));
         KeyringResponse {
             datacenter: self.datacenter.as_str().into(),
             error: self.error.as_deref().unwrap_or_default().into(),
             keys: Some(counts(&self.keys)),
-            messages: Some(Map(messages
-                .map(|(name, text)| (name.into(), text.into()))
-                .collect())),
+            messages: Some(Map(messages.collect())),
             members: self.members as u64,
             primary_keys: Some(counts(&self.primary_keys)),
             wan: self.wan,
@@ -257,11 +248,8 @@ impl PoolKeys {
     fn tally(&mut self, report: KeyReport) {
         let queried = report.members;
         self.members = queried;
-        let failures = report
-            .responses
-            .iter()
-            .filter(|(_, reply)| !reply.success)
-            .count();
+        let responses = report.responses.iter();
+        let failures = responses.filter(|(_, reply)| !reply.success).count();
         // As in serf, explicit failures take precedence over missing responses.
         self.error = match report.responses.len() {
             _ if failures > 0 => Some(format!("{failures}/{queried} nodes reported failure")),

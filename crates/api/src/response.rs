@@ -65,9 +65,8 @@ impl<M: Read> ReadResponse<M> {
                 Some(limiter.reserve(bytes.len())?),
             ),
         };
-        Ok(limiter
-            .run_sized(rows, move || self.encode_now(encoder))
-            .await??)
+        let encoding = limiter.run_sized(rows, move || self.encode_now(encoder));
+        Ok(encoding.await??)
     }
 
     pub(super) fn encode_now<T>(
@@ -76,9 +75,8 @@ impl<M: Read> ReadResponse<M> {
     ) -> Result<T, DecodeError> {
         let bytes = match &self.source {
             RowSource::State(state) => {
-                return Ok(encoder(
-                    self.redact(self.method.rows(state, &self.datacenter)),
-                ));
+                let rows = self.method.rows(state, &self.datacenter);
+                return Ok(encoder(self.redact(rows)));
             }
             RowSource::Forwarded(bytes) => bytes,
         };

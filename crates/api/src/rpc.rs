@@ -119,10 +119,8 @@ pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
 
 /// Returns the token of a call whose request may have no header.
 pub(super) fn token(call: Call<'_>) -> Option<Arc<str>> {
-    decode::<Header<'_>>(call)
-        .ok()?
-        .into_context(call.peer)
-        .token
+    let header = decode::<Header<'_>>(call).ok()?;
+    header.into_context(call.peer).token
 }
 
 /// Decodes the request of a call. A failure closes the call's stream.
@@ -138,7 +136,7 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 * TYPICAL_ROW_BYTES);
     meta.collect_fields(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
-    let mut writer = Writer::old(&mut out);
+    let mut writer = Writer::old_dialect(&mut out);
     // One extra entry for the rows.
     writer.map(fields.len() + 1);
     wire::record::write_pairs(before, &mut writer);
@@ -146,17 +144,17 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
 
     let (start, mut count) = (out.len(), 0);
     for row in rows {
-        row.write(&mut Writer::old(&mut out));
+        row.write(&mut Writer::old_dialect(&mut out));
         count += 1;
     }
     // A list's length precedes it but is only known now. Go encodes an empty result as nil.
     let mut length_prefix = Vec::new();
     if count == 0 {
-        Writer::old(&mut length_prefix).nil();
+        Writer::old_dialect(&mut length_prefix).nil();
     } else if M::LIST {
-        Writer::old(&mut length_prefix).array(count);
+        Writer::old_dialect(&mut length_prefix).array(count);
     }
     out.splice(start..start, length_prefix);
-    wire::record::write_pairs(after, &mut Writer::old(&mut out));
+    wire::record::write_pairs(after, &mut Writer::old_dialect(&mut out));
     out
 }

@@ -86,12 +86,9 @@ impl Server {
     /// state that is not replicated, such as writes that are waiting to be batched.
     pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut instances = self.unreplicated.lock();
-        let value = instances
-            .entry(TypeId::of::<T>())
-            .or_insert_with(|| Arc::<T>::default());
-        Arc::clone(value)
-            .downcast()
-            .expect("values are keyed by their type")
+        let entry = instances.entry(TypeId::of::<T>());
+        let value = Arc::clone(&*entry.or_insert_with(|| Arc::<T>::default()));
+        value.downcast().expect("values are keyed by their type")
     }
 
     /// Returns the WAN pool, if this server is in one.
@@ -101,11 +98,10 @@ impl Server {
 
     /// Returns the forwarder to a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Forwarder>, MethodError> {
-        let wan = self
-            .wan_router
-            .as_ref()
-            .ok_or(MethodError::NoPathToDatacenter)?;
-        wan.remote(datacenter)
+        match &self.wan_router {
+            Some(router) => router.remote(datacenter),
+            None => Err(MethodError::NoPathToDatacenter),
+        }
     }
 
     /// Lists the known datacenters. The local one comes first. The others are ordered by the median
@@ -193,11 +189,8 @@ impl Server {
         let mut command = failover::with_policies(command).downgrade_to(newest_kind)?;
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
         // The proposal owns the permits, so the bytes stay reserved even if the caller gives up.
-        match self
-            .raft
-            .propose_with_guard(context, command, permits)
-            .await?
-        {
+        let proposal = self.raft.propose_with_guard(context, command, permits);
+        match proposal.await? {
             Outcome::Applied { index, replies } => Ok((index, replies)),
             Outcome::Refused(error) => Err(error.into()),
         }

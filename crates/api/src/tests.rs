@@ -21,8 +21,10 @@ use super::server::FUTURE_INDEX_WAIT;
 use super::wire::ServiceRequest;
 use super::*;
 
+/// The wait time of blocking queries. A server may add up to 1/16 of it as jitter.
 const WAIT: Duration = Duration::from_secs(160);
 
+/// Starts a single-server cluster and returns its API.
 async fn api(tasks: &Tasks) -> Api {
     let (writer, reader) = open_server();
     let metrics = Metrics::new();
@@ -38,6 +40,7 @@ async fn api(tasks: &Tasks) -> Api {
     Api::new(config, reader, raft_node)
 }
 
+/// Builds the operations that register an instance of `service` on the node `n1`.
 fn register(service: &str, port: u16) -> Vec<Operation> {
     let node = Node {
         id: None,
@@ -66,7 +69,7 @@ fn register(service: &str, port: u16) -> Vec<Operation> {
     }))]
 }
 
-/// Adds a check of `service` to a registration.
+/// Adds a passing check of `service` to the registration that is first in `operations`.
 fn add_check(operations: &mut [Operation], id: &str, service: &str) {
     if let Some(Operation::Register(registration)) = operations.first_mut() {
         registration.checks.push(herald_types::Check {
@@ -95,6 +98,7 @@ async fn read_web(
     api.read(context, &request).await
 }
 
+/// Returns the context of a blocking query that waits for a change after `index`.
 fn blocking(index: Index) -> RequestContext {
     RequestContext {
         index: Some(index),
@@ -152,12 +156,13 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     write(&api, register("web", 1)).await;
+    // With a limit of one byte, the catalog is already full.
     api.capacity().catalog.set_max_bytes(1);
     let rejected = async |operations| {
         let context = RequestContext::default();
         let error = api.apply(&context, operations).await.unwrap_err();
         assert!(error.is_rejection() && error.is_full(), "{error}");
-        // A client agent sees only the message.
+        // A client agent receives only the message, and must recognize the error from it.
         let parsed = MethodError::from_server(&error.to_string());
         assert!(parsed.is_full());
         error.to_string()
@@ -171,17 +176,18 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         message.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"),
         "{message}"
     );
-    let mut checked = register("web", 1);
-    add_check(&mut checked, "c", "web");
-    let message = rejected(checked).await;
+    let mut with_new_check = register("web", 1);
+    add_check(&mut with_new_check, "c", "web");
+    let message = rejected(with_new_check).await;
     assert!(
         message.starts_with("failed inserting check \"c\": "),
         "{message}"
     );
+    // Updates, maintenance checks and removals are still accepted.
     write(&api, register("web", 2)).await;
-    let mut maintained = register("web", 2);
-    add_check(&mut maintained, "_service_maintenance:web", "web");
-    write(&api, maintained).await;
+    let mut in_maintenance = register("web", 2);
+    add_check(&mut in_maintenance, "_service_maintenance:web", "web");
+    write(&api, in_maintenance).await;
     let node = "n1".parse().unwrap();
     write(
         &api,
@@ -194,6 +200,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         message.starts_with("failed inserting node \"n1\": "),
         "{message}"
     );
+    // A limit of 0 means unlimited.
     api.capacity().catalog.set_max_bytes(0);
     write(&api, register("db", 1)).await;
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -247,6 +254,7 @@ async fn blocking_query_wakes_only_for_its_scope() {
     let context = blocking(index);
     let mut read = pin!(read_web(&api, &context));
     assert!(still_waits!(&mut read));
+    // Neither a write to another service nor an identical registration wakes the query.
     write(&api, register("db", 1)).await;
     write(&api, register("web", 1)).await;
     assert!(still_waits!(&mut read));
@@ -292,7 +300,8 @@ async fn blocking_query_wakes_when_service_is_added_or_removed() {
 mod waits {
     use super::*;
 
-    /// Returns how long a read with `context` takes when nothing changes, and its index.
+    /// Returns how long a read with `context` takes when nothing changes, and the index of the
+    /// response.
     async fn timed_read(context: RequestContext) -> (Duration, Index) {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
@@ -312,14 +321,15 @@ mod waits {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn future_index_returns_a_lower_index_after_a_second() {
+    async fn query_with_a_future_index_returns_the_current_index_after_a_second() {
         let (elapsed, index) = timed_read(blocking(Index(1_000))).await;
         assert!(
             (FUTURE_INDEX_WAIT..FUTURE_INDEX_WAIT * 2).contains(&elapsed),
             "{elapsed:?}"
         );
         assert_eq!(index, Index(1));
-        // A shorter wait times out first.
+        // If the requested wait is shorter than that second, the query returns after the requested
+        // wait.
         let short = RequestContext {
             wait: Some(Duration::from_millis(100)),
             ..blocking(Index(1_000))
@@ -328,7 +338,7 @@ mod waits {
     }
 
     #[tokio::test]
-    async fn future_index_returns_at_the_next_change() {
+    async fn query_with_a_future_index_returns_at_the_next_change() {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         write(&api, register("web", 1)).await;

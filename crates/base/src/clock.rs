@@ -3,7 +3,8 @@
 //! **Invariant**: timers, deadlines and leases use the monotonic clock. The wall clock is only for
 //! display (SOA serial, log lines, the history).
 
-use std::fmt;
+#![expect(clippy::disallowed_methods, reason = "this module wraps the clocks")]
+
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, SecondsFormat};
@@ -11,28 +12,16 @@ use chrono::{DateTime, SecondsFormat};
 use herald_types::Timestamp;
 
 /// Returns the monotonic time for async code. Tests can pause this clock.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place that reads this clock"
-)]
 pub fn now() -> tokio::time::Instant {
     tokio::time::Instant::now()
 }
 
 /// Returns the monotonic time for plain threads.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place that reads this clock"
-)]
 pub fn monotonic() -> std::time::Instant {
     std::time::Instant::now()
 }
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place that reads this clock"
-)]
 pub fn since_epoch() -> Duration {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -45,7 +34,8 @@ pub fn timestamp() -> Timestamp {
 }
 
 /// A wall-clock time as a calendar date. Displays as RFC 3339, in UTC with milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}", _0.to_rfc3339_opts(SecondsFormat::Millis, true))]
 pub struct Utc(DateTime<chrono::Utc>);
 
 impl Utc {
@@ -65,12 +55,6 @@ impl Utc {
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.
     pub fn to_go_string(self) -> String {
         self.0.format("%F %T +0000 UTC").to_string()
-    }
-}
-
-impl fmt::Display for Utc {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0.to_rfc3339_opts(SecondsFormat::Millis, true))
     }
 }
 

@@ -1,14 +1,13 @@
 //! Spawns, cancels and joins tasks and threads, so that none is left running after a component has
 //! stopped.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -27,19 +26,13 @@ impl Tasks {
     }
 
     /// Spawns `future`. [`Tasks::stop`] cancels it by dropping it at its next await point.
-    pub fn spawn<F>(&self, future: F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
+    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(future), true);
     }
 
     /// Spawns `future` and lets it run to completion. The future must watch [`Tasks::stopping`]
     /// itself, and may finish its pending work before it returns.
-    pub fn spawn_draining<F>(&self, future: F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
+    pub fn spawn_draining(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(future), false);
     }
 
@@ -61,14 +54,10 @@ impl Tasks {
     ///
     /// # Errors
     /// The OS cannot create the thread.
-    pub fn spawn_thread<F>(&self, name: &str, body: F) -> io::Result<()>
-    where
-        F: FnOnce() + Send + 'static,
-    {
-        let thread = std::thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(body)?;
-        self.lock().push(thread);
+    pub fn spawn_thread(&self, name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let builder = std::thread::Builder::new().name(name.to_owned());
+        let thread = builder.spawn(body)?;
+        self.threads.lock().push(thread);
         Ok(())
     }
 
@@ -92,26 +81,20 @@ impl Tasks {
         self.stop.cancel();
         // `TaskTracker::wait` completes only once the tracker is closed.
         self.tracker.close();
-        let threads = std::mem::take(&mut *self.lock());
+        let threads = std::mem::take(&mut *self.threads.lock());
         let (joined, all_joined) = mpsc::sync_channel(1);
         let join = move || joined.send(threads.into_iter().all(|thread| thread.join().is_ok()));
         // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
         // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
-        let spawned = std::thread::Builder::new()
-            .name("herald-join".to_owned())
-            .spawn(join);
+        let builder = std::thread::Builder::new().name("herald-join".to_owned());
+        let spawned = builder.spawn(join);
         let finished = async {
             self.tracker.wait().await;
             let wait = move || spawned.is_ok() && all_joined.recv_timeout(limit).unwrap_or(false);
             tokio::task::spawn_blocking(wait).await.unwrap_or(false)
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)
-    }
-
-    /// Locks the thread list, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.threads.lock()
     }
 }
 

@@ -1,17 +1,19 @@
 //! Histograms of `u64` values, which `openraft` uses for batch sizes and latencies.
 //!
-//! Version 0.2.3 of the upstream crate with this name fills 27 MB of tables for its first
-//! histogram, more than the rest of an idle server. This replacement implements only the interface
-//! that `openraft` uses, without tables. Remove it once upstream has a release without them.
+//! This crate replaces the upstream crate of the same name. Upstream version 0.2.3 builds 27 MB of
+//! lookup tables when the first histogram is created, which is more memory than the rest of an idle
+//! server uses. The replacement needs no tables, and implements only the interface that `openraft`
+//! uses. Remove it once an upstream release no longer builds the tables.
 //!
-//! Each power of two is split into four buckets, so a percentile is at most a quarter too small.
+//! The range between two consecutive powers of two is split into four buckets, so a reported
+//! percentile is at most 25% below the true value.
 
 use std::fmt;
 use std::marker::PhantomData;
 
 /// Number of bits after a value's leading one that select its bucket.
 const DETAIL_BITS: u32 = 2;
-/// Values below this each have their own bucket.
+/// Number of buckets per power of two. Each value below this number has a bucket of its own.
 const EXACT: u64 = 1 << DETAIL_BITS;
 
 /// A histogram with logarithmic buckets.
@@ -110,7 +112,7 @@ fn lower_bound(bucket: usize) -> u64 {
 
 /// Percentiles, each rounded down to the start of its bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each name says its share in percent")]
+#[allow(missing_docs, reason = "each field is named after its percentile")]
 pub struct PercentileStats {
     pub samples: u64,
     pub p0_1: u64,
@@ -195,7 +197,7 @@ mod tests {
         }
         let stats = histogram.percentile_stats();
         assert_eq!(stats.samples, 1_000);
-        for (found, right) in [
+        for (found, exact) in [
             (stats.p0_1, 1),
             (stats.p1, 10),
             (stats.p50, 500),
@@ -203,8 +205,8 @@ mod tests {
             (stats.p99_9, 999),
         ] {
             assert!(
-                found <= right && found >= right * 3 / 4,
-                "{found}, not {right}"
+                found <= exact && found >= exact * 3 / 4,
+                "{found}, not {exact}"
             );
         }
         histogram.record_n(1 << 40, 9_000);

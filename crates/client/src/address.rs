@@ -103,18 +103,18 @@ impl FromStr for HttpAddress {
             Some(path) => return Ok(Self::Socket(path.into())),
             None => {}
         }
-        let (unbracketed, secure) = match text.strip_prefix("https://") {
-            Some(unbracketed) => (unbracketed, true),
+        let (authority, secure) = match text.strip_prefix("https://") {
+            Some(authority) => (authority, true),
             None => (text.strip_prefix("http://").unwrap_or(text), false),
         };
-        let unbracketed = unbracketed.strip_suffix('/').unwrap_or(unbracketed);
-        let (host, port) = match unbracketed.rsplit_once(':') {
+        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        let (host, port) = match authority.rsplit_once(':') {
             // The last colon of an IPv6 address without brackets does not start a port.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
                 (host, port.parse().map_err(|_| invalid())?)
             }
-            _ if secure => (unbracketed, HTTPS_PORT),
-            _ => (unbracketed, HTTP_PORT),
+            _ if secure => (authority, HTTPS_PORT),
+            _ => (authority, HTTP_PORT),
         };
         let target = Target::new(host, port);
         // Allow only what occurs in host names and IP addresses; `%` starts an IPv6 zone.

@@ -21,11 +21,8 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
     for query in &message.queries {
         let name = query.name.to_ascii();
         let (class, record_type) = (query.query_class, query.query_type);
-        writeln!(
-            formatter,
-            ";{name}{}{class}\t{record_type}",
-            tabs(&name, 1, 4)
-        )?;
+        let padding = tabs(&name, 1, 4);
+        writeln!(formatter, ";{name}{padding}{class}\t{record_type}")?;
     }
     for (name, records) in [
         ("ANSWER", &message.answers),
@@ -42,13 +39,10 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
 
 fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::Result {
     let header = &message.metadata;
-    let code = mnemonic(header.response_code);
-    writeln!(
-        formatter,
-        ";; ->>HEADER<<- opcode: {}, status: {code}, id: {}",
-        header.op_code.to_string().to_uppercase(),
-        header.id
-    )?;
+    let (code, id) = (mnemonic(header.response_code), header.id);
+    let opcode = header.op_code.to_string().to_uppercase();
+    let fields = format!("opcode: {opcode}, status: {code}, id: {id}");
+    writeln!(formatter, ";; ->>HEADER<<- {fields}")?;
     let flags = [
         (true, " qr"),
         (header.authoritative, " aa"),
@@ -56,10 +50,8 @@ fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::R
         (header.recursion_desired, " rd"),
         (header.recursion_available, " ra"),
     ];
-    let set: String = flags
-        .iter()
-        .filter_map(|(set, name)| set.then_some(*name))
-        .collect();
+    let set = flags.iter().filter(|(is_set, _)| *is_set);
+    let set: String = set.map(|(_, name)| *name).collect();
     // `dig` counts the OPT record as additional, but hickory stores it outside that section.
     writeln!(
         formatter,
@@ -119,10 +111,8 @@ pub fn format_record(record: &Record) -> String {
     let name = record.name.to_ascii();
     let (ttl, class, record_type) = (record.ttl, record.dns_class, record.record_type());
     let data = format_rdata(&record.data);
-    format!(
-        "{name}{}{ttl}\t{class}\t{record_type}\t{data}",
-        tabs(&name, 0, 3)
-    )
+    let padding = tabs(&name, 0, 3);
+    format!("{name}{padding}{ttl}\t{class}\t{record_type}\t{data}")
 }
 
 /// Formats a record's data as in a zone file, with strings quoted (RFC 1035 §5.1).

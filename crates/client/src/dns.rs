@@ -115,10 +115,8 @@ impl Answer {
         let query_type = self.message.queries.first().map(|query| query.query_type);
         let records = self.message.answers.iter();
         let records = records.filter(|record| Some(record.record_type()) == query_type);
-        records
-            .map(|it| dig::format_rdata(&it.data))
-            .sorted()
-            .collect()
+        let data = records.map(|it| dig::format_rdata(&it.data));
+        data.sorted().collect()
     }
 
     fn srv_records(&self) -> impl Iterator<Item = &SRV> {
@@ -252,11 +250,9 @@ pub async fn send_pipelined(
         }
         Ok(answers)
     };
-    let mut answers = with_timeout(server, timeout, exchange)
-        .await?
-        .iter()
-        .map(|message| decode(server, Transport::Tcp, message, started.elapsed()))
-        .collect::<Result<Vec<_>, _>>()?;
+    let messages = with_timeout(server, timeout, exchange).await?;
+    let to_answer = |it: &Vec<u8>| decode(server, Transport::Tcp, it, started.elapsed());
+    let mut answers: Vec<_> = messages.iter().map(to_answer).try_collect()?;
     // The server may answer out of order.
     answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
     Ok(answers)

@@ -60,9 +60,7 @@ impl Body {
     /// The connection failed or the body is malformed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         let frame = drive(self.frames.frame(), &mut self.connection).await;
-        let frame = frame
-            .transpose()
-            .map_err(|error| format_error_chain(&error))?;
+        let frame = frame.transpose().map_err(|it| format_error_chain(&it))?;
         // A trailers frame has no data and yields an empty chunk.
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }

@@ -107,13 +107,10 @@ impl HttpClient {
     /// Creates a client for the agent in this process, which serves the connections sent to
     /// `pipes`.
     pub fn in_process(pipes: mpsc::Sender<DuplexStream>, timeout: Duration) -> Self {
+        let placeholder = HttpAddress::Plain(Target::new("localhost", 0));
         Self {
             pipes: Some(pipes),
-            ..Self::new(
-                HttpAddress::Plain(Target::new("localhost", 0)),
-                None,
-                timeout,
-            )
+            ..Self::new(placeholder, None, timeout)
         }
     }
 
@@ -122,14 +119,14 @@ impl HttpClient {
     /// # Errors
     /// [`RequestError`], also for any status but 200.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, RequestError> {
-        Ok(self.read(Method::GET, path, String::new()).await?.1)
+        Ok(self.send_and_decode(Method::GET, path, "").await?.1)
     }
 
     /// Sends `body` unchanged, and returns the response headers and the decoded JSON body.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
-    pub async fn read<T: DeserializeOwned>(
+    pub async fn send_and_decode<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -157,14 +154,14 @@ impl HttpClient {
     /// # Errors
     /// [`RequestError`], also for any status but 200.
     pub async fn put(&self, path: &str, body: &Value) -> Result<HttpResponse, RequestError> {
-        self.write(Method::PUT, path, body).await
+        self.send_json(Method::PUT, path, body).await
     }
 
     /// Sends `body` as JSON, or an empty body if it is null.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
-    pub async fn write(
+    pub async fn send_json(
         &self,
         method: Method,
         path: &str,
@@ -188,17 +185,11 @@ impl HttpClient {
         body: Bytes,
     ) -> Result<HttpResponse, RequestError> {
         let label = &RequestLabel(method, self.address.url(path));
-        let request = self
-            .build_request(label, path, body)
-            .map_err(exchange_error(label))?;
+        let request = self.build_request(label, path, body)?;
         let exchange = async {
             let response = exchange::send(self.connect(label).await?, request, None).await;
-            collect(
-                label,
-                response.map_err(exchange_error(label))?,
-                MAX_BODY_BYTES,
-            )
-            .await
+            let response = response.map_err(exchange_error(label))?;
+            collect(label, response, MAX_BODY_BYTES).await
         };
         // One timeout covers connecting, sending and reading the whole body.
         self.with_timeout(label, exchange).await?
@@ -215,25 +206,18 @@ impl HttpClient {
         mut on_chunk: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), RequestError> {
         let label = &RequestLabel(Method::GET, self.address.url(path));
-        let request = self.build_request(label, path, Bytes::new());
-        let request = request.map_err(exchange_error(label))?;
+        let request = self.build_request(label, path, Bytes::new())?;
         let stream = self.with_timeout(label, self.connect(label)).await??;
         let response = exchange::send(stream, request, None);
-        let mut response = self
-            .with_timeout(label, response)
-            .await?
-            .map_err(exchange_error(label))?;
+        let response = self.with_timeout(label, response).await?;
+        let response = response.map_err(exchange_error(label))?;
         if response.status() != StatusCode::OK {
             // The body of an error is its reason, so it goes into the error and not to `on_chunk`.
             let error_body = collect(label, response, MAX_ERROR_BODY_BYTES);
             return require_ok(self.with_timeout(label, error_body).await??).map(drop);
         }
-        while let Some(bytes) = response
-            .body_mut()
-            .next()
-            .await
-            .map_err(exchange_error(label))?
-        {
+        let mut body = response.into_body();
+        while let Some(bytes) = body.next().await.map_err(exchange_error(label))? {
             if on_chunk(&bytes).is_break() {
                 break;
             }
@@ -284,7 +268,8 @@ impl HttpClient {
         label: &RequestLabel,
         path: &str,
         body: Bytes,
-    ) -> Result<Request<Full<Bytes>>, String> {
+    ) -> Result<Request<Full<Bytes>>, RequestError> {
+        let invalid = exchange_error(label);
         let host = match &self.address {
             // HTTP/1.1 requires a `Host` header, and a socket path is not a valid one.
             HttpAddress::Socket(_) => "localhost".to_owned(),
@@ -303,13 +288,12 @@ impl HttpClient {
             request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
         }
         if let Some(token) = &self.token {
-            let value = HeaderValue::from_str(token)
-                .map_err(|_| "the token contains characters that are not valid in a header")?;
+            let reason = "the token contains characters that are not valid in a header";
+            let value = HeaderValue::from_str(token).map_err(|_| invalid(reason.to_owned()))?;
             request = request.header("x-consul-token", value);
         }
-        request
-            .body(Full::new(body))
-            .map_err(|error| error.to_string())
+        let request = request.body(Full::new(body));
+        request.map_err(|error| invalid(error.to_string()))
     }
 }
 
@@ -320,13 +304,11 @@ async fn collect(
     max_bytes: usize,
 ) -> Result<HttpResponse, RequestError> {
     let (parts, body) = response.into_parts();
+    let body = body.collect(max_bytes).await;
     Ok(HttpResponse {
         status: parts.status,
         headers: parts.headers,
-        body: body
-            .collect(max_bytes)
-            .await
-            .map_err(exchange_error(label))?,
+        body: body.map_err(exchange_error(label))?,
     })
 }
 

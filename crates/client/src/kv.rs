@@ -137,8 +137,9 @@ impl KvClient {
             Condition::Acquire(session) => Some(format!("acquire={}", encode(session))),
             Condition::Release(session) => Some(format!("release={}", encode(session))),
         });
-        let (path, value) = (self.path(key, parameters), value.to_vec());
-        Ok(self.http.read(Method::PUT, &path, value).await?.1)
+        let (path, body) = (self.path(key, parameters), value.to_vec());
+        let response = self.http.send_and_decode(Method::PUT, &path, body).await;
+        Ok(response?.1)
     }
 
     /// Deletes a key. Returns `false` if its modify index differs from `cas`.
@@ -147,7 +148,8 @@ impl KvClient {
     /// [`RequestError`].
     pub async fn delete(&self, key: &str, cas: Option<u64>) -> Result<bool, RequestError> {
         let path = self.path(key, cas.map(|index| format!("cas={index}")));
-        Ok(self.http.read(Method::DELETE, &path, "").await?.1)
+        let response = self.http.send_and_decode(Method::DELETE, &path, "").await;
+        Ok(response?.1)
     }
 
     /// Deletes all keys that start with `prefix`.
@@ -156,7 +158,7 @@ impl KvClient {
     /// [`RequestError`].
     pub async fn delete_tree(&self, prefix: &str) -> Result<(), RequestError> {
         let path = self.path(prefix, ["recurse=".to_owned()]);
-        let deleted = self.http.read::<bool>(Method::DELETE, &path, "");
+        let deleted = self.http.send_and_decode::<bool>(Method::DELETE, &path, "");
         deleted.await.map(drop)
     }
 

@@ -85,7 +85,10 @@ impl SessionClient {
             id: String,
         }
         let (path, created) = (self.path("create"), clock::now());
-        let (_, Reply { id }) = self.http.read(Method::PUT, &path, body.to_string()).await?;
+        let response = self
+            .http
+            .send_and_decode(Method::PUT, &path, body.to_string());
+        let (_, Reply { id }) = response.await?;
         Ok(Session { id, ttl, created })
     }
 

@@ -47,13 +47,18 @@ pub struct QuerySummary {
 
 /// What the engine should do next with a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reply {
+pub enum Action {
     /// Send this many bytes from the start of the buffer.
     Send(usize),
     /// Send nothing: the message is a response, or too short to be a query.
     Drop,
-    /// Memory cannot answer. Pass the query, still intact in the buffer, to the slow path.
-    Slow,
+    /// The query cannot be answered from memory. Pass it to the slow path; it is still intact
+    /// in the buffer.
+    SlowPath,
+    /// The service has no eligible instance in this datacenter, so the next failover
+    /// datacenter must be tried. The query is still intact in the buffer. A `Responder` does
+    /// that itself, and never returns this action to the engine.
+    FailOver,
     /// The recursors must resolve the name. Pass the query to the slow path.
     Forward,
     /// A secondary name server may be requesting the zone or its serial. Pass the query to the
@@ -71,14 +76,14 @@ pub enum Reply {
     },
 }
 
-impl Reply {
+impl Action {
     /// Returns the part of `buffer` that the next step needs: the answer so far, or the query.
     pub(super) fn message<'b>(self, received: &ReceivedQuery, buffer: &'b [u8]) -> &'b [u8] {
         let length = match self {
             Self::Send(length) => length,
             Self::Alias { length, .. } => length.into(),
             Self::Drop => 0,
-            Self::Slow | Self::Forward | Self::Transfer => received.length,
+            Self::SlowPath | Self::FailOver | Self::Forward | Self::Transfer => received.length,
         };
         buffer.get(..length).unwrap_or_default()
     }
@@ -89,7 +94,7 @@ impl Reply {
 pub trait Handler: Send + 'static {
     /// Answers the query in `buffer[..received.length]` by overwriting it. `buffer` is as long as
     /// the longest possible answer (65,535 bytes).
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action;
 
     /// Answers on the slow path, using the upstream results fetched so far.
     ///
@@ -101,7 +106,7 @@ pub trait Handler: Send + 'static {
         received: &ReceivedQuery,
         buffer: &mut [u8],
         _results: &UpstreamResults,
-    ) -> Reply {
+    ) -> Action {
         self.handle(received, buffer)
     }
 
@@ -115,11 +120,11 @@ pub trait Handler: Send + 'static {
         received: &ReceivedQuery,
         buffer: &mut [u8],
         results: &UpstreamResults,
-    ) -> Result<Option<(Reply, Vec<u8>)>, LookupMiss> {
+    ) -> Result<Option<(Action, Vec<u8>)>, LookupMiss> {
         match self.handle_with_upstream(received, buffer, results) {
-            Reply::Drop => Ok(None),
-            Reply::Slow => self.take_miss().map_or(Ok(None), Err),
-            reply => Ok(Some((reply, reply.message(received, buffer).to_vec()))),
+            Action::Drop => Ok(None),
+            Action::SlowPath | Action::FailOver => self.take_miss().map_or(Ok(None), Err),
+            action => Ok(Some((action, action.message(received, buffer).to_vec()))),
         }
     }
 

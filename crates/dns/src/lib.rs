@@ -67,7 +67,7 @@ pub use self::upstream::{LookupMiss, PreparedQueryLimiter, Upstream, UpstreamRes
 pub use self::wire::name::DomainError;
 pub use answer::{Responder, Sources};
 pub use explain::{Explainer, Explanation};
-pub use handler::{Handler, QuerySummary, ReceivedQuery, Reply, Transport};
+pub use handler::{Action, Handler, QuerySummary, ReceivedQuery, Transport};
 pub use recursors::Recursors;
 pub use static_zones::{StaticZones, ZonesError};
 pub use transfer::Primary;

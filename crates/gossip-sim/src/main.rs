@@ -2,14 +2,15 @@
 //!
 //! `cargo run --release -p herald-gossip-sim -- [SCENARIO] [--smoke]`
 //!
-//! | scenario | runs |
+//! | scenario | what is run |
 //! |---|---|
-//! | none | each property thousands of times, 1,000 members that join at once, the cost of 200 |
-//! | a number | each property with that seed, to repeat a failure |
-//! | `loss` | ten hours with 20 % packet loss |
+//! | none | each property with many seeds, a join storm of 1,000 members, and the cost of a pool of 200 |
+//! | a number | each property with that number as the seed, to reproduce a failure |
+//! | `loss` | ten simulated hours with 20 % packet loss |
 //! | `large` | 10,000 members, of which 1 % die each minute; takes 19 GB of memory |
 //!
-//! `--smoke` makes a scenario small. Reported CPU times include the simulated network.
+//! `--smoke` runs a scaled-down version of a scenario. Reported CPU times include the simulated
+//! network.
 
 #![expect(clippy::print_stdout, reason = "the simulator prints its results")]
 
@@ -45,8 +46,8 @@ fn main() -> ExitCode {
     ExitCode::from(u8::from(result.is_err()))
 }
 
-/// Counts the live members that a lossy network removes from DNS answers, with and without fast
-/// probing.
+/// Counts the live members that packet loss would wrongly remove from DNS answers, with and without
+/// fast probing.
 fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
@@ -54,19 +55,19 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
     for (title, fast_probing) in [("gossip alone", false), ("with fast probing", true)] {
         let run = |seed| scenarios::lossy(seed, count, time, fast_probing);
         let mut pools: Vec<_> = (0..10).map(run).collect();
-        let each = |metric: fn(&Network) -> usize| pools.iter().map(metric).collect::<Vec<_>>();
+        let per_run = |metric: fn(&Network) -> usize| pools.iter().map(metric).collect::<Vec<_>>();
         println!("{title}");
         println!(
             "  members that the leader declared dead {:?}",
-            each(|it| it.false_deaths_at_leader)
+            per_run(|it| it.false_deaths_at_leader)
         );
         println!(
             "  members that any node declared dead {:?}",
-            each(|it| it.last_declared_dead.len())
+            per_run(|it| it.last_declared_dead.len())
         );
         println!(
             "  unreachable marks {:?}",
-            each(|it| it.unreachable_marks.active.len() + it.unreachable_marks.cleared.len())
+            per_run(|it| it.unreachable_marks.active.len() + it.unreachable_marks.cleared.len())
         );
         println!("  packets in the first run {}", pools[0].traffic.packets);
         if fast_probing {
@@ -94,7 +95,7 @@ fn large(count: usize) -> Result<(), String> {
         start.elapsed(),
     );
     print_times("marked unreachable after", attrition.unreachable_after);
-    print_times("declared dead by all after", attrition.known_after);
+    print_times("declared dead by all after", attrition.declared_dead_after);
     Ok(())
 }
 
@@ -105,6 +106,8 @@ fn print_times(title: &str, mut times: Vec<Duration>) {
     println!("  {title}: median {median:.2?}, p99 {p99:.2?}, longest {longest:.2?}, of {count}");
 }
 
+/// Checks every property. Unless a seed is given on the command line, also measures a join storm
+/// and the cost of an idle pool.
 fn properties_and_costs(smoke: bool) -> ExitCode {
     let seed = std::env::args().find_map(|argument| argument.parse().ok());
     let mut failed = false;
@@ -162,7 +165,7 @@ fn check_property((name, property): Property, seeds: std::ops::Range<u64>) -> bo
     true
 }
 
-/// Runs a join storm, in which all other members join the first within two seconds.
+/// Runs a join storm, in which all members join through member 0 within two seconds.
 fn storm(count: usize) -> Result<(), String> {
     let start = clock::monotonic();
     let (mut network, took) = scenarios::storm(1, count)?;
@@ -176,7 +179,7 @@ fn storm(count: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Measures one minute of an idle pool.
+/// Runs an idle pool for one minute and prints its traffic and CPU cost.
 fn idle_minute(network: &mut Network) -> Result<(), String> {
     let minute = Duration::from_secs(60);
     network.traffic = Traffic::default();
@@ -209,15 +212,16 @@ fn cost(count: usize) -> Result<(), String> {
         .bytes_allocated
         .saturating_sub(allocated.bytes_deallocated);
     idle_minute(&mut network)?;
-    let member = bytes / count;
+    let per_member = bytes / count;
     println!(
-        "memory: {member} bytes per member, {} per known node",
-        member / count
+        "memory: {per_member} bytes per member, {} per known node",
+        per_member / count
     );
     Ok(())
 }
 
-/// Prints a pool's cost per member and second.
+/// Prints a pool's cost per member and simulated second. `time` is the simulated time, and
+/// `elapsed` is the real time that the simulation took.
 fn print_cost(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
     #[expect(clippy::cast_precision_loss, reason = "only for display")]
     let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();

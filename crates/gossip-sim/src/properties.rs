@@ -1,5 +1,5 @@
-//! Properties that must hold for a pool whatever the network does. Each run derives from a seed,
-//! which a failure prints.
+//! Properties that must hold for a pool whatever the network does. Each run is determined by a
+//! seed, which is printed if the run fails.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use herald_gossip::swim::{SuspicionBounds, SwimConfig};
 
 use super::network::{CALM, Conditions, Network};
 
-/// Time allowed for all members to see each other alive after the last fault. It covers several
-/// reconnect attempts, about one every 30 s per pool, and a refutation.
+/// Time allowed after the last fault for all members to see each other as alive. A pool makes about
+/// one reconnect attempt every 30 s; this allows for several attempts and a refutation.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time allowed for a new pool to converge.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How often a condition is checked while waiting for it.
 const STEP: Duration = Duration::from_millis(500);
 
 /// The measurements of one run.
@@ -49,7 +50,10 @@ pub(crate) type Property = (&'static str, fn(u64) -> Result<RunStats, String>);
 pub(crate) const ALL: [Property; 3] = [
     ("live members converge after faults", recovery),
     ("a dead member is detected by all in time", detection),
-    ("survivors outlive the failure of a third", survival),
+    (
+        "survivors stay alive when a third of a pool fails",
+        survival,
+    ),
 ];
 
 /// Builds a converged pool of `count` members.
@@ -90,7 +94,7 @@ fn recovery(seed: u64) -> Result<RunStats, String> {
     }
     network.conditions = CALM;
     network.heal();
-    // A pause is a fault too, and the longest one may have only just started.
+    // A pause is a fault too, and one may have only just started. Wait until every pause has ended.
     network.run_for(LONGEST_PAUSE);
     let took = network.run_until(RECOVERY_TIMEOUT, STEP, Network::check_converged)?;
     // The pool must stay converged.
@@ -126,9 +130,13 @@ fn inject_fault(network: &mut Network) {
     }
 }
 
-/// Returns the time within which every member detects a death on a calm network. It is the sum of
-/// the wait for a probe, which may just have been missed, the probe itself, an unconfirmed
-/// suspicion, and dissemination.
+/// Returns the time within which every member detects a death on a network without faults. It is
+/// the sum of:
+///
+/// - the wait until the dead member is probed, which is up to two passes over all members;
+/// - the probe itself;
+/// - the timeout of a suspicion that no other member confirms;
+/// - the time for gossip to spread the result.
 pub(crate) fn detection_bound(config: &SwimConfig, nodes: usize) -> Duration {
     let others = u32::try_from(nodes - 1).expect("the pool size fits in a u32");
     let rounds = config.probe_interval * (2 * others);
@@ -153,7 +161,8 @@ fn detection(seed: u64) -> Result<RunStats, String> {
     Ok(RunStats::new(&network, took, bound))
 }
 
-/// Kills a third of the pool at once, with some packet loss. No survivor may end up dead.
+/// Kills about a third of the pool at once, with some packet loss. In the end, every survivor must
+/// be seen as alive.
 fn survival(seed: u64) -> Result<RunStats, String> {
     let count = 20 + usize::try_from(seed % 30).expect("below 30");
     let config = SwimConfig::lan();
@@ -165,7 +174,7 @@ fn survival(seed: u64) -> Result<RunStats, String> {
         network.kill(victim);
     }
     let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
-    // Loss can leave a survivor suspect, so check convergence without it.
+    // Packet loss can make a survivor suspect, so turn the loss off before checking convergence.
     network.conditions.loss = 0.0;
     network.run_until(Duration::from_secs(60), STEP, Network::check_converged)?;
     Ok(RunStats::new(&network, took, bound))

@@ -17,7 +17,8 @@ const LOSSY: Conditions = Conditions {
     delay: (Duration::from_micros(100), Duration::from_millis(100)),
 };
 
-/// Runs a pool on the lossy network for `time`. Without fast probing, only gossip removes members.
+/// Runs a pool on the lossy network for `time`. With `fast_probing`, the servers also mark members
+/// as unreachable; without it, members can only be declared dead by gossip.
 pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool) -> Network {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.conditions = LOSSY;
@@ -51,7 +52,7 @@ pub(crate) struct Attrition {
     /// For each failed member, the time until it was marked unreachable.
     pub(crate) unreachable_after: Vec<Duration>,
     /// For each failed member, the time until the last peer declared it dead.
-    pub(crate) known_after: Vec<Duration>,
+    pub(crate) declared_dead_after: Vec<Duration>,
 }
 
 /// Kills 1 % of `count` members per minute at even intervals, then waits until all deaths are
@@ -88,12 +89,12 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     Ok(Attrition {
         traffic,
         unreachable_after: since_death(&|victim| marks.active[&name_of(victim)]),
-        known_after: since_death(&|victim| network.last_declared_dead[&victim]),
+        declared_dead_after: since_death(&|victim| network.last_declared_dead[&victim]),
     })
 }
 
-/// Joins all members to the first within two seconds. Returns the converged pool and the time it
-/// took.
+/// Makes all members join through member 0 within two seconds. Returns the converged pool and the
+/// time it took to converge.
 pub(crate) fn storm(seed: u64, count: usize) -> Result<(Network, Duration), String> {
     let mut network = Network::new(seed, SwimConfig::lan(), count, META_BYTES);
     for joiner in 1..count {

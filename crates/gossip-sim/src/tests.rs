@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{properties, scenarios};
 
-/// Checks the property with index `number` for the first `seeds` seeds.
+/// Checks the property `properties::ALL[number]` with each seed in `0..seeds`.
 fn assert_property(number: usize, seeds: u64) {
     let (name, property) = properties::ALL[number];
     for seed in 0..seeds {
@@ -25,7 +25,7 @@ fn a_dead_member_is_detected_by_all_in_time() {
 }
 
 #[test]
-fn survivors_outlive_the_failure_of_a_third() {
+fn survivors_stay_alive_when_a_third_of_the_pool_fails() {
     assert_property(2, 4);
 }
 

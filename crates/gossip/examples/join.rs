@@ -43,7 +43,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     }
 
-    // Without this, the others would report a failure.
+    // Leave gracefully, or the other members would report this node as failed.
     pool.leave().await?;
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())

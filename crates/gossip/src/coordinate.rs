@@ -105,7 +105,7 @@ fn read_vector(reader: &mut Reader<'_>) -> Result<[f64; DIMENSIONS], PayloadErro
 /// Appends the ack payload that carries this node's `coordinate`.
 pub fn write_payload(coordinate: &Coordinate, out: &mut Vec<u8>) {
     out.push(VERSION);
-    let mut writer = Writer::old(out);
+    let mut writer = Writer::old_dialect(out);
     writer.map(4);
     writer.key("Adjustment").float(coordinate.adjustment);
     writer.key("Error").float(coordinate.error);
@@ -284,10 +284,8 @@ impl Vivaldi {
             std::array::from_fn(|_| self.random.random_range(-0.5..0.5));
         let random_length = length(&random_vector);
         if random_length > ZERO_THRESHOLD {
-            return (
-                random_vector.map(|component| component / random_length),
-                0.0,
-            );
+            let direction = random_vector.map(|component| component / random_length);
+            return (direction, 0.0);
         }
         // The random vector was nearly zero too. Fall back to the first axis.
         let mut first = [0.0; DIMENSIONS];
@@ -301,11 +299,8 @@ fn difference(one: &Coordinate, other: &Coordinate) -> [f64; DIMENSIONS] {
 }
 
 fn length(vector: &[f64; DIMENSIONS]) -> f64 {
-    vector
-        .iter()
-        .map(|component| component * component)
-        .sum::<f64>()
-        .sqrt()
+    let squares = vector.iter().map(|component| component * component);
+    squares.sum::<f64>().sqrt()
 }
 
 /// Distance in seconds, without adjustments.
@@ -348,10 +343,10 @@ mod tests {
             "{coordinate:?}"
         );
         assert!(coordinate.height >= MIN_HEIGHT);
-        let mut again = Vec::new();
-        write_payload(&coordinate, &mut again);
-        assert_eq!(again, payload());
-        assert_eq!(again.len(), 130);
+        let mut encoded = Vec::new();
+        write_payload(&coordinate, &mut encoded);
+        assert_eq!(encoded, payload());
+        assert_eq!(encoded.len(), 130);
     }
 
     #[test]
@@ -375,9 +370,9 @@ mod tests {
             let result = vivaldi.measure(&node, other, Duration::from_millis(1));
             assert_eq!(result, Err(SampleError::Coordinate));
         }
-        let random_length = MAX_ROUND_TRIP + Duration::from_nanos(1);
-        let result = vivaldi.measure(&node, Coordinate::ORIGIN, random_length);
-        assert_eq!(result, Err(SampleError::RoundTrip(random_length)));
+        let too_long = MAX_ROUND_TRIP + Duration::from_nanos(1);
+        let result = vivaldi.measure(&node, Coordinate::ORIGIN, too_long);
+        assert_eq!(result, Err(SampleError::RoundTrip(too_long)));
         assert_eq!(vivaldi.own(), Coordinate::ORIGIN);
         assert_eq!(vivaldi.peer_coordinate("n1"), None);
     }

@@ -68,10 +68,8 @@ impl FromStr for Key {
 
     /// Parses a base64 key.
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let bytes = BASE64
-            .decode(text.as_bytes())
-            .map_err(|_| KeyError::Base64)?;
-        Self::new(&bytes)
+        let decoded = BASE64.decode(text.as_bytes());
+        Self::new(&decoded.map_err(|_| KeyError::Base64)?)
     }
 }
 
@@ -174,9 +172,8 @@ impl Keyring {
         let encoded_keys: Vec<String> = serde_json::from_str(&text).map_err(LoadError::Json)?;
         let mut keyring: Option<Self> = None;
         for (number, text) in (1..).zip(encoded_keys) {
-            let key = text
-                .parse()
-                .map_err(|source| LoadError::Key { number, source })?;
+            let to_error = |source| LoadError::Key { number, source };
+            let key = text.parse().map_err(to_error)?;
             // The first key in the file is the primary.
             keyring = Some(match keyring {
                 Some(keyring) => keyring.install(key).map_err(|_| LoadError::TooManyKeys)?,
@@ -269,11 +266,8 @@ fn write_new(path: &Path, text: &[u8]) -> io::Result<()> {
 
 /// Syncs the parent directory of `path`, which makes a rename durable.
 fn sync_directory(path: &Path) -> io::Result<()> {
-    let directory = match path.parent() {
-        Some(directory) if directory != Path::new("") => directory,
-        _ => Path::new("."),
-    };
-    File::open(directory)?.sync_all()
+    let parent = path.parent().filter(|parent| *parent != Path::new(""));
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 #[cfg(test)]
@@ -396,7 +390,7 @@ mod tests {
 
     #[test]
     fn malformed_keyring_file_is_rejected_with_reason() {
-        let directory = TempDir::new("disorder");
+        let directory = TempDir::new("malformed");
         let path = directory.0.join("file");
         let load = |text: &str| {
             fs::write(&path, text).unwrap();

@@ -7,7 +7,7 @@
 //! reach the disk within half a second. A file that has grown too large is compacted into a new
 //! file that replaces it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -42,21 +42,18 @@ pub(crate) struct Snapshot {
     wakeup: Notify,
 }
 
-/// The latest record per member and clock, so the size is bounded by the members regardless of
-/// churn.
+/// Records to write. Only the latest record of each member and clock is kept, so the size depends
+/// on the number of members and not on how often they change.
 #[derive(Debug, Default)]
 struct PendingRecords {
-    members: HashMap<Name, Option<SocketAddr>>,
-    saved: HashMap<String, Option<SavedMember>>,
-    clocks: Clocks,
+    /// The address of each member, or `None` if the member is no longer alive.
+    addresses: BTreeMap<Name, Option<SocketAddr>>,
+    /// The full state of each WAN member, or `None` if the member was removed.
+    members: BTreeMap<String, Option<SavedMember>>,
+    clock: Option<LamportTime>,
+    event_clock: Option<LamportTime>,
+    query_clock: Option<LamportTime>,
     leave: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Clocks {
-    member: Option<LamportTime>,
-    event: Option<LamportTime>,
-    query: Option<LamportTime>,
 }
 
 /// The open snapshot file and the state it contains.
@@ -80,12 +77,8 @@ impl SnapshotFile {
             fs::create_dir_all(directory)?;
         }
         let mut options = OpenOptions::new();
-        let mut file = options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path)?;
+        options.read(true).write(true).create(true).truncate(false);
+        let mut file = options.open(path)?;
         if file.metadata()?.len() > MAX_FILE_BYTES {
             let text = format!("snapshot is longer than {MAX_FILE_BYTES} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -158,16 +151,19 @@ impl SnapshotFile {
 impl SavedState {
     /// Serializes the whole state as snapshot lines.
     fn lines(&self) -> String {
-        let members = self
-            .alive
-            .iter()
-            .map(|(name, address)| (name, Some(*address)));
-        let clocks = [self.clock, self.event_clock, self.query_clock];
-        let saved = self
-            .members
-            .iter()
-            .map(|(name, member)| (name, Some(member)));
-        format_saved_members(saved) + &format_records(members, clocks.map(Some))
+        let mut records = PendingRecords {
+            clock: Some(self.clock),
+            event_clock: Some(self.event_clock),
+            query_clock: Some(self.query_clock),
+            ..PendingRecords::default()
+        };
+        for (name, address) in &self.alive {
+            records.addresses.insert(name.clone(), Some(*address));
+        }
+        for (name, member) in &self.members {
+            records.members.insert(name.clone(), Some(member.clone()));
+        }
+        records.lines()
     }
 
     /// Applies the lines of a file.
@@ -208,64 +204,45 @@ impl SavedState {
 
     fn read_alive(&mut self, value: &str) {
         // Split at the last space, because a name may contain spaces.
-        let Some((name, address)) = value.rsplit_once(' ') else {
-            return;
-        };
-        if let Ok(address) = address.parse() {
+        if let Some((name, address)) = value.rsplit_once(' ')
+            && let Ok(address) = address.parse()
+        {
             self.alive.insert(name.into(), address);
         }
     }
 }
 
 impl PendingRecords {
+    /// Serializes the records as snapshot lines.
     fn lines(&self) -> String {
-        let members = self.members.iter().map(|(name, address)| (name, *address));
-        let clocks = [self.clocks.member, self.clocks.event, self.clocks.query];
-        let saved = self
-            .saved
-            .iter()
-            .map(|(name, member)| (name, member.as_ref()));
+        let members = self.members.iter().filter_map(|member| {
+            let json = serde_json::to_string(&member).ok()?;
+            Some(format!("member: {json}\n"))
+        });
+        let addresses = self.addresses.iter().map(|(name, address)| match address {
+            Some(address) => format!("alive: {name} {address}\n"),
+            None => format!("not-alive: {name}\n"),
+        });
+        let times = [self.clock, self.event_clock, self.query_clock];
+        let clocks = std::iter::zip(["clock", "event-clock", "query-clock"], times);
+        let clocks = clocks.filter_map(|(clock, time)| Some(format!("{clock}: {}\n", time?)));
         // `leave` comes last, because on replay it clears everything before it.
-        format_saved_members(saved)
-            + &format_records(members, clocks)
-            + if self.leave { "leave\n" } else { "" }
+        let leave = self.leave.then(|| "leave\n".to_owned());
+        itertools::chain!(members, addresses, clocks, leave).collect()
     }
-}
-
-/// Formats a line for each member and for each clock that is set.
-fn format_records<'a>(
-    members: impl Iterator<Item = (&'a Name, Option<SocketAddr>)>,
-    times: [Option<LamportTime>; 3],
-) -> String {
-    let members = members.map(|(name, address)| match address {
-        Some(address) => format!("alive: {name} {address}\n"),
-        None => format!("not-alive: {name}\n"),
-    });
-    let clocks = std::iter::zip(["clock", "event-clock", "query-clock"], times);
-    let clocks = clocks.filter_map(|(clock, time)| Some(format!("{clock}: {}\n", time?)));
-    members.chain(clocks).collect()
-}
-
-fn format_saved_members<'a>(
-    members: impl Iterator<Item = (&'a String, Option<&'a SavedMember>)>,
-) -> String {
-    let records = members.filter_map(|member| serde_json::to_string(&member).ok());
-    records
-        .map(|record| ["member: ", &record, "\n"].concat())
-        .collect()
 }
 
 impl Snapshot {
     /// Queues the full state of a member, or its removal. Like [`Snapshot::record`], this never
     /// blocks.
     pub(crate) fn save_member(&self, name: &str, member: Option<SavedMember>) {
-        self.lock().saved.insert(name.to_owned(), member);
+        self.pending.lock().members.insert(name.to_owned(), member);
         self.wakeup.notify_one();
     }
 
     /// Queues one record without blocking. It reaches the disk within half a second.
     pub(crate) fn record(&self, record: SnapshotRecord) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         match record {
             // A name with a line break could inject arbitrary records.
             SnapshotRecord::Alive(name, _) | SnapshotRecord::NotAlive(name)
@@ -274,12 +251,12 @@ impl Snapshot {
                 return;
             }
             SnapshotRecord::Alive(name, address) => {
-                pending.members.insert(name, Some(address));
+                pending.addresses.insert(name, Some(address));
             }
-            SnapshotRecord::NotAlive(name) => drop(pending.members.insert(name, None)),
-            SnapshotRecord::Clock(time) => pending.clocks.member = Some(time),
-            SnapshotRecord::EventClock(time) => pending.clocks.event = Some(time),
-            SnapshotRecord::QueryClock(time) => pending.clocks.query = Some(time),
+            SnapshotRecord::NotAlive(name) => drop(pending.addresses.insert(name, None)),
+            SnapshotRecord::Clock(time) => pending.clock = Some(time),
+            SnapshotRecord::EventClock(time) => pending.event_clock = Some(time),
+            SnapshotRecord::QueryClock(time) => pending.query_clock = Some(time),
             SnapshotRecord::Leave => pending.leave = true,
         }
         drop(pending);
@@ -298,7 +275,7 @@ impl Snapshot {
                 () = stopping.cancelled() => true,
                 () = self.wakeup.notified() => false,
             };
-            let pending = std::mem::take(&mut *self.lock());
+            let pending = std::mem::take(&mut *self.pending.lock());
             // The write syncs to disk, so the file moves to a blocking thread and back.
             let write = move || (snapshot_file.append(&pending), snapshot_file);
             let Ok((result, returned_file)) = tokio::task::spawn_blocking(write).await else {
@@ -324,11 +301,6 @@ impl Snapshot {
                 () = tokio::time::sleep(WRITE_INTERVAL) => {}
             }
         }
-    }
-
-    /// Locks the pending records, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, PendingRecords> {
-        self.pending.lock()
     }
 }
 
@@ -371,17 +343,15 @@ mod tests {
 
     fn sample_records() -> PendingRecords {
         PendingRecords {
-            members: [
+            addresses: [
                 ("a".into(), Some(address("10.0.0.1:8301"))),
                 ("b".into(), None),
             ]
             .into(),
-            saved: HashMap::new(),
-            clocks: Clocks {
-                member: Some(5),
-                event: Some(6),
-                query: Some(7),
-            },
+            members: BTreeMap::new(),
+            clock: Some(5),
+            event_clock: Some(6),
+            query_clock: Some(7),
             leave: false,
         }
     }
@@ -442,10 +412,10 @@ mod tests {
         let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
         let mut longest = 0;
         for clock in 0..1_000 {
-            let many = |of| (0..20).map(move |n| (format!("{of}{n:030}").into(), None));
+            let removed = (0..20).map(|number| (format!("x{number:030}").into(), None));
             let mut pending = sample_records();
-            pending.members.extend(many('x'));
-            pending.clocks.member = Some(clock);
+            pending.addresses.extend(removed);
+            pending.clock = Some(clock);
             snapshot_file.append(&pending).unwrap();
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }

@@ -22,10 +22,7 @@ const METHODS: [&str; 9] = [
 /// The unvalidated check parameters of a registration. Empty strings and zero durations mean that a
 /// field is unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "these are the fields of the API, not states"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "mirrors the API's fields")]
 pub struct CheckSettings {
     /// Time to live of a TTL check.
     pub ttl: Duration,
@@ -205,19 +202,19 @@ impl CheckKind {
     pub fn from_settings(settings: CheckSettings) -> Result<Self, CheckKindError> {
         let is_alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let has_target = settings.has_target();
-        let (interval, ttl) = (!settings.interval.is_zero(), !settings.ttl.is_zero());
+        let (has_interval, has_ttl) = (!settings.interval.is_zero(), !settings.ttl.is_zero());
         // The order of the arms decides which error is reported when several rules are violated.
         match (has_target, is_alias) {
-            _ if interval && ttl => Err(CheckKindError::IntervalAndTtl),
-            (true, _) if !interval => Err(CheckKindError::NoInterval),
+            _ if has_interval && has_ttl => Err(CheckKindError::IntervalAndTtl),
+            (true, _) if !has_interval => Err(CheckKindError::NoInterval),
             (true, true) => Err(CheckKindError::AliasWithInterval),
-            (_, true) if ttl => Err(CheckKindError::AliasWithTtl),
+            (_, true) if has_ttl => Err(CheckKindError::AliasWithTtl),
             (false, true) => Ok(Self::Alias {
                 node: settings.alias_node.into(),
                 service: settings.alias_service.into(),
             }),
             (true, false) => Ok(Self::from_target(settings)),
-            (false, false) if ttl => Ok(Self::Ttl(settings.ttl)),
+            (false, false) if has_ttl => Ok(Self::Ttl(settings.ttl)),
             (false, false) => Err(CheckKindError::NoTtl),
         }
     }
@@ -388,9 +385,8 @@ impl CheckSettings {
 impl HttpCheck {
     /// Builds an HTTP check from its settings. The method defaults to `GET`.
     pub fn new(settings: CheckSettings) -> Self {
-        let standard = METHODS
-            .iter()
-            .find(|method| method.eq_ignore_ascii_case(&settings.method));
+        let mut methods = METHODS.iter();
+        let standard = methods.find(|method| method.eq_ignore_ascii_case(&settings.method));
         let method = match standard {
             Some(standard) => (*standard).into(),
             None if settings.method.is_empty() => "GET".into(),

@@ -17,6 +17,7 @@ use herald_local::events::Events;
 
 use crate::control::Control;
 use crate::endpoints::agent::rejection_log;
+use crate::error::{ApiError, ApiResult};
 use crate::server::body;
 use crate::server::metrics::HttpMetrics;
 use crate::server::path::KV_PREFIX;
@@ -73,4 +74,15 @@ impl App {
             ..self.body_limits
         }
     }
+}
+
+/// Runs `work` on a blocking thread, so that it does not stall other requests.
+///
+/// # Errors
+/// 500: the agent is stopping.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> ApiResult<T> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|_| ApiError::stopping())
 }

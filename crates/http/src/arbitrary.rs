@@ -17,8 +17,8 @@ fn object(
     names: &'static [&'static str],
     value: impl Strategy<Value = Value>,
 ) -> impl Strategy<Value = Value> {
-    let known = (proptest::sample::select(names), any::<bool>()).prop_map(|(name, folded)| {
-        if folded {
+    let known = (proptest::sample::select(names), any::<bool>()).prop_map(|(name, lowercase)| {
+        if lowercase {
             name.to_ascii_lowercase()
         } else {
             name.to_owned()

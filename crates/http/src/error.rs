@@ -2,18 +2,21 @@
 
 use std::borrow::Cow;
 
-use axum::body::Body;
 use axum::http::StatusCode;
-use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use axum::http::header::{CONNECTION, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 
 use herald_api::encode_limiter::EncodeLimitError;
+use herald_api::filter::FilterError;
+use herald_api::wire::RegisterError;
 use herald_api::{MethodError, ProposeError, QueryLookupError, RemoteError};
+use herald_local::{UnknownCheck, UnknownService};
 
+use super::control::{LeaveError, ReloadError, RemoveError};
 use super::reply;
 
-/// Media type of error responses.
-const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+/// The result of a handler, or of one of its steps.
+pub(crate) type ApiResult<T> = Result<T, ApiError>;
 /// The `Retry-After` value, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
@@ -57,6 +60,11 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
+    /// 500 with `Retry-After`: the request was interrupted because the agent is stopping.
+    pub(crate) fn stopping() -> Self {
+        Self::internal("agent is stopping").with_retry_after()
+    }
+
     /// Adds `Retry-After`: the same request may succeed soon.
     pub(crate) fn with_retry_after(mut self) -> Self {
         self.retry = true;
@@ -95,14 +103,8 @@ impl ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = match self.text {
-            Cow::Borrowed(text) => Body::from(text),
-            Cow::Owned(text) => Body::from(text),
-        };
-        let mut response = Response::new(body);
-        *response.status_mut() = self.status;
+        let mut response = (self.status, self.text).into_response();
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, MEDIA_TYPE);
         if self.retry {
             headers.insert(RETRY_AFTER, RETRY_SECONDS);
         }
@@ -114,6 +116,27 @@ impl IntoResponse for ApiError {
         }
         response
     }
+}
+
+/// Implements `From` for errors that always map to one status, with their message as the body.
+macro_rules! from_errors {
+    ($($error:ty => $constructor:ident,)*) => {$(
+        impl From<$error> for ApiError {
+            fn from(error: $error) -> Self {
+                Self::$constructor(error.to_string())
+            }
+        }
+    )*};
+}
+
+from_errors! {
+    FilterError => bad_request,
+    RegisterError => bad_request,
+    UnknownCheck => not_found,
+    UnknownService => not_found,
+    LeaveError => internal,
+    ReloadError => internal,
+    RemoveError => internal,
 }
 
 impl From<RemoteError> for ApiError {
@@ -154,7 +177,7 @@ impl From<MethodError> for ApiError {
                 Self::internal(text).with_retry_after()
             }
             // No `Retry-After`. In particular, a write that timed out may still be committed.
-            MethodError::InvalidCompat(_)
+            MethodError::InvalidAs500(_)
             | MethodError::UnknownKind(_)
             | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
             MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {

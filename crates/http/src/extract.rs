@@ -7,18 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::HeaderMap;
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue};
 
-use herald_api::MethodError;
+use herald_api::{MethodError, Write};
 use herald_base::document::{self, Dialect, Fields, Node, Problem};
 use herald_types::duration::{self, SignedDuration};
 use herald_types::{Consistency, Index, RequestContext};
 
 use super::SharedApp;
-use super::error::ApiError;
+use super::error::{ApiError, ApiResult};
 use super::query::{Query, quote_truncated};
+use crate::endpoints::agent::rejection_log::Caller;
 use crate::server::body;
 
 /// The client's address, which the server adds to each request's extensions.
@@ -29,8 +30,22 @@ pub(crate) struct ClientAddr(pub(crate) SocketAddr);
 #[derive(Clone, Debug)]
 pub(crate) struct PathTail(pub(crate) String);
 
-/// The caller's token, for endpoints that ignore the rest of the context.
-pub(crate) struct Token(pub(crate) Option<Arc<str>>);
+/// Extractor for the parsed head of a request, together with the components that serve it.
+pub(crate) struct Call {
+    pub(crate) app: SharedApp,
+    /// The token, datacenter, consistency and blocking query parameters.
+    pub(crate) context: RequestContext,
+    pub(crate) query: Query,
+    /// The path after the route's prefix; see `PathTail`.
+    pub(crate) tail: String,
+    pub(crate) caller: Caller,
+    /// The `Cache-Control` header, which only reads with `?cached` use.
+    pub(crate) cache_control: Option<HeaderValue>,
+}
+
+/// Extracts a `Call` whose context has only the token. It is for endpoints that ignore `?dc` and
+/// the consistency and blocking query parameters, even if their values are invalid.
+pub(crate) struct LocalCall(pub(crate) Call);
 
 /// A type that can be decoded from a request body.
 pub(crate) trait ApiBody: Sized {
@@ -49,9 +64,24 @@ pub(crate) struct ApiJson<T>(pub(crate) T);
 #[derive(Debug)]
 pub(crate) struct RawBody(pub(crate) Vec<u8>);
 
+impl Call {
+    /// Returns the path after the route's prefix, or a `Missing {what}` error if it is empty.
+    pub(crate) fn required_tail(&self, what: &str) -> ApiResult<&str> {
+        if self.tail.is_empty() {
+            return Err(ApiError::bad_request(format!("Missing {what}")));
+        }
+        Ok(&self.tail)
+    }
+
+    /// Executes a write on behalf of the caller.
+    pub(crate) async fn write<M: Write>(&self, method: M) -> ApiResult<M::Reply> {
+        Ok(self.app.api.write(&self.context, method).await?)
+    }
+}
+
 impl<S: Send + Sync> FromRequestParts<S> for Query {
     type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<Self> {
         // The middleware has already parsed the query, unless the route bypasses it.
         match parts.extensions.get::<Self>() {
             Some(query) => Ok(query.clone()),
@@ -60,61 +90,56 @@ impl<S: Send + Sync> FromRequestParts<S> for Query {
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for PathTail {
+impl FromRequestParts<SharedApp> for LocalCall {
     type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let tail = parts.extensions.get::<Self>().cloned();
-        tail.ok_or_else(|| ApiError::internal("route has no variable part"))
-    }
-}
 
-/// Extracts the [`RequestContext`]: token, datacenter, consistency and blocking query parameters.
-pub(crate) struct Context(pub(crate) RequestContext);
-
-impl<S: Send + Sync> FromRequestParts<S> for Context {
-    type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let query = Query::from_request_parts(parts, state).await?;
-        let client = parts.extensions.get::<ClientAddr>();
-        // `?datacenter` takes precedence over `?dc`.
-        let requested = query.get_non_empty("datacenter");
-        let datacenter = match requested.or_else(|| query.get_non_empty("dc")) {
-            None => None,
-            Some(name) => {
-                let parsed = name.parse();
-                // A malformed name gets the same error as an unknown datacenter.
-                Some(parsed.map_err(|_| ApiError::from_read(MethodError::NoPathToDatacenter))?)
-            }
-        };
-        Ok(Self(RequestContext {
-            cache: None,
-            token: token(&parts.headers, &query),
-            datacenter,
-            peer: query.get_non_empty("peer").map(Into::into),
-            consistency: consistency(&query)?,
-            index: index(&query)?,
-            wait: wait(&query)?,
-            deadline: None,
-            leader_only: false,
-            // A dual-stack listener sees IPv4 clients as `::ffff:a.b.c.d`; treat both forms as one
-            // client.
-            source: client.map(|client| client.0.ip().to_canonical()),
+    async fn from_request_parts(parts: &mut Parts, app: &SharedApp) -> ApiResult<Self> {
+        let query = Query::from_request_parts(parts, app).await?;
+        let tail = parts.extensions.get::<PathTail>().cloned();
+        let tail = tail.ok_or_else(|| ApiError::internal("route has no variable part"))?;
+        Ok(Self(Call {
+            app: Arc::clone(app),
+            context: token_context(&parts.headers, &query),
+            query,
+            tail: tail.0,
+            caller: Caller(parts.extensions.get().copied()),
+            cache_control: parts.headers.get(CACHE_CONTROL).cloned(),
         }))
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Token {
+impl FromRequestParts<SharedApp> for Call {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let query = Query::from_request_parts(parts, state).await?;
-        Ok(Self(token(&parts.headers, &query)))
+    async fn from_request_parts(parts: &mut Parts, app: &SharedApp) -> ApiResult<Self> {
+        let LocalCall(mut call) = LocalCall::from_request_parts(parts, app).await?;
+        parse_context(&mut call.context, &call.query)?;
+        // A dual-stack listener sees IPv4 clients as `::ffff:a.b.c.d`; treat both forms as one
+        // client.
+        call.context.source = call.caller.0.map(|client| client.0.ip().to_canonical());
+        Ok(call)
     }
+}
+
+/// Fills in the datacenter, peer, consistency and blocking query parameters of `context`.
+fn parse_context(context: &mut RequestContext, query: &Query) -> ApiResult<()> {
+    // `?datacenter` takes precedence over `?dc`.
+    let requested = query.get_non_empty("datacenter");
+    if let Some(name) = requested.or_else(|| query.get_non_empty("dc")) {
+        // A malformed name gets the same error as an unknown datacenter.
+        let no_path = || ApiError::from_read(MethodError::NoPathToDatacenter);
+        context.datacenter = Some(name.parse().map_err(|_| no_path())?);
+    }
+    context.peer = query.get_non_empty("peer").map(Into::into);
+    context.consistency = consistency(query)?;
+    context.index = index(query)?;
+    context.wait = wait(query)?;
+    Ok(())
 }
 
 impl<T: ApiBody> FromRequest<SharedApp> for ApiJson<T> {
     type Rejection = ApiError;
-    async fn from_request(request: Request, app: &SharedApp) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, app: &SharedApp) -> ApiResult<Self> {
         let RawBody(bytes) = RawBody::from_request(request, app).await?;
         decode_body(&bytes).map(Self)
     }
@@ -122,16 +147,8 @@ impl<T: ApiBody> FromRequest<SharedApp> for ApiJson<T> {
 
 impl FromRequest<SharedApp> for RawBody {
     type Rejection = ApiError;
-    async fn from_request(request: Request, app: &SharedApp) -> Result<Self, ApiError> {
-        let limits = app.body_limits_for(request.uri());
-        let bytes = body::read(
-            request.into_body(),
-            limits,
-            &app.body_budget,
-            &app.http_metrics,
-        )
-        .await?;
-        Ok(Self(bytes))
+    async fn from_request(request: Request, app: &SharedApp) -> ApiResult<Self> {
+        body::read(request, app).await.map(Self)
     }
 }
 
@@ -139,7 +156,7 @@ impl FromRequest<SharedApp> for RawBody {
 ///
 /// # Errors
 /// 400 `Request decode failed: …`, naming the field, value and limit.
-pub(crate) fn decode_body<T: ApiBody>(bytes: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn decode_body<T: ApiBody>(bytes: &[u8]) -> ApiResult<T> {
     decode_body_with_unknown(bytes).map(|(body, _)| body)
 }
 
@@ -147,9 +164,7 @@ pub(crate) fn decode_body<T: ApiBody>(bytes: &[u8]) -> Result<T, ApiError> {
 ///
 /// # Errors
 /// As [`decode_body`].
-pub(crate) fn decode_body_with_unknown<T: ApiBody>(
-    bytes: &[u8],
-) -> Result<(T, Option<String>), ApiError> {
+pub(crate) fn decode_body_with_unknown<T: ApiBody>(bytes: &[u8]) -> ApiResult<(T, Option<String>)> {
     Ok(read_body(document::json::parse_body(bytes)?)?)
 }
 
@@ -161,31 +176,29 @@ pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), P
 
 impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
-        Self::bad_request(format!(
-            "Request decode failed: {}",
-            problem.to_http_message()
-        ))
+        let message = problem.to_http_message();
+        Self::bad_request(format!("Request decode failed: {message}"))
     }
 }
 
-/// Returns the token from `?token=`, `X-Consul-Token` or `Authorization: Bearer`, in that order.
-pub(super) fn token(headers: &HeaderMap, query: &Query) -> Option<Arc<str>> {
+/// Returns a context that has only the caller's token. The token comes from `?token=`,
+/// `X-Consul-Token` or `Authorization: Bearer`, in that order.
+pub(super) fn token_context(headers: &HeaderMap, query: &Query) -> RequestContext {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let bearer = || {
         let (scheme, token) = header(AUTHORIZATION.as_str())?.split_once(' ')?;
-        scheme
-            .eq_ignore_ascii_case("bearer")
-            .then_some(token.trim())
+        let is_bearer = scheme.eq_ignore_ascii_case("bearer");
+        is_bearer.then_some(token.trim())
     };
-    query
-        .get_non_empty("token")
-        .or_else(|| header("x-consul-token"))
-        .or_else(bearer)
-        .filter(|token| !token.is_empty())
-        .map(Into::into)
+    let token = query.get_non_empty("token");
+    let token = token.or_else(|| header("x-consul-token")).or_else(bearer);
+    RequestContext {
+        token: token.filter(|token| !token.is_empty()).map(Into::into),
+        ..RequestContext::default()
+    }
 }
 
-fn consistency(query: &Query) -> Result<Consistency, ApiError> {
+fn consistency(query: &Query) -> ApiResult<Consistency> {
     let max_stale = query.get_non_empty("max_stale");
     if let Some(text) = max_stale
         && !matches!(duration::parse(text), Ok(SignedDuration::NonNegative(_)))
@@ -205,7 +218,7 @@ fn consistency(query: &Query) -> Result<Consistency, ApiError> {
     }
 }
 
-fn index(query: &Query) -> Result<Option<Index>, ApiError> {
+fn index(query: &Query) -> ApiResult<Option<Index>> {
     let Some(text) = query.get_non_empty("index") else {
         return Ok(None);
     };
@@ -217,7 +230,7 @@ fn index(query: &Query) -> Result<Option<Index>, ApiError> {
 }
 
 /// Parses `?wait=`. A negative duration becomes the shortest possible wait; the API caps long ones.
-fn wait(query: &Query) -> Result<Option<Duration>, ApiError> {
+fn wait(query: &Query) -> ApiResult<Option<Duration>> {
     let Some(text) = query.get_non_empty("wait") else {
         return Ok(None);
     };
@@ -235,10 +248,10 @@ mod tests {
 
     async fn context(request: axum::http::request::Builder) -> Result<RequestContext, String> {
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
-        match Context::from_request_parts(&mut parts, &()).await {
-            Ok(Context(context)) => Ok(context),
-            Err(error) => Err(error.text().to_owned()),
-        }
+        let query = Query::from_request_parts(&mut parts, &()).await.unwrap();
+        let mut context = token_context(&parts.headers, &query);
+        parse_context(&mut context, &query).map_err(|error| error.text().to_owned())?;
+        Ok(context)
     }
 
     async fn query(text: &str) -> Result<RequestContext, String> {
@@ -274,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn consistency_parameters_count_regardless_of_value() {
+    async fn consistency_parameters_apply_regardless_of_value() {
         for (text, expected) in [
             ("", Consistency::Default),
             ("stale=false", Consistency::Stale),
@@ -310,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invalid_datacenter_name_has_no_path() {
+    async fn invalid_datacenter_name_is_reported_like_an_unknown_one() {
         assert_eq!(
             query("dc=DC1").await.unwrap().datacenter,
             "dc1".parse().ok()

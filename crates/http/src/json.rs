@@ -44,9 +44,7 @@ impl From<serde_json::Error> for ApiError {
 
 /// Builds a JSON response from an already encoded body.
 pub(crate) fn body_response(body: Vec<u8>) -> Response {
-    let mut response = Response::new(Body::from(body));
-    response.headers_mut().insert(CONTENT_TYPE, MEDIA_TYPE);
-    response
+    ([(CONTENT_TYPE, MEDIA_TYPE)], Body::from(body)).into_response()
 }
 
 /// Encodes `value` as compact JSON.
@@ -55,10 +53,8 @@ pub(crate) fn body_response(body: Vec<u8>) -> Response {
 /// Fails if a map key is not a string, or if the value's `Serialize` implementation fails.
 pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(128);
-    value.serialize(&mut Serializer::with_formatter(
-        &mut text,
-        HtmlSafeFormatter,
-    ))?;
+    let mut serializer = Serializer::with_formatter(&mut text, HtmlSafeFormatter);
+    value.serialize(&mut serializer)?;
     Ok(text)
 }
 

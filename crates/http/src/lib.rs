@@ -43,8 +43,7 @@ use herald_api::Api;
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
-use herald_base::document::domain;
-use herald_base::document::keys;
+use herald_base::document::{domain, keys};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_client::http::HttpClient;
@@ -210,6 +209,7 @@ pub async fn start(
     // Bind before spawning anything, so that a failure leaves no task running.
     let listeners = server::listen(&config.listen, &config.sockets).await?;
     let addresses = listeners.iter().map(|(address, _)| *address).collect();
+    let subscribers_per_address = Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into());
     let app = Arc::new(App {
         api: dependencies.api,
         local: dependencies.local,
@@ -226,28 +226,16 @@ pub async fn start(
         },
         body_budget: body::BodyBudget::new(config.max_total_body_bytes),
         // The log monitor enforces the overall subscriber limit itself.
-        log_subscribers: ConnectionLimiter::new(
-            usize::MAX,
-            Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into()),
-        ),
+        log_subscribers: ConnectionLimiter::new(usize::MAX, subscribers_per_address),
         encode_limiter: EncodeLimiter::default(),
         rejection_log: rejection_log::RejectionLog::new(),
         stopping: tasks.stopping(),
     });
     let router = ui::routes(Routes::default(), config.ui, &config.console)
         .into_router(endpoints::GROUPS, app);
-    let clients = ConnectionLimiter::new(config.max_connections, Arc::default());
-    clients.set_limit(config.max_connections_per_client);
     // The agent's own watches use the same router, so they see exactly what an HTTP client sees.
     let client = in_process::serve(router.clone(), tasks);
-    server::serve(
-        config,
-        Arc::clone(&clients),
-        listeners,
-        router,
-        http_metrics,
-        tasks,
-    );
+    let clients = server::serve(config, listeners, router, http_metrics, tasks);
     Ok(Handle {
         addresses,
         clients,

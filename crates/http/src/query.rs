@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::error::ApiError;
+use super::error::{ApiError, ApiResult};
 pub(crate) use herald_base::document::{escape_truncated, quote_truncated};
 
 /// Query parameters in request order. Names are case-sensitive. The first occurrence wins, unless
@@ -16,7 +16,7 @@ impl Query {
     ///
     /// # Errors
     /// 400: an escape is malformed, or the result is not UTF-8.
-    pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
+    pub(crate) fn parse(text: &str) -> ApiResult<Self> {
         // Older versions of Go also split at `;`.
         let pairs = text.split(['&', ';']).filter(|pair| !pair.is_empty());
         let decoded = pairs.map(|pair| {
@@ -38,10 +38,8 @@ impl Query {
 
     /// Returns all values of a repeatable parameter.
     pub(crate) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0
-            .iter()
-            .filter(move |(key, _)| key == name)
-            .map(|(_, value)| value.as_str())
+        let matching = self.0.iter().filter(move |(key, _)| key == name);
+        matching.map(|(_, value)| value.as_str())
     }
 
     /// Returns whether `name` is present, regardless of its value. For example, `?stale=false`
@@ -54,7 +52,7 @@ impl Query {
     ///
     /// # Errors
     /// 400: the value is not a `u64` written in digits only.
-    pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
+    pub(crate) fn number(&self, name: &str) -> ApiResult<u64> {
         let text = self.get(name).unwrap_or("0");
         // `u64::from_str` accepts a leading `+`, which is not valid here.
         let number = text.parse().ok().filter(|_| !text.starts_with('+'));
@@ -70,8 +68,8 @@ impl Query {
     /// value. Any other value is parsed with `parse_bool`.
     ///
     /// # Errors
-    /// 400 `Invalid value for ?name`: any other value.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
+    /// 400 `Invalid value for ?name`: the value is not a boolean.
+    pub(crate) fn flag(&self, name: &str) -> ApiResult<bool> {
         match self.get(name) {
             None => Ok(false),
             Some("") => Ok(true),
@@ -90,7 +88,7 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-fn decode_form(text: &str) -> Result<String, ApiError> {
+fn decode_form(text: &str) -> ApiResult<String> {
     // Replace `+` before decoding escapes, so that `%2B` stays a plus sign.
     let spaced = if text.contains('+') {
         Cow::Owned(text.replace('+', " "))
@@ -104,20 +102,15 @@ fn decode_form(text: &str) -> Result<String, ApiError> {
 ///
 /// # Errors
 /// 400: `%` is not followed by two hex digits, or the result is not UTF-8.
-pub(crate) fn decode_percent(text: &str) -> Result<String, ApiError> {
+pub(crate) fn decode_percent(text: &str) -> ApiResult<String> {
     let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        if byte == b'%' {
-            let (escaped, after) = split_escape(after).ok_or_else(|| {
-                ApiError::bad_request(format!("invalid URL escape in {}", quote_truncated(text)))
-            })?;
-            bytes.push(escaped);
-            rest = after;
-        } else {
-            bytes.push(byte);
-            rest = after;
-        }
+    let invalid = || format!("invalid URL escape in {}", quote_truncated(text));
+    let mut rest = text.bytes();
+    while let Some(byte) = rest.next() {
+        bytes.push(match byte {
+            b'%' => decode_escape(&mut rest).ok_or_else(|| ApiError::bad_request(invalid()))?,
+            _ => byte,
+        });
     }
     // Validate only at the end, because one character may span several escapes.
     String::from_utf8(bytes).map_err(|_| {
@@ -125,11 +118,10 @@ pub(crate) fn decode_percent(text: &str) -> Result<String, ApiError> {
     })
 }
 
-fn split_escape(bytes: &[u8]) -> Option<(u8, &[u8])> {
-    let (digits, rest) = bytes.split_at_checked(2)?;
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let value = digit(*digits.first()?)? * 16 + digit(*digits.get(1)?)?;
-    Some((u8::try_from(value).ok()?, rest))
+/// Consumes the two hex digits after a `%`, and returns the byte that they encode.
+fn decode_escape(bytes: &mut impl Iterator<Item = u8>) -> Option<u8> {
+    let mut digit = || char::from(bytes.next()?).to_digit(16);
+    u8::try_from(digit()? * 16 + digit()?).ok()
 }
 
 #[cfg(test)]

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use axum::extract::{FromRequestParts, State};
-use axum::http::header::{CACHE_CONTROL, HeaderValue};
-use axum::http::request::Parts;
+use axum::http::header::HeaderValue;
 use axum::response::Response;
 
 use herald_api::wire::{
@@ -12,58 +10,34 @@ use herald_api::wire::{
 };
 use herald_api::{HealthFilter, Lookup, Read, ReadMeta, ReadResponse, RowIter};
 use herald_base::metrics::GaugeGuard;
-use herald_types::{CachePolicy, Consistency, Index, RequestContext};
+use herald_types::{CachePolicy, Consistency, Index};
 
-use super::app::SharedApp;
-use super::error::ApiError;
-use super::extract::{PathTail, Token};
+use super::error::{ApiError, ApiResult};
+use super::extract::{Call, LocalCall};
 use super::json::{self, Json};
 use super::query::Query;
 use super::reply;
-use crate::extract::Context;
 
 /// The `?near=` value that means this agent's own node.
 const LOCAL_NODE: &str = "_agent";
 
-/// Extractor for a GET request that reads the replicated state.
-pub(crate) struct Get {
-    pub(crate) app: SharedApp,
-    pub(crate) context: RequestContext,
-    pub(crate) query: Query,
-    pub(crate) tail: String,
-    cache_control: Option<HeaderValue>,
-}
-
-impl FromRequestParts<SharedApp> for Get {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, app: &SharedApp) -> Result<Self, ApiError> {
-        Ok(Self {
-            context: Context::from_request_parts(parts, app).await?.0,
-            query: Query::from_request_parts(parts, app).await?,
-            tail: PathTail::from_request_parts(parts, app).await?.0,
-            app: app.clone(),
-            cache_control: parts.headers.get(CACHE_CONTROL).cloned(),
-        })
-    }
-}
+/// The `Call` of a GET request that reads the replicated state. The API reference lists the
+/// parameters and headers of blocking queries for each handler that takes a `Get`.
+pub(crate) type Get = Call;
 
 impl Get {
     /// Enables support for `?cached`, which lets the agent respond from memory without a leader or
     /// any server.
-    pub(crate) fn cacheable(mut self) -> Result<Self, ApiError> {
+    pub(crate) fn cacheable(mut self) -> ApiResult<Self> {
         if !self.query.has("cached") {
             return Ok(self);
         }
         if self.context.consistency == Consistency::Consistent {
-            return Err(ApiError::bad_request(
-                "Cannot specify ?cached with ?consistent, conflicting semantics.",
-            ));
+            let text = "Cannot specify ?cached with ?consistent, conflicting semantics.";
+            return Err(ApiError::bad_request(text));
         }
-        let header = self
-            .cache_control
-            .as_ref()
-            .map_or(Ok(""), HeaderValue::to_str);
+        let header = self.cache_control.as_ref();
+        let header = header.map_or(Ok(""), HeaderValue::to_str);
         let policy = header.ok().and_then(cache_policy);
         let policy =
             policy.ok_or_else(|| ApiError::bad_request("Invalid Cache-Control header."))?;
@@ -81,16 +55,8 @@ impl Get {
         }
     }
 
-    /// Returns the path after the route's prefix, or a `Missing {what}` error if it is empty.
-    pub(crate) fn required_tail(&self, what: &str) -> Result<&str, ApiError> {
-        if self.tail.is_empty() {
-            return Err(ApiError::bad_request(format!("Missing {what}")));
-        }
-        Ok(&self.tail)
-    }
-
     /// Builds a request for the whole datacenter.
-    pub(crate) fn datacenter_request(&self) -> Result<DatacenterRequest<'_>, ApiError> {
+    pub(crate) fn datacenter_request(&self) -> ApiResult<DatacenterRequest<'_>> {
         let selectors = self.selectors()?;
         Ok(DatacenterRequest {
             node_meta: selectors.node_meta,
@@ -101,7 +67,7 @@ impl Get {
     }
 
     /// Builds a request for the node named in the path.
-    pub(crate) fn node_request(&self) -> Result<NodeRequest<'_>, ApiError> {
+    pub(crate) fn node_request(&self) -> ApiResult<NodeRequest<'_>> {
         Ok(NodeRequest {
             options: self.selectors()?.options,
             node: self.required_tail("node name")?.into(),
@@ -110,7 +76,7 @@ impl Get {
     }
 
     /// Builds a request for the service named in the path.
-    pub(crate) fn service_request(&self) -> Result<ServiceRequest<'_>, ApiError> {
+    pub(crate) fn service_request(&self) -> ApiResult<ServiceRequest<'_>> {
         Ok(ServiceRequest {
             service_name: self.required_tail("service name")?.into(),
             ..self.selectors()?
@@ -121,7 +87,7 @@ impl Get {
     pub(crate) fn serve<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
-    ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+    ) -> impl Future<Output = ApiResult<Response>> + use<'a, M> {
         self.serve_with::<M>(request, |mut rows| {
             if M::LIST {
                 json::list(rows)
@@ -137,7 +103,7 @@ impl Get {
         &'a self,
         request: &M::Request<'_>,
         encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
-    ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+    ) -> impl Future<Output = ApiResult<Response>> + use<'a, M> {
         // Create the read outside the async block, so that the future does not borrow `request`.
         let read = self.read::<M>(request);
         async move {
@@ -150,7 +116,7 @@ impl Get {
     pub(crate) fn read<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
-    ) -> impl Future<Output = Result<ReadResponse<M>, ApiError>> + use<'a, M> {
+    ) -> impl Future<Output = ApiResult<ReadResponse<M>>> + use<'a, M> {
         let (app, context) = (&self.app, &self.context);
         let read = app.api.read::<M>(context, request);
         async move {
@@ -160,10 +126,8 @@ impl Get {
             // Without this, a blocking query would hold up shutdown and then be cut off without a
             // response.
             let Some(result) = app.stopping.run_until_cancelled(read).await else {
-                return Err(ApiError::internal("agent is stopping")
-                    .with_retry_after()
-                    .with_connection_close()
-                    .with_index_headers());
+                let error = ApiError::stopping().with_connection_close();
+                return Err(error.with_index_headers());
             };
             let mut result = result.map_err(ApiError::from_read)?;
             // Addresses are translated to WAN addresses only for reads of a remote datacenter.
@@ -178,7 +142,7 @@ impl Get {
         &self,
         result: ReadResponse<M>,
         encoder: impl FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
-    ) -> Result<Response, ApiError> {
+    ) -> ApiResult<Response> {
         let meta = result.meta;
         let response = result.encode(&self.app.encode_limiter, encoder).await;
         // The outer error comes from the encode limiter, the inner one from JSON encoding.
@@ -195,39 +159,26 @@ impl Get {
             // A server's own state acts as a cache that always hits.
             let api = &self.app.api;
             let is_local_state = api.known_servers().is_none() && !api.is_remote(&self.context);
-            let age = meta
-                .cache_age
-                .or(is_local_state.then_some(meta.last_contact));
-            reply::set_cache_headers(response.headers_mut(), age);
+            let local_age = is_local_state.then_some(meta.last_contact);
+            reply::set_cache_headers(response.headers_mut(), meta.cache_age.or(local_age));
         }
         response
     }
 
     /// Builds a service request from the query parameters, leaving the service name empty.
-    pub(crate) fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {
-        let datacenter = self
-            .context
-            .datacenter
-            .as_ref()
-            .unwrap_or(self.app.api.datacenter());
-        parse_selectors(
-            &self.query,
-            self.app.local.node_name().as_str(),
-            datacenter.as_str(),
-        )
+    pub(crate) fn selectors(&self) -> ApiResult<ServiceRequest<'_>> {
+        let requested = self.context.datacenter.as_ref();
+        let datacenter = requested.unwrap_or(self.app.api.datacenter());
+        let local_node = self.app.local.node_name();
+        parse_selectors(&self.query, local_node.as_str(), datacenter.as_str())
     }
 }
 
 /// Serves a lookup on a server of the local datacenter. The response has no index.
 pub(crate) async fn lookup_local<M: Lookup>(
-    State(app): State<SharedApp>,
-    Token(token): Token,
-) -> Result<Json<M::Reply>, ApiError> {
-    let context = RequestContext {
-        token,
-        ..RequestContext::default()
-    };
-    Ok(Json(app.api.lookup::<M>(&context).await?))
+    LocalCall(call): LocalCall,
+) -> ApiResult<Json<M::Reply>> {
+    Ok(Json(call.app.api.lookup::<M>(&call.context).await?))
 }
 
 /// Parses a `Cache-Control` header, ignoring unknown directives. Returns `None` if an age is not a
@@ -255,16 +206,14 @@ fn parse_selectors<'a>(
     query: &'a Query,
     local_node: &'a str,
     datacenter: &'a str,
-) -> Result<ServiceRequest<'a>, ApiError> {
-    let tags: Vec<_> = query
-        .get_all("tag")
-        .filter(|tag| !tag.is_empty())
-        .map(Into::into)
-        .collect();
-    // Split at the first colon only, since values may contain colons.
-    let pairs = query
-        .get_all("node-meta")
-        .map(|text| text.split_once(':').unwrap_or((text, "")));
+) -> ApiResult<ServiceRequest<'a>> {
+    let tags = query.get_all("tag").filter(|tag| !tag.is_empty());
+    let tags: Vec<_> = tags.map(Into::into).collect();
+    let node_meta = query.get_all("node-meta").map(|text| {
+        // Split at the first colon only, since values may contain colons.
+        let (key, value) = text.split_once(':').unwrap_or((text, ""));
+        (key.into(), value.into())
+    });
     let near = query.get("near").unwrap_or_default();
     let passing = query.flag("passing")?;
     let health = if passing {
@@ -275,9 +224,7 @@ fn parse_selectors<'a>(
     Ok(ServiceRequest {
         tag_filter: !tags.is_empty(),
         service_tags: Some(tags),
-        node_meta: Some(Map(pairs
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect())),
+        node_meta: Some(Map(node_meta.collect())),
         source: QuerySource {
             datacenter: datacenter.into(),
             node: if near == LOCAL_NODE { local_node } else { near }.into(),
@@ -299,7 +246,7 @@ mod tests {
     use super::*;
     use herald_api::methods::catalog::ServiceNodes;
 
-    fn request(text: &str) -> Result<ServiceRequest<'static>, ApiError> {
+    fn request(text: &str) -> ApiResult<ServiceRequest<'static>> {
         parse_selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
     }
 

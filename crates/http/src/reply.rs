@@ -23,10 +23,8 @@ pub(crate) fn set_translate_header(headers: &mut HeaderMap) {
 
 /// Adds the cache headers for `?cached`: a hit with its `age`, or a miss if that is `None`.
 pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) {
-    headers.insert(
-        CACHE,
-        HeaderValue::from_static(age.map_or("MISS", |_| "HIT")),
-    );
+    let outcome = HeaderValue::from_static(age.map_or("MISS", |_| "HIT"));
+    headers.insert(CACHE, outcome);
     headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
 }
 
@@ -38,11 +36,10 @@ pub(crate) fn without_consistency_header(mut response: Response) -> Response {
 
 /// Adds the headers of a successful read: index, freshness and consistency.
 pub(crate) fn set_read_headers(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
-    set_index_and_freshness(headers, meta.index, meta.known_leader, meta.last_contact);
-    headers.insert(
-        CONSISTENCY,
-        HeaderValue::from_static(consistency_name(consistency)),
-    );
+    set_index_header(headers, meta.index);
+    set_freshness_headers(headers, meta.known_leader, meta.last_contact);
+    let name = HeaderValue::from_static(consistency_name(consistency));
+    headers.insert(CONSISTENCY, name);
 }
 
 /// Returns the name of a consistency level as it appears in responses.
@@ -74,15 +71,6 @@ pub(crate) fn set_freshness_headers(
 /// Adds the headers of a failed read.
 pub(crate) fn set_failed_read_headers(headers: &mut HeaderMap) {
     // Index 1 rather than 0, which clients treat as "no index".
-    set_index_and_freshness(headers, Index(1), false, Duration::ZERO);
-}
-
-fn set_index_and_freshness(
-    headers: &mut HeaderMap,
-    index: Index,
-    known_leader: bool,
-    last_contact: Duration,
-) {
-    set_index_header(headers, index);
-    set_freshness_headers(headers, known_leader, last_contact);
+    set_index_header(headers, Index(1));
+    set_freshness_headers(headers, false, Duration::ZERO);
 }

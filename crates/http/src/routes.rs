@@ -1,6 +1,5 @@
 //! The route table, and the middleware that wraps every route.
 
-use std::convert::Infallible;
 use std::io::Write as _;
 
 use axum::Router;
@@ -21,11 +20,10 @@ use flate2::write::GzEncoder;
 use http_body_util::BodyExt;
 
 use herald_api::{Permission, Resource};
-use herald_types::RequestContext;
 
-use super::SharedApp;
-use super::error::ApiError;
-use super::extract::{PathTail, token};
+use super::app::{App, SharedApp, run_blocking};
+use super::error::{ApiError, ApiResult};
+use super::extract::{PathTail, token_context};
 use super::json;
 use super::query::Query;
 use super::unsupported;
@@ -44,6 +42,9 @@ const MAX_INLINE_BYTES: usize = 64 * 1024;
 /// resource is `None` if the middleware does not authorize the group.
 pub(crate) type RouteGroup = (fn(Routes) -> Routes, Option<Resource>);
 
+/// The handlers of one path, by HTTP method.
+type Methods = MethodRouter<SharedApp>;
+
 /// A router builder to which each endpoint group adds its routes.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
@@ -55,64 +56,58 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// Routes GET and HEAD for exactly `path`.
-    pub(crate) fn read<H, T>(self, path: &str, handler: H) -> Self
-    where
-        H: Handler<T, SharedApp>,
-        T: 'static,
-    {
-        self.add(path, get(handler), READ_METHODS)
+    pub(crate) fn read<T: 'static>(self, path: &str, handler: impl Handler<T, SharedApp>) -> Self {
+        self.methods(path, get(handler), READ_METHODS)
     }
 
     /// Routes GET and HEAD for every path under `prefix`, which ends in a slash. The remainder,
     /// possibly empty, is the [`PathTail`].
-    pub(crate) fn read_prefix<H, T>(self, prefix: &str, handler: H) -> Self
-    where
-        H: Handler<T, SharedApp>,
-        T: 'static,
-    {
+    pub(crate) fn read_prefix<T: 'static>(
+        self,
+        prefix: &str,
+        handler: impl Handler<T, SharedApp>,
+    ) -> Self {
         self.methods_prefix(prefix, get(handler), READ_METHODS)
     }
 
     /// Routes PUT for exactly `path`.
-    pub(crate) fn write<H, T>(self, path: &'static str, handler: H) -> Self
-    where
-        H: Handler<T, SharedApp>,
-        T: 'static,
-    {
-        self.add(path, put(handler), WRITE_METHODS)
+    pub(crate) fn write<T: 'static>(self, path: &str, handler: impl Handler<T, SharedApp>) -> Self {
+        self.methods(path, put(handler), WRITE_METHODS)
     }
 
     /// Routes PUT for every path under `prefix`, which ends in a slash. The remainder is the
     /// [`PathTail`].
-    pub(crate) fn write_prefix<H, T>(self, prefix: &'static str, handler: H) -> Self
-    where
-        H: Handler<T, SharedApp>,
-        T: 'static,
-    {
+    pub(crate) fn write_prefix<T: 'static>(
+        self,
+        prefix: &str,
+        handler: impl Handler<T, SharedApp>,
+    ) -> Self {
         self.methods_prefix(prefix, put(handler), WRITE_METHODS)
     }
 
     /// Routes several methods for exactly `path`. `allow` is the value of the `Allow` header.
-    pub(crate) fn methods(
-        self,
-        path: &'static str,
-        methods: MethodRouter<SharedApp, Infallible>,
-        allow: &'static str,
-    ) -> Self {
-        self.add(path, methods, allow)
+    pub(crate) fn methods(mut self, path: &str, router: Methods, allow: &'static str) -> Self {
+        // Catches an endpoint that was implemented but left in the unsupported list.
+        let is_supported = unsupported::reason(path).is_none();
+        debug_assert!(is_supported, "{path} is listed as unsupported");
+        let router = router
+            .options(async move || [(ALLOW, allow)])
+            .fallback(async move |method: Method| method_not_allowed(&method, allow));
+        #[cfg(test)]
+        self.listed.push((path.to_owned(), allow));
+        self.router = self.router.route(path, router);
+        self
     }
 
     /// Routes several methods for every path under `prefix`, which ends in a slash. The remainder
     /// is the [`PathTail`].
-    pub(crate) fn methods_prefix(
-        self,
-        prefix: &str,
-        methods: MethodRouter<SharedApp, Infallible>,
-        allow: &'static str,
-    ) -> Self {
+    pub(crate) fn methods_prefix(self, prefix: &str, router: Methods, allow: &'static str) -> Self {
         // A wildcard does not match an empty tail, so the bare prefix needs its own route.
-        self.add(prefix, methods.clone(), allow)
-            .add(&format!("{prefix}{{*tail}}"), methods, allow)
+        self.methods(prefix, router.clone(), allow).methods(
+            &format!("{prefix}{{*tail}}"),
+            router,
+            allow,
+        )
     }
 
     /// Builds the router from these routes and those of `groups`.
@@ -120,10 +115,8 @@ impl Routes {
         // A route layer runs only for matched paths. Each group gets a separate layer, because the
         // groups require permission on different resources.
         let wrap = |routes: Self, required| {
-            routes.router.route_layer(from_fn_with_state(
-                (app.clone(), required),
-                common_middleware,
-            ))
+            let middleware = from_fn_with_state((app.clone(), required), common_middleware);
+            routes.router.route_layer(middleware)
         };
         let groups = groups
             .iter()
@@ -133,36 +126,12 @@ impl Routes {
             .fallback(unsupported::fallback)
             .with_state(app)
     }
-
-    fn add(
-        mut self,
-        path: &str,
-        methods: MethodRouter<SharedApp, Infallible>,
-        allow: &'static str,
-    ) -> Self {
-        // Catches an endpoint that was implemented but left in the unsupported list.
-        let unsupported_reason = unsupported::reason(path);
-        debug_assert!(
-            unsupported_reason.is_none(),
-            "{path} is listed as unsupported"
-        );
-        let methods = methods
-            .options(async move || [(ALLOW, allow)])
-            .fallback(async move |method: Method| method_not_allowed(&method, allow));
-        #[cfg(test)]
-        self.listed.push((path.to_owned(), allow));
-        self.router = self.router.route(path, methods);
-        self
-    }
 }
 
 fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
     let text = format!("method {method} not allowed");
-    let mut response = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, text).into_response();
-    response
-        .headers_mut()
-        .insert(ALLOW, HeaderValue::from_static(allow));
-    response
+    let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, text);
+    ([(ALLOW, allow)], error).into_response()
 }
 
 /// Middleware for every route. Checks the body size, namespace and permissions before the handler
@@ -183,16 +152,8 @@ async fn common_middleware(
     // Decide this now, because the handler consumes the request.
     let compress = accepts_gzip(request.headers());
     let mut pretty = app.control.description().development;
-    // Only the head is checked here, so a rejected request's body is never buffered.
-    let checked = body::validate_length(
-        request.headers(),
-        app.body_limits_for(request.uri()),
-        &app.http_metrics,
-    )
-    .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
-    .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
-    .and_then(|query| authorize(&app, required, &request, &query).map(|()| query))
-    .and_then(|query| Ok((query, tail?.to_owned())));
+    let checked = validate_head(&app, required, &request);
+    let checked = checked.and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
             pretty |= query.has("pretty");
@@ -212,48 +173,40 @@ async fn common_middleware(
     response
 }
 
-/// Requires read permission on all of `required` for safe methods such as GET, and write permission
-/// for others.
-fn authorize(
-    app: &SharedApp,
-    required: Option<Resource>,
-    request: &Request,
-    query: &Query,
-) -> Result<(), ApiError> {
+/// Checks the declared body size, the namespace and the permissions, and returns the parsed query.
+/// The body is not read, so a rejected request's body is never buffered.
+fn validate_head(app: &App, required: Option<Resource>, request: &Request) -> ApiResult<Query> {
+    body::validate_length(request, app)?;
+    let query = Query::parse(request.uri().query().unwrap_or_default())?;
+    validate_namespace(&query, request.headers())?;
     if let Some(resource) = required {
-        let context = RequestContext {
-            token: token(request.headers(), query),
-            ..RequestContext::default()
-        };
+        let context = token_context(request.headers(), &query);
+        // Safe methods such as GET need read permission, and other methods need write permission.
+        // The empty name means all resources of the type.
         let permission = Permission {
             writes: !request.method().is_safe(),
             ..resource.read("")
         };
         app.api.authorize(&context, &[permission])?;
     }
-    Ok(())
+    Ok(query)
 }
 
 /// Rejects a request that names a namespace other than `default` in its query, has an
 /// `X-Consul-Namespace` header, or names a partition.
-fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_set = |key: &&&str| query.get_non_empty(key).is_some();
-    let is_non_default = |key: &&str| {
-        query
-            .get_non_empty(key)
-            .is_some_and(|name| name != "default")
-    };
+fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
+    let is_set = |key: &&str| query.get_non_empty(key).is_some();
+    let is_non_default = |key: &&str| is_set(key) && query.get(key) != Some("default");
     // The wording is that of Consul's community edition.
-    let (source, what) =
-        if let Some(key) = ["ns", "namespace"].iter().find(|key| is_non_default(key)) {
-            (format!("query parameter: \"{key}\""), "Namespaces")
-        } else if headers.contains_key(NAMESPACE) {
-            ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
-        } else if let Some(key) = ["partition", "ap"].iter().find(|key| is_set(key)) {
-            (format!("query parameter: \"{key}\""), "Partitions")
-        } else {
-            return Ok(());
-        };
+    let (source, what) = if let Some(key) = ["ns", "namespace"].into_iter().find(is_non_default) {
+        (format!("query parameter: \"{key}\""), "Namespaces")
+    } else if headers.contains_key(NAMESPACE) {
+        ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
+    } else if let Some(key) = ["partition", "ap"].into_iter().find(is_set) {
+        (format!("query parameter: \"{key}\""), "Partitions")
+    } else {
+        return Ok(());
+    };
     Err(ApiError::bad_request(format!(
         "Bad request: Invalid {source} - {what} are a Consul Enterprise feature"
     )))
@@ -274,32 +227,25 @@ async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -
     let Ok(collected) = body.collect().await else {
         return ApiError::internal("response body ended early").into_response();
     };
-    let bytes = collected.to_bytes();
+    let mut bytes = collected.to_bytes();
     let transform = move || {
-        let bytes = if pretty {
-            json::indent(&bytes).into()
-        } else {
-            bytes
-        };
+        if pretty {
+            bytes = json::indent(&bytes).into();
+        }
         if compress {
             // This runs for every response, so speed matters more than size.
-            gzip(&bytes, Compression::fast())
-        } else {
-            bytes
+            bytes = gzip(&bytes, Compression::fast());
         }
+        bytes
     };
     // A large body would stall the other requests on this runtime thread.
     let inline = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
     let bytes = if inline {
         transform()
     } else {
-        match tokio::task::spawn_blocking(transform).await {
+        match run_blocking(transform).await {
             Ok(bytes) => bytes,
-            Err(_) => {
-                return ApiError::internal("agent is stopping")
-                    .with_retry_after()
-                    .into_response();
-            }
+            Err(error) => return error.into_response(),
         }
     };
     // Any declared length is that of the original body.
@@ -324,22 +270,17 @@ pub(super) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
 /// Returns whether `Accept-Encoding` (RFC 9110 §12.5.3) lists gzip with a weight above zero. No
 /// other coding is needed, since an uncompressed response is always considered acceptable.
 pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
-    headers
-        .get_all(ACCEPT_ENCODING)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .any(|coding| {
-            let mut parts = coding.split(';').map(str::trim);
-            let is_gzip = parts
-                .next()
-                .is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
-            let rejected = parts.any(|part| {
-                let weight = part.strip_prefix("q=").or_else(|| part.strip_prefix("Q="));
-                weight.is_some_and(|weight| weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0))
-            });
-            is_gzip && !rejected
-        })
+    let values = headers.get_all(ACCEPT_ENCODING).iter();
+    let values = values.filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|coding| {
+        let mut parts = coding.split(';').map(str::trim);
+        let name = parts.next().unwrap_or_default();
+        let rejected = parts.any(|part| {
+            let weight = part.strip_prefix("q=").or_else(|| part.strip_prefix("Q="));
+            weight.is_some_and(|weight| weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0))
+        });
+        name.eq_ignore_ascii_case("gzip") && !rejected
+    })
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub(super) fn local_server(number: u8, bootstrap_expect: u32) -> LocalServer {
     }
 }
 
-/// Returns server `number` as a gossip member.
+/// Returns server `number` as an alive gossip member whose `bootstrap_expect` is `expect`.
 pub(super) fn server(number: u8, expect: u32) -> Member {
     let agent = AgentTags {
         node: "any".parse().unwrap(),

@@ -61,15 +61,31 @@ mod tests {
             servers: vec![in_log(1), in_log(2)],
             ..Status::default()
         };
-        let new = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
-        assert!(all_can_apply(KIND_LEAD, &status, &[new(1), new(2)]));
-        assert!(!all_can_apply(KIND_LEAD, &status, &[new(1), server(2, 0)]));
-        assert!(!all_can_apply(KIND_LEAD, &status, &[new(1), new(3)]));
+        let upgraded = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
+        assert!(all_can_apply(
+            KIND_LEAD,
+            &status,
+            &[upgraded(1), upgraded(2)]
+        ));
         assert!(!all_can_apply(
             KIND_LEAD,
             &status,
-            &[new(1), new(2), server(3, 0)]
+            &[upgraded(1), server(2, 0)]
         ));
-        assert!(!all_can_apply(KIND_LEAD, &Status::default(), &[new(1)]));
+        assert!(!all_can_apply(
+            KIND_LEAD,
+            &status,
+            &[upgraded(1), upgraded(3)]
+        ));
+        assert!(!all_can_apply(
+            KIND_LEAD,
+            &status,
+            &[upgraded(1), upgraded(2), server(3, 0)]
+        ));
+        assert!(!all_can_apply(
+            KIND_LEAD,
+            &Status::default(),
+            &[upgraded(1)]
+        ));
     }
 }

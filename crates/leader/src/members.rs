@@ -84,11 +84,8 @@ pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> b
     let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
     let (capable, older): (Vec<_>, Vec<_>) =
         servers.partition(|it| it.max_command_kind >= Some(kind));
-    let is_capable = |id| {
-        capable
-            .iter()
-            .any(|it| it.id.map(ServerId::from) == Some(id))
-    };
+    let has_id = |server: &tags::Server, id| server.id.map(ServerId::from) == Some(id);
+    let is_capable = |id| capable.iter().any(|server| has_id(server, id));
     // An older server that is not in the cluster yet counts too, because the leader will add it.
     older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_capable(it.id))
 }

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const SOA_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Failed polls tolerated before a warning. A new secondary has no serial until its first transfer.
-const MISSES_TOLERATED: u32 = 3;
+const FAILED_POLLS_TOLERATED: u32 = 3;
 
 /// The zone, according to this server's configuration.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ pub fn start_zone(
         members,
         reader,
         raft: raft.clone(),
-        misses: BTreeMap::new(),
+        failed_polls: BTreeMap::new(),
     };
     publisher.start(raft, tasks);
 }
@@ -68,7 +68,7 @@ struct Publisher<M> {
     reader: Reader,
     raft: Raft,
     /// Consecutive polls in which each secondary returned no serial.
-    misses: BTreeMap<SocketAddr, u32>,
+    failed_polls: BTreeMap<SocketAddr, u32>,
 }
 
 impl<M: MemberSource> Duty for Publisher<M> {
@@ -121,11 +121,9 @@ impl<M: MemberSource> Publisher<M> {
         }
         // The current time usually exceeds earlier serials, even those of a secondary that is down.
         let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
-        let secondary_serials = serials.iter().map(|(_, serial)| *serial);
+        let next_serials = serials.iter().map(|(_, serial)| serial.next());
         let version = Version {
-            serial: secondary_serials
-                .map(Serial::next)
-                .fold(time, Serial::later),
+            serial: next_serials.fold(time, Serial::later),
             settings: Arc::clone(&config.settings),
         };
         propose(&self.raft, Operation::Zone(version)).await?;
@@ -147,10 +145,10 @@ impl<M: MemberSource> Publisher<M> {
             .map(|it| query_serial(*it, &config.domain));
         let mut serials = Vec::new();
         for (address, serial) in config.secondaries.iter().zip(join_all(queries).await) {
-            let misses = self.misses.entry(*address).or_default();
-            *misses = serial.map_or(misses.saturating_add(1), |_| 0);
+            let failed_polls = self.failed_polls.entry(*address).or_default();
+            *failed_polls = serial.map_or(failed_polls.saturating_add(1), |_| 0);
             // Warn once, when the threshold is crossed.
-            if *misses == MISSES_TOLERATED + 1 {
+            if *failed_polls == FAILED_POLLS_TOLERATED + 1 {
                 tracing::warn!(
                     "the secondary {address} reports no serial for {} over TCP: it may miss updates after a restore",
                     config.domain

@@ -95,15 +95,15 @@ mod tests {
         ] {
             aliases.add(&id.parse().unwrap(), &alias(node, service));
         }
-        let of = |aliases: &AliasIndex, service: Option<&str>| {
+        let watching_ids = |aliases: &AliasIndex, service: Option<&str>| {
             let service = service.map(|service| service.parse().unwrap());
             let found = aliases.watching(service.as_ref());
             found.iter().map(ToString::to_string).collect::<String>()
         };
-        assert_eq!(of(&aliases, Some("web")), "ab");
-        assert_eq!(of(&aliases, Some("db")), "");
-        assert_eq!(of(&aliases, None), "dab");
+        assert_eq!(watching_ids(&aliases, Some("web")), "ab");
+        assert_eq!(watching_ids(&aliases, Some("db")), "");
+        assert_eq!(watching_ids(&aliases, None), "dab");
         aliases.remove(&"a".parse().unwrap(), &alias("", "web"));
-        assert_eq!(of(&aliases, Some("web")), "b");
+        assert_eq!(watching_ids(&aliases, Some("web")), "b");
     }
 }

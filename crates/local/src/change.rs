@@ -79,9 +79,7 @@ impl Change {
             Self::RegisterService {
                 definition,
                 replace_checks,
-            } => {
-                core.register_service(now, *definition, replace_checks)?;
-            }
+            } => core.register_service(now, *definition, replace_checks)?,
             Self::DeregisterService(id) => core.deregister_service(&id)?,
             Self::RegisterCheck(definition) => core.register_check(now, *definition)?,
             Self::DeregisterCheck(id) => core.deregister_check(&id)?,

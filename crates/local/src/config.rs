@@ -83,29 +83,19 @@ pub struct SyncConfig {
 
 impl Config {
     pub(super) fn validate(&self) -> Result<(), StartError> {
-        for (what, count) in [
-            (
-                "the maximum number of concurrent check runs",
-                self.limits.max_runs,
-            ),
-            (
-                "the maximum number of concurrent script checks",
-                self.limits.max_programs,
-            ),
-        ] {
-            if count == 0 {
-                return Err(StartError::Zero { what });
-            }
-        }
-        for (what, duration) in [
-            ("the full sync interval", self.sync.interval),
-            ("the minimum sync backoff", self.sync.min_backoff),
-            ("the maximum sync backoff", self.sync.max_backoff),
-        ] {
-            if duration.is_zero() {
-                return Err(StartError::Zero { what });
-            }
-        }
-        Ok(())
+        let what = if self.limits.max_runs == 0 {
+            "the maximum number of concurrent check runs"
+        } else if self.limits.max_programs == 0 {
+            "the maximum number of concurrent script checks"
+        } else if self.sync.interval.is_zero() {
+            "the full sync interval"
+        } else if self.sync.min_backoff.is_zero() {
+            "the minimum sync backoff"
+        } else if self.sync.max_backoff.is_zero() {
+            "the maximum sync backoff"
+        } else {
+            return Ok(());
+        };
+        Err(StartError::Zero { what })
     }
 }

@@ -9,6 +9,11 @@ use herald_types::{
     CheckId, NameError, Service, ServiceId, Status, TaggedAddress, TaggedAddresses,
 };
 
+use super::error::RegisterError;
+
+/// Check definitions by the ID that each check has or will get.
+pub(super) type Checks = BTreeMap<CheckId, CheckDefinition>;
+
 /// A service with its checks, as registered at the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceDefinition {
@@ -69,16 +74,24 @@ impl CheckDefinition {
         }
     }
 
+    /// Takes the ID out of a standalone check. The ID defaults to the check's name.
+    pub(super) fn take_id(&mut self) -> Result<CheckId, RegisterError> {
+        match self.id.take() {
+            Some(id) => Ok(id),
+            None if self.name.is_empty() => Err(RegisterError::CheckName),
+            None => Ok(self.name.parse()?),
+        }
+    }
+
+    /// Returns the parameters of the check's state machine, given the agent's output limit.
     pub(super) fn limits(&self, max_output_bytes: usize) -> CheckLimits {
-        // A node check has no service to deregister, so `reap_after` does not apply to it.
+        let reap_after = self.deregister_critical_service_after;
+        let check_max_bytes = self.max_output_bytes.unwrap_or(usize::MAX);
         CheckLimits {
             ttl: self.kind.ttl(),
-            reap_after: self
-                .deregister_critical_service_after
-                .filter(|_| self.service_id.is_some()),
-            max_output_bytes: self
-                .max_output_bytes
-                .map_or(max_output_bytes, |own| own.min(max_output_bytes)),
+            // A node check has no service to deregister.
+            reap_after: reap_after.filter(|_| self.service_id.is_some()),
+            max_output_bytes: check_max_bytes.min(max_output_bytes),
             interval: self.kind.interval(),
             success_before_passing: self.success_before_passing,
             failures_before_warning: self.failures_before_warning,
@@ -91,7 +104,7 @@ impl CheckDefinition {
 /// wins.
 pub(super) fn assign_check_ids(
     definition: ServiceDefinition,
-) -> Result<(Service, BTreeMap<CheckId, CheckDefinition>), NameError> {
+) -> Result<(Service, Checks), NameError> {
     let ServiceDefinition { service, checks } = definition;
     let several = checks.len() > 1;
     let mut numbered = BTreeMap::new();
@@ -227,15 +240,15 @@ pub(super) mod tests {
     fn explicit_tagged_addresses_are_retained() {
         let mut service = service("web", "w1");
         service.address = Address::from_text("10.0.0.1");
-        let own = TaggedAddress {
+        let wan_address = TaggedAddress {
             address: Address::from_text("192.0.2.1"),
             port: 8080,
         };
-        let explicit = TaggedAddresses::from([("wan_ipv4".into(), own.clone())]);
+        let explicit = TaggedAddresses::from([("wan_ipv4".into(), wan_address.clone())]);
         service.tagged_addresses = Some(Box::new(explicit));
         add_tagged_addresses(&mut service);
         let tagged = service.tagged_addresses.unwrap();
-        assert_eq!(tagged.get("wan_ipv4"), Some(&own));
+        assert_eq!(tagged.get("wan_ipv4"), Some(&wan_address));
         assert_eq!(tagged.len(), 2);
     }
 }

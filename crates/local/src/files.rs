@@ -22,6 +22,20 @@ impl FileDefinitions {
     pub fn is_empty(&self) -> bool {
         self.services.is_empty() && self.checks.is_empty()
     }
+
+    /// Declares the four keys that hold definitions; each takes one object or a list.
+    pub fn key() -> Key<Self> {
+        Key::new("services|service|checks|check", |source| {
+            let (read, validate) = (RawService::from_fields, RawService::validate);
+            let services = ["services", "service"]
+                .map(|key| read_definitions(source.fields, key, read, validate));
+            let (read, validate) = (RawCheck::from_fields, RawCheck::validate);
+            let checks =
+                ["checks", "check"].map(|key| read_definitions(source.fields, key, read, validate));
+            let (services, checks) = (services.concat(), checks.concat());
+            Some(Self { services, checks })
+        })
+    }
 }
 
 /// A definition and its source location.
@@ -48,7 +62,7 @@ pub enum FilesError {
     },
     /// Together with the HTTP registrations, the files would exceed a limit.
     #[error(
-        "with the configuration files this agent would have {count} {what}, {limit} are allowed"
+        "with the configuration files this agent would have {count} {what}, but only {limit} are allowed"
     )]
     TooMany {
         /// `services` or `checks`.
@@ -58,22 +72,6 @@ pub enum FilesError {
         /// The limit.
         limit: usize,
     },
-}
-
-impl FileDefinitions {
-    /// Declares the four keys that hold definitions; each takes one object or a list.
-    pub fn key() -> Key<Self> {
-        Key::new("services|service|checks|check", |source| {
-            let (read, validate) = (RawService::from_fields, RawService::validate);
-            let services = ["services", "service"]
-                .map(|key| read_definitions(source.fields, key, read, validate));
-            let (read, validate) = (RawCheck::from_fields, RawCheck::validate);
-            let checks =
-                ["checks", "check"].map(|key| read_definitions(source.fields, key, read, validate));
-            let (services, checks) = (services.concat(), checks.concat());
-            Some(Self { services, checks })
-        })
-    }
 }
 
 fn read_definitions<D, T>(

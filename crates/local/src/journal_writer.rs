@@ -19,10 +19,12 @@ use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
 use herald_base::conn_limit::quota::Reservation;
-use herald_base::metrics::metrics;
+use herald_base::metrics::{Metrics, metrics};
+use herald_base::task::Tasks;
 
 use super::Shared;
 use super::change::{Change, Rejection};
+use super::core::Core;
 use super::error::{ChangeError, PersistError};
 use super::journal::{FileError, JournalFiles, Record};
 
@@ -50,8 +52,10 @@ pub(super) struct QueuedChange {
 metrics! {
     /// Metrics of journal writes.
     pub(super) struct JournalMetrics {
-        writes: Counter = "local_journal_writes", "Writes of registrations to the disk";
-        failures: Counter = "local_journal_failures", "Writes to the disk that failed";
+        writes: Counter = "local_journal_writes",
+            "Number of times that registrations were written to the journal on disk";
+        failures: Counter = "local_journal_failures",
+            "Number of failed writes to the journal on disk";
     }
 }
 
@@ -66,21 +70,26 @@ pub(super) struct JournalWriter {
 }
 
 impl JournalWriter {
-    pub(super) fn new(shared: Arc<Shared>, files: JournalFiles, metrics: JournalMetrics) -> Self {
-        Self {
+    /// Spawns the task, and returns its queue.
+    pub(super) fn start(
+        shared: Arc<Shared>,
+        files: JournalFiles,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> mpsc::Sender<QueuedChange> {
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_CHANGES);
+        let writer = Self {
             shared,
             files: Arc::new(Mutex::new(files)),
-            metrics,
+            metrics: JournalMetrics::new(metrics),
             failing: false,
-        }
+        };
+        tasks.spawn_draining(writer.run(queue, tasks.stopping()));
+        sender
     }
 
     /// Runs until the agent stops, then flushes the deferred changes.
-    pub(super) async fn run(
-        mut self,
-        mut queue: mpsc::Receiver<QueuedChange>,
-        stopping: CancellationToken,
-    ) {
+    async fn run(mut self, mut queue: mpsc::Receiver<QueuedChange>, stopping: CancellationToken) {
         let mut write_at = None;
         loop {
             tokio::select! {
@@ -139,9 +148,8 @@ impl JournalWriter {
                 (None, Err(error)) => Err(ChangeError::Persist(error.clone())),
                 (None, Ok(())) => {
                     // An earlier change of this batch may still cause a rejection here.
-                    let (result, generation) = self
-                        .shared
-                        .change(|core, now| queued.change.apply(core, now));
+                    let apply = |core: &mut Core, now| queued.change.apply(core, now);
+                    let (result, generation) = self.shared.change(apply);
                     result.map(|()| generation).map_err(ChangeError::Rejected)
                 }
             };
@@ -198,18 +206,18 @@ impl JournalWriter {
 
     async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
-        let all = move || shared.core().all_registrations();
-        self.write(move |files| files.append_registrations(registrations, all))
+        let snapshot = move || shared.core().all_registrations();
+        self.write(move |files| files.append_registrations(registrations, snapshot))
             .await
     }
 
     async fn append_states(&self, states: Vec<Record>) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
-        let all = move || {
+        let snapshot = move || {
             let (now, wall_time) = (clock::now(), clock::since_epoch());
             shared.core().all_states(now, wall_time)
         };
-        self.write(move |files| files.append_states(states, all))
+        self.write(move |files| files.append_states(states, snapshot))
             .await
     }
 
@@ -219,13 +227,8 @@ impl JournalWriter {
         write: impl FnOnce(&mut JournalFiles) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), String> {
         let files = Arc::clone(&self.files);
-        let written = tokio::task::spawn_blocking(move || {
-            let mut files = files.lock();
-            write(&mut files)
-        });
-        match written.await {
-            Ok(written) => written.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        }
+        let task = tokio::task::spawn_blocking(move || write(&mut files.lock()));
+        let written = task.await.map_err(|error| error.to_string())?;
+        written.map_err(|error| error.to_string())
     }
 }

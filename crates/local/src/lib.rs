@@ -61,6 +61,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -82,9 +83,8 @@ pub use self::error::{
     UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
-use self::journal::JournalFiles;
 pub use self::journal::{FileError, OpenError, Storage};
-use self::journal_writer::QueuedChange;
+use self::journal_writer::{JournalWriter, MAX_BACKLOG_BYTES, MAX_QUEUED_CHANGES, QueuedChange};
 pub use self::node::node_entry;
 pub use self::parse::DefinitionError;
 #[cfg(any(test, feature = "test-support"))]
@@ -150,7 +150,11 @@ pub fn start_with_storage(
 ) -> Result<Local, StartError> {
     config.validate()?;
     let shared = Arc::new(Shared::new(&config, metrics));
-    let journal_writer = files.map(|files| start_journal_writer(&shared, files, metrics, tasks));
+    let journal_queue = files.map(|(files, content)| {
+        let wall_time = clock::since_epoch();
+        shared.change(|core, now| core.restore(now, wall_time, content));
+        JournalWriter::start(Arc::clone(&shared), files, metrics, tasks)
+    });
     let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));
     runner.set_allowed_networks(config.limits.check_allowed_networks.clone());
     let runs = runs::RunDispatcher {
@@ -173,8 +177,8 @@ pub fn start_with_storage(
     Ok(Local {
         shared,
         runner,
-        journal_queue: journal_writer,
-        backlog: Quota::new(journal_writer::MAX_BACKLOG_BYTES),
+        journal_queue,
+        backlog: Quota::new(MAX_BACKLOG_BYTES),
     })
 }
 
@@ -191,25 +195,6 @@ pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), Fi
     let now = clock::now();
     core.restore(now, clock::since_epoch(), content.unwrap_or_default());
     core.load(now, definitions, limits)
-}
-
-/// Restores the journal's contents and starts the task that writes to it.
-fn start_journal_writer(
-    shared: &Arc<Shared>,
-    (files, content): (JournalFiles, journal::JournalContent),
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> mpsc::Sender<QueuedChange> {
-    let wall_time = clock::since_epoch();
-    shared.change(|core, now| core.restore(now, wall_time, content));
-    let (sender, queue) = mpsc::channel(journal_writer::MAX_QUEUED_CHANGES);
-    let journal_writer = journal_writer::JournalWriter::new(
-        Arc::clone(shared),
-        files,
-        journal_writer::JournalMetrics::new(metrics),
-    );
-    tasks.spawn_draining(journal_writer.run(queue, tasks.stopping()));
-    sender
 }
 
 impl Local {
@@ -263,8 +248,7 @@ impl Local {
         &self,
         id: &ServiceId,
     ) -> Result<(), ChangeError<UnknownService>> {
-        let change = Change::DeregisterService(id.clone());
-        self.commit(change).await
+        self.commit(Change::DeregisterService(id.clone())).await
     }
 
     /// Adds or replaces a node or service check. An existing check keeps its status and output.
@@ -285,8 +269,7 @@ impl Local {
     /// # Errors
     /// The check does not exist, or the removal cannot be persisted. Nothing changed.
     pub async fn deregister_check(&self, id: &CheckId) -> Result<(), ChangeError<UnknownCheck>> {
-        let change = Change::DeregisterCheck(id.clone());
-        self.commit(change).await
+        self.commit(Change::DeregisterCheck(id.clone())).await
     }
 
     /// Updates a TTL check. A status change waits like [`Local::register_service`]; a change of the
@@ -318,10 +301,8 @@ impl Local {
         &self,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<Infallible>> {
-        let change = Change::NodeMaintenance {
-            reason: reason.map(str::to_owned),
-        };
-        self.commit(change).await
+        let reason = reason.map(str::to_owned);
+        self.commit(Change::NodeMaintenance { reason }).await
     }
 
     /// Enables service maintenance with a reason, which may be empty, or disables it with `None`.
@@ -408,26 +389,20 @@ impl Local {
             let applied = self.change(|core, now| change.apply(core, now)).await;
             return applied.map_err(ChangeError::Rejected);
         };
-        let backlog = ChangeError::Persist(PersistError::Backlog {
-            max_bytes: journal_writer::MAX_BACKLOG_BYTES,
-        });
-        let reservation = self
-            .backlog
-            .try_reserve(change.estimate_bytes())
-            .ok_or(backlog)?;
+        let max_bytes = MAX_BACKLOG_BYTES;
+        let backlog_full = ChangeError::Persist(PersistError::Backlog { max_bytes });
+        let reservation = self.backlog.try_reserve(change.estimate_bytes());
+        let reservation = reservation.ok_or(backlog_full)?;
         let (reply, outcome) = oneshot::channel();
         let queued = QueuedChange {
             change,
             reservation,
             reply,
         };
-        queue.try_send(queued).map_err(|error| {
-            ChangeError::Persist(match error {
-                mpsc::error::TrySendError::Full(_) => PersistError::Busy {
-                    limit: journal_writer::MAX_QUEUED_CHANGES,
-                },
-                mpsc::error::TrySendError::Closed(_) => PersistError::Stopping,
-            })
+        let limit = MAX_QUEUED_CHANGES;
+        queue.try_send(queued).map_err(|error| match error {
+            TrySendError::Full(_) => ChangeError::Persist(PersistError::Busy { limit }),
+            TrySendError::Closed(_) => ChangeError::Persist(PersistError::Stopping),
         })?;
         let outcome = outcome.await;
         let generation = outcome.unwrap_or(Err(ChangeError::Persist(PersistError::Stopping)))?;

@@ -10,11 +10,12 @@ use super::core::Core;
 metrics! {
     /// The number of services and checks on this node.
     pub(super) struct LocalMetrics {
-        services: Gauge = "local_services", "Services registered at this agent";
-        checks: Gauge = "local_checks", "Checks registered at this agent";
+        services: Gauge = "local_services", "Number of services registered with this agent";
+        checks: Gauge = "local_checks", "Number of checks registered with this agent";
         by_status: Gauge[status] = "local_checks_by_status",
-            "Checks registered at this agent, by status";
-        pending: Gauge = "local_sync_pending", "Entries waiting to be synced to the catalog";
+            "Number of checks registered with this agent, by status";
+        pending: Gauge = "local_sync_pending",
+            "Number of services and checks that are waiting to be synced to the catalog";
     }
 }
 

@@ -16,9 +16,8 @@ pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &M
                 .map(|label| (label.into(), Address::from(ip)))
         });
     let segment = ("consul-network-segment".to_owned(), String::new());
-    let pairs = meta
-        .iter()
-        .map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let pairs = meta.iter();
+    let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
     Node {
         id: Some(id),
         name,

@@ -102,9 +102,8 @@ impl RawService {
         ignored_field(fields, "Token");
         // In a file, `check` may also be a list. A request body takes only one object there.
         if fields.dialect() == Dialect::File {
-            checks.extend(
-                fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field)),
-            );
+            let more = fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field));
+            checks.extend(more);
             fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
             // In files, these fields are validated but not stored.
             fields.get_with("Locality", |it| it.map(String::from_field));
@@ -306,32 +305,24 @@ impl CheckDefinition {
     /// # Errors
     /// [`DefinitionError::Url`].
     pub fn validate_url(&self) -> Result<(), DefinitionError> {
-        match &self.kind {
-            CheckKind::Http(_, http) => validate_url(&http.url),
-            _ => Ok(()),
+        let CheckKind::Http(_, http) = &self.kind else {
+            return Ok(());
+        };
+        // A URL that is just a path refers to the service's own address and port.
+        let url = http.url.trim_start();
+        let scheme = url.split_once(':').map(|(scheme, _)| scheme);
+        let is_http = |scheme: &str| matches!(&*scheme.to_ascii_lowercase(), "http" | "https");
+        if url.starts_with('/') || scheme.is_some_and(is_http) {
+            return Ok(());
         }
+        // Suggest the same URL with `http://`, replacing any other scheme.
+        let (_, rest) = url.split_once("://").unwrap_or(("", url));
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        // Strip credentials, so that the error message does not leak a password.
+        let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
+        let example = format!("http://{host}{path}");
+        Err(DefinitionError::Url { example })
     }
-}
-
-/// Rejects anything that is neither an HTTP URL nor a path on the service itself.
-fn validate_url(url: &str) -> Result<(), DefinitionError> {
-    let url = url.trim_start();
-    let scheme = url.split_once(':').map(|(scheme, _)| scheme);
-    let is_http = |scheme: &str| {
-        ["http", "https"]
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(scheme))
-    };
-    if url.starts_with('/') || scheme.is_some_and(is_http) {
-        return Ok(());
-    }
-    // Suggest the same URL with `http://`, replacing any other scheme.
-    let (_, rest) = url.split_once("://").unwrap_or(("", url));
-    let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    // Strip credentials, so that the error message does not leak a password.
-    let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
-    let example = format!("http://{host}{path}");
-    Err(DefinitionError::Url { example })
 }
 
 #[cfg(any(test, feature = "test-support"))]

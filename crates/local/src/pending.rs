@@ -9,7 +9,7 @@ use herald_types::{CheckId, ServiceId};
 ///
 /// **Invariant**: holds at most `max_len` IDs. Beyond that it only requests a full sync, which
 /// finds the same differences.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct DirtyEntries {
     pub(super) node: bool,
     pub(super) services: BTreeSet<ServiceId>,
@@ -21,11 +21,8 @@ pub(super) struct DirtyEntries {
 impl DirtyEntries {
     pub(super) fn new(max_len: usize) -> Self {
         Self {
-            node: false,
-            services: BTreeSet::new(),
-            checks: BTreeSet::new(),
-            needs_full_sync: false,
             max_len,
+            ..Self::default()
         }
     }
 

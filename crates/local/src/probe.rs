@@ -30,18 +30,12 @@ impl AliasResolver for AliasProbe {
 
 impl AliasProbe {
     fn look_up_local(&self, state: &LocalState, service: &str) -> AliasTarget {
-        let unknown = || {
-            let node = &self.shared.node_name;
-            AliasTarget::Unknown(format!(
-                "Service {service} is not registered on node {node}"
-            ))
-        };
         let checks: Vec<_> = if service.is_empty() {
             state.node_checks().collect()
         } else {
             match service.parse::<ServiceId>() {
                 Ok(id) if state.service(&id).is_some() => state.checks_affecting(&id),
-                _ => return unknown(),
+                _ => return unknown_service(self.shared.node_name.as_str(), service),
             }
         };
         let others = checks.into_iter().filter(|local| {
@@ -50,7 +44,7 @@ impl AliasProbe {
             let alias = matches!(local.definition.kind, CheckKind::Alias { .. });
             local.check.id != self.id && !(alias && local.check.service_id.is_none())
         });
-        AliasTarget::Known(others.map(|local| to_aliased_check(&local.check)).collect())
+        known_target(others.map(|local| &local.check))
     }
 
     async fn look_up_remote(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
@@ -63,42 +57,36 @@ impl AliasProbe {
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        let state = self
-            .api
-            .fetch_catalog(&context, CatalogSubset::Checks(&name))
-            .await;
+        let subset = CatalogSubset::Checks(&name);
+        let state = self.api.fetch_catalog(&context, subset).await;
         let state = state.map_err(|error| error.to_string())?;
         let Some(entry) = state.catalog.node(&name) else {
             return unknown(format!("Node {node} is not in the catalog"));
         };
         let node_checks = entry.node_checks();
         if service.is_empty() {
-            return Ok(AliasTarget::Known(
-                node_checks
-                    .map(|entry_check| to_aliased_check(&entry_check.check))
-                    .collect(),
-            ));
+            return Ok(known_target(node_checks.map(|entry| &entry.check)));
         }
         let instance = service.parse().ok().and_then(|id| entry.instance(&id));
         let Some(instance) = instance else {
-            return unknown(format!(
-                "Service {service} is not registered on node {node}"
-            ));
+            return Ok(unknown_service(node, service));
         };
         // As for a local service, the node's checks count towards the instance's health.
         let checks = instance.checks.iter().chain(node_checks);
-        Ok(AliasTarget::Known(
-            checks
-                .map(|entry_check| to_aliased_check(&entry_check.check))
-                .collect(),
-        ))
+        Ok(known_target(checks.map(|entry| &entry.check)))
     }
 }
 
-fn to_aliased_check(check: &Check) -> AliasedCheck {
-    AliasedCheck {
+fn known_target<'a>(checks: impl Iterator<Item = &'a Check>) -> AliasTarget {
+    let checks = checks.map(|check| AliasedCheck {
         name: check.name.clone(),
         status: check.status,
         output: check.output.clone(),
-    }
+    });
+    AliasTarget::Known(checks.collect())
+}
+
+fn unknown_service(node: &str, service: &str) -> AliasTarget {
+    let reason = format!("Service {service} is not registered on node {node}");
+    AliasTarget::Unknown(reason)
 }

@@ -28,8 +28,8 @@ use super::{Limits, Shared};
 metrics! {
     /// Metrics of check runs.
     pub(super) struct CheckRunMetrics {
-        in_flight: Gauge = "check_runs_in_flight", "Runs of checks in flight";
-        runs: Counter[kind, result] = "check_runs", "Runs of checks by type and result";
+        in_flight: Gauge = "check_runs_in_flight", "Number of check runs in flight";
+        runs: Counter[kind, result] = "check_runs", "Number of check runs, by type and result";
         // From 1 ms to 16 s.
         start_delay: Histogram = "check_start_delay_seconds",
             "Delay between the scheduled and the actual start of a check run",
@@ -51,38 +51,30 @@ impl RunDispatcher {
     /// Spawns the dispatch task of each run class.
     pub(super) fn start(self, limits: &Limits) {
         let all_permits = Arc::new(Semaphore::new(limits.max_runs));
-        for (class, permits) in [
+        for (class, max_runs) in [
             (RunClass::Light, limits.max_runs),
             (RunClass::Heavy, limits.max_programs),
         ] {
-            // One semaphore per class, so that slow programs cannot hold up the light checks.
-            let class_permits = Arc::new(Semaphore::new(permits));
-            let dispatcher = self.clone();
             let all_permits = Arc::clone(&all_permits);
-            self.tasks.spawn(async move {
-                dispatcher
-                    .dispatch(class, &class_permits, &all_permits)
-                    .await;
-            });
+            let dispatch = self.clone().dispatch(class, max_runs, all_permits);
+            self.tasks.spawn(dispatch);
         }
     }
 
-    async fn dispatch(
-        &self,
-        class: RunClass,
-        class_permits: &Arc<Semaphore>,
-        all_permits: &Arc<Semaphore>,
-    ) {
+    /// Starts the runs of one class, with at most `max_runs` of them in flight.
+    async fn dispatch(self, class: RunClass, max_runs: usize, all_permits: Arc<Semaphore>) {
+        // One semaphore per class, so that slow programs cannot hold up the light checks.
+        let class_permits = Arc::new(Semaphore::new(max_runs));
         loop {
             // Take the class permit first, so that runs wait in the queue, where they can still be
             // cancelled.
-            let permit = acquire_permit(class_permits).await;
+            let permit = acquire_permit(&class_permits).await;
             let job = self.next_due(class).await;
             // Take the shared permit only once there is a job, or an idle class would hold one.
-            let permits = (permit, acquire_permit(all_permits).await);
+            let permits = (permit, acquire_permit(&all_permits).await);
             // Create the guard before spawning, so that the run is recorded even if the task never
             // starts.
-            let guard = RunGuard::new(self, &job);
+            let guard = RunGuard::new(&self, &job);
             let dispatcher = self.clone();
             self.tasks.spawn(async move {
                 dispatcher.execute(job, guard).await;
@@ -108,32 +100,25 @@ impl RunDispatcher {
         let service = state.service(definition.service_id.as_ref()?)?;
         let node = self.shared.node.load();
         let address = Some(&service.address).filter(|address| !address.is_none());
-        let address = address.unwrap_or(&node.address);
-        definition
-            .kind
-            .resolve_path(&address.to_string(), service.port)
+        let address = address.unwrap_or(&node.address).to_string();
+        definition.kind.resolve_path(&address, service.port)
     }
 
     async fn execute(&self, job: RunJob, mut guard: RunGuard) {
-        let RunJob {
-            run: scheduled,
-            definition,
-            max_output_bytes: max_bytes,
-        } = job;
-        let delay = clock::now().saturating_duration_since(scheduled.due);
+        let delay = clock::now().saturating_duration_since(job.run.due);
         self.metrics.start_delay.observe(delay.as_secs_f64());
         let probe = AliasProbe {
             shared: Arc::clone(&self.shared),
             api: self.api.clone(),
-            id: scheduled.id,
+            id: job.run.id,
         };
-        let resolved = self.resolve_against_service(&definition);
-        let kind = resolved.as_ref().unwrap_or(&definition.kind);
-        let run = self.runner.run(kind, max_bytes, &probe);
+        let resolved = self.resolve_against_service(&job.definition);
+        let kind = resolved.as_ref().unwrap_or(&job.definition.kind);
+        let run = self.runner.run(kind, job.max_output_bytes, &probe);
         // If the check is removed or redefined meanwhile, abandon the run.
         let report = tokio::select! {
             report = run => Some(report),
-            () = scheduled.stop.cancelled() => None,
+            () = job.run.stop.cancelled() => None,
         };
         guard.report = report;
     }

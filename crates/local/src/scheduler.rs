@@ -45,10 +45,10 @@ pub(super) struct RunJob {
 ///
 /// **Invariant**: a queue never exceeds the length given at construction. If it is full, the run is
 /// skipped until the check is next due.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RunQueue {
-    light: VecDeque<(CheckId, u64)>,
-    heavy: VecDeque<(CheckId, u64)>,
+    /// The check ID and run number of each waiting run, indexed by `RunClass as usize`.
+    queues: [VecDeque<(CheckId, u64)>; 2],
     runs: BTreeMap<CheckId, Run>,
     max_len: usize,
     last_number: u64,
@@ -65,11 +65,8 @@ struct Run {
 impl RunQueue {
     pub(super) fn new(max_len: usize) -> Self {
         Self {
-            light: VecDeque::new(),
-            heavy: VecDeque::new(),
-            runs: BTreeMap::new(),
             max_len,
-            last_number: 0,
+            ..Self::default()
         }
     }
 
@@ -127,17 +124,11 @@ impl RunQueue {
 
     /// Returns whether any runs are queued.
     pub(super) fn has_queued(&self, class: RunClass) -> bool {
-        match class {
-            RunClass::Light => !self.light.is_empty(),
-            RunClass::Heavy => !self.heavy.is_empty(),
-        }
+        !self.queues[class as usize].is_empty()
     }
 
     fn queue(&mut self, class: RunClass) -> &mut VecDeque<(CheckId, u64)> {
-        match class {
-            RunClass::Light => &mut self.light,
-            RunClass::Heavy => &mut self.heavy,
-        }
+        &mut self.queues[class as usize]
     }
 }
 
@@ -165,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn cancelled_run_neither_starts_nor_counts() {
+    fn cancelled_run_does_not_start_and_its_result_is_ignored() {
         let (mut queue, now) = (RunQueue::new(10), clock::now());
         queue.push(&id("a"), RunClass::Light, now);
         queue.cancel(&id("a"));

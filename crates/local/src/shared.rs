@@ -38,8 +38,8 @@ pub(super) struct Shared {
     pub(super) servers_wake: Notify,
     /// Signals that the core's next deadline has changed.
     timer_wake: Notify,
-    light_wake: Notify,
-    heavy_wake: Notify,
+    /// Signal that runs are queued, indexed by `RunClass as usize`.
+    dispatcher_wakes: [Notify; 2],
     /// The generation up to which the catalog has been synced. The core increments its generation
     /// for each change that needs a sync.
     pub(super) synced: watch::Sender<u64>,
@@ -52,15 +52,12 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(config: &Config, metrics: &Metrics) -> Self {
+        let (limits, node_name) = (config.limits.clone(), config.node.name.clone());
+        let seed = rand::rng().random();
         Self {
-            core: Mutex::new(Core::new(
-                config.limits.clone(),
-                config.server,
-                config.node.name.clone(),
-                rand::rng().random(),
-            )),
+            core: Mutex::new(Core::new(limits, config.server, node_name.clone(), seed)),
             published: ArcSwap::default(),
-            node_name: config.node.name.clone(),
+            node_name,
             node: ArcSwap::from_pointee(config.node.clone()),
             ack_timeout: config.sync.ack_timeout,
             sync_wake: Notify::new(),
@@ -68,8 +65,7 @@ impl Shared {
             report_wake: Notify::new(),
             servers_wake: Notify::new(),
             timer_wake: Notify::new(),
-            light_wake: Notify::new(),
-            heavy_wake: Notify::new(),
+            dispatcher_wakes: [Notify::new(), Notify::new()],
             synced: watch::Sender::new(0),
             persisted_states: watch::Sender::new(0),
             services_changed: watch::Sender::new(0),
@@ -115,10 +111,7 @@ impl Shared {
 
     /// Returns the signal that wakes the dispatcher of a run class.
     pub(super) fn dispatcher_wake(&self, class: RunClass) -> &Notify {
-        match class {
-            RunClass::Light => &self.light_wake,
-            RunClass::Heavy => &self.heavy_wake,
-        }
+        &self.dispatcher_wakes[class as usize]
     }
 
     /// Makes the core's state visible to readers, and updates the metrics.

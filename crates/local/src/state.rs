@@ -85,9 +85,8 @@ impl LocalState {
         let node = self.checks_by_service.get(&None);
         let mut ids: Vec<_> = ids_of_service.into_iter().chain(node).flatten().collect();
         ids.sort();
-        ids.into_iter()
-            .filter_map(|id| self.checks.get(id))
-            .collect()
+        let checks = ids.into_iter().filter_map(|id| self.checks.get(id));
+        checks.collect()
     }
 
     /// Iterates over the node's own checks in ID order.
@@ -98,27 +97,20 @@ impl LocalState {
 
     /// Returns the number of checks with this status.
     pub fn count(&self, status: Status) -> usize {
-        let [passing, warning, critical] = self.by_status;
-        match status {
-            Status::Passing => passing,
-            Status::Warning => warning,
-            Status::Critical => critical,
-        }
+        self.by_status[status as usize]
     }
 
     /// Returns the worst health among the checks of a service and of the node.
     pub fn health(&self, service: &ServiceId) -> Health {
-        self.checks_affecting(service)
-            .into_iter()
-            .map(|local| match local.check.status {
-                // Maintenance checks are critical too, so test this first.
-                _ if local.check.is_maintenance() => Health::Maintenance,
-                Status::Passing => Health::Passing,
-                Status::Warning => Health::Warning,
-                Status::Critical => Health::Critical,
-            })
-            .max()
-            .unwrap_or(Health::Passing)
+        let checks = self.checks_affecting(service).into_iter();
+        let healths = checks.map(|local| match local.check.status {
+            // Maintenance checks are critical too, so test this first.
+            _ if local.check.is_maintenance() => Health::Maintenance,
+            Status::Passing => Health::Passing,
+            Status::Warning => Health::Warning,
+            Status::Critical => Health::Critical,
+        });
+        healths.max().unwrap_or(Health::Passing)
     }
 
     /// Returns the IDs of a service's checks.
@@ -131,11 +123,9 @@ impl LocalState {
         let id = local.check.id.clone();
         // Remove first: the check may have had another service or status.
         self.remove_check(&id);
-        self.checks_by_service
-            .entry(local.check.service_id.clone())
-            .or_default()
-            .insert(id.clone());
-        *self.count_mut(local.check.status) += 1;
+        let ids_of_service = self.checks_by_service.entry(local.check.service_id.clone());
+        ids_of_service.or_default().insert(id.clone());
+        self.by_status[local.check.status as usize] += 1;
         self.checks.insert(id, local);
     }
 
@@ -147,30 +137,21 @@ impl LocalState {
         let check = &mut Arc::make_mut(local).check;
         let before = std::mem::replace(&mut check.status, report.status);
         check.output = report.output;
-        *self.count_mut(before) -= 1;
-        *self.count_mut(report.status) += 1;
+        self.by_status[before as usize] -= 1;
+        self.by_status[report.status as usize] += 1;
     }
 
     pub(super) fn remove_check(&mut self, id: &CheckId) {
         let Some(local) = self.checks.remove(id) else {
             return;
         };
-        *self.count_mut(local.check.status) -= 1;
+        self.by_status[local.check.status as usize] -= 1;
         let owner = &local.check.service_id;
         if let Some(ids_of_service) = self.checks_by_service.get_mut(owner) {
             ids_of_service.remove(id);
             if ids_of_service.is_empty() {
                 self.checks_by_service.remove(owner);
             }
-        }
-    }
-
-    fn count_mut(&mut self, status: Status) -> &mut usize {
-        let [passing, warning, critical] = &mut self.by_status;
-        match status {
-            Status::Passing => passing,
-            Status::Warning => warning,
-            Status::Critical => critical,
         }
     }
 }

@@ -62,7 +62,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use herald_base::document::Field;
@@ -139,18 +138,10 @@ keys! {
 impl Config {
     /// Returns the settings for a single server with an in-memory log, for tests and `-dev`.
     pub fn in_memory(id: NodeId, name: &str, address: SocketAddr) -> Self {
+        let name = name.to_owned();
         Self {
-            id: id.into(),
-            peer: Peer {
-                name: name.to_owned(),
-                address,
-            },
-            directory: None,
             multiplier: 1,
-            compaction: CompactionConfig::default(),
-            hold_timeout: Duration::from_secs(7),
-            queue_limits: QueueLimits::default(),
-            tls: None,
+            ..Self::new(id.into(), Peer { name, address }, None)
         }
     }
 }
@@ -241,9 +232,8 @@ pub async fn start_single_node_at(
     let storage = storage.expect("an in-memory log always opens");
     let raft = start(storage, writer, Arc::new(()), metrics, tasks).await;
     let raft = raft.expect("threads can be spawned");
-    raft.bootstrap(servers)
-        .await
-        .expect("a new log can be bootstrapped");
+    let bootstrapped = raft.bootstrap(servers).await;
+    bootstrapped.expect("a new log can be bootstrapped");
     raft
 }
 
@@ -406,20 +396,14 @@ impl Raft {
     /// at most. Returns whether this server is no longer the leader.
     pub async fn step_down(&self) -> bool {
         let core = self.node.core.clone();
-        let stepped_down = self
-            .node
-            .run_on_raft_thread(async move { core.step_down().await });
+        let step_down = async move { core.step_down().await };
+        let stepped_down = self.node.run_on_raft_thread(step_down).await;
         // A stopped server is not the leader.
-        stepped_down.await.unwrap_or(true)
+        stepped_down.unwrap_or(true)
     }
 
     /// Returns the handler for connections from other servers (protocol byte 0x48).
     pub fn handler(&self) -> Arc<dyn ConnectionHandler> {
         Arc::clone(&self.handler)
     }
-}
-
-/// Locks a mutex, ignoring poisoning: no panic in this module leaves an update half done.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

@@ -123,10 +123,8 @@ impl StoppedServer {
         let term = last_vote.map_or(0, |vote| vote.leader_id.term);
         // A term above any that this server has seen, so that the new entry supersedes its log.
         let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
-        let servers = Membership::new(
-            vec![[self.id].into()],
-            BTreeMap::from([(self.id, peer.clone())]),
-        );
+        let peers = BTreeMap::from([(self.id, peer.clone())]);
+        let servers = Membership::new(vec![[self.id].into()], peers);
         // Write the new id first, so that the old cluster rejects this server even if recovery is
         // interrupted.
         self.log.set_cluster_id(rand::random()).await?;
@@ -156,10 +154,8 @@ impl StoppedServer {
                 return Ok(aside);
             }
         }
-        let message = format!(
-            "{MAX_OLD_DIRECTORIES} old logs already exist next to {}",
-            self.directory.display()
-        );
+        let directory = self.directory.display();
+        let message = format!("{MAX_OLD_DIRECTORIES} old logs already exist next to {directory}");
         Err(io::Error::other(message).into())
     }
 
@@ -190,8 +186,6 @@ async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>
         let meta = snapshots.latest().map(|(meta, _)| meta);
         newest = meta.map(|meta| meta.last_membership.membership().clone());
     }
-    Ok(newest
-        .as_ref()
-        .map(Server::from_membership)
-        .unwrap_or_default())
+    let servers = newest.as_ref().map(Server::from_membership);
+    Ok(servers.unwrap_or_default())
 }

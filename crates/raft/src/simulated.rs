@@ -1,5 +1,5 @@
-//! An in-memory network for tests with several servers in one process. It delays, drops and
-//! partitions messages, driven by one seed.
+//! An in-memory network for tests with several servers in one process. It delays and drops
+//! messages, and can partition the servers. One seed determines all delays and losses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -50,7 +50,7 @@ struct State {
     snapshots: usize,
 }
 
-/// The fate of one message.
+/// Whether one message arrives, and after what delay.
 struct Delivery {
     delay: Duration,
     arrives: bool,
@@ -72,7 +72,8 @@ impl SimulatedNetwork {
         self.0.lock()
     }
 
-    /// Returns the transport for server `id`.
+    /// Returns the transport for server `id`: openraft's network, the client for other requests to
+    /// peers, and the channel on which the server publishes its cluster ID.
     pub(super) fn transport_for(
         &self,
         id: ServerId,
@@ -92,10 +93,10 @@ impl SimulatedNetwork {
         self.state().servers.insert(id, Arc::downgrade(node));
     }
 
-    /// Drops `lost` messages per thousand, and delays the rest by up to `delay`.
-    pub(super) fn set_faults(&self, lost: u32, delay: Duration) {
+    /// Drops `lost_per_mille` out of every thousand messages, and delays the rest by up to `delay`.
+    pub(super) fn set_faults(&self, lost_per_mille: u32, delay: Duration) {
         let mut state = self.state();
-        (state.loss_per_mille, state.max_delay) = (lost, delay);
+        (state.loss_per_mille, state.max_delay) = (lost_per_mille, delay);
     }
 
     /// Drops all messages from `from` to `to`.
@@ -117,10 +118,12 @@ impl SimulatedNetwork {
         self.state().cut.clear();
     }
 
+    /// Returns the number of snapshots that servers have received completely.
     pub(super) fn snapshots(&self) -> usize {
         self.state().snapshots
     }
 
+    /// Randomly decides the delay of one message and whether it is lost.
     fn draw_delivery(&self, from: ServerId, to: ServerId) -> Delivery {
         let mut state = self.state();
         let longest = u64::try_from(state.max_delay.as_micros()).unwrap();
@@ -156,6 +159,8 @@ impl Connection {
         Self { to, ..self.clone() }
     }
 
+    /// Runs `handle` on the target server. Both the request and the response may be delayed or
+    /// lost.
     async fn call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, CallFailure> {
         let delivery = self.network.draw_delivery(self.from, self.to);
         tokio::time::sleep(delivery.delay).await;
@@ -182,7 +187,7 @@ impl Connection {
         let response = self.call(handle).await;
         let response =
             response.and_then(|response| response.map_err(|failed| CallFailure::Failed(failed.0)));
-        response.map_err(|lost| match lost {
+        response.map_err(|failure| match failure {
             CallFailure::RequestLost | CallFailure::ResponseLost => {
                 RPCError::Network(NetworkError::from_string("a message was lost"))
             }
@@ -193,7 +198,7 @@ impl Connection {
     }
 
     async fn peer_call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, PeerError> {
-        self.call(handle).await.map_err(|lost| match lost {
+        self.call(handle).await.map_err(|failure| match failure {
             CallFailure::RequestLost => PeerError::NotSent("no connection".to_owned()),
             CallFailure::ResponseLost => PeerError::Unknown("no response".to_owned()),
             CallFailure::Failed(message) => PeerError::Unknown(message),

@@ -90,9 +90,7 @@ impl Status {
     pub fn last_contact(&self, now: Instant) -> Option<Duration> {
         match self.role {
             Role::Leader => Some(Duration::ZERO),
-            _ => self
-                .last_heard
-                .map(|last_heard| now.saturating_duration_since(last_heard)),
+            _ => Some(now.saturating_duration_since(self.last_heard?)),
         }
     }
 

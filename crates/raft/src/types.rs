@@ -1,6 +1,5 @@
 //! herald's type configuration for openraft: server ids, addresses and log entry payloads.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -35,19 +34,11 @@ pub(super) type SnapshotResponse = openraft::raft::SnapshotResponse<Types>;
 
 /// A server's id in Raft, which is its node id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+// Both formats print the node id.
+#[derive(Display, derive_more::Debug)]
+#[display("{}", NodeId::from_u128(self.0))]
+#[debug("{}", NodeId::from_u128(self.0))]
 pub struct ServerId(pub u128);
-
-impl fmt::Display for ServerId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        NodeId::from_u128(self.0).fmt(formatter)
-    }
-}
-
-impl fmt::Debug for ServerId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, formatter)
-    }
-}
 
 impl From<NodeId> for ServerId {
     fn from(id: NodeId) -> Self {
@@ -102,26 +93,7 @@ pub enum ClusterRelation {
 /// wire and on every server's disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display("a command of {} bytes", _0.len())]
-pub struct Proposal(#[serde(with = "byte_string")] pub Bytes);
-
-/// Serialises [`Bytes`] as one byte string rather than as a sequence.
-pub(super) mod byte_string {
-    use bytes::Bytes;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(
-        bytes: &Bytes,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(bytes)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Bytes, D::Error> {
-        <&[u8]>::deserialize(deserializer).map(Bytes::copy_from_slice)
-    }
-}
+pub struct Proposal(pub Bytes);
 
 /// Maximum servers in a cluster, including learners. A membership entry with more is rejected.
 pub(super) const MAX_SERVERS: usize = 64;

@@ -119,8 +119,8 @@ impl Server {
         match protocol_byte {
             protocol::RPC => {
                 self.metrics.accepted.with(["calls"]).inc();
-                let (context, transport) =
-                    (self.peer_context(peer, verified), CallTransport::Connection);
+                let context = self.peer_context(peer, verified);
+                let transport = CallTransport::Connection;
                 self.calls.serve(connection, &context, transport).await;
             }
             protocol::MUX => {
@@ -131,10 +131,8 @@ impl Server {
             }
             protocol::SNAPSHOT => {
                 self.metrics.accepted.with(["snapshot"]).inc();
-                let (service, budget) = (
-                    &*self.calls.service,
-                    self.peer_context(peer, verified).request_memory,
-                );
+                let service = &*self.calls.service;
+                let budget = self.peer_context(peer, verified).request_memory;
                 let result = snapshot::serve(connection, service, budget, self.handshake_timeout);
                 if let Err(error) = result.await {
                     tracing::debug!("snapshot connection from {peer} failed: {error}");

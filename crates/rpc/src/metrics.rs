@@ -34,24 +34,25 @@ pub(super) enum RejectReason {
 metrics! {
     /// Metrics for inbound connections and calls.
     pub(super) struct RpcMetrics {
-        pub(super) open: Gauge = "rpc_connections", "Open connections";
-        pub(super) streams: Gauge = "rpc_streams", "Open streams of sessions";
+        pub(super) open: Gauge = "rpc_connections", "Open connections to the server port";
+        pub(super) streams: Gauge = "rpc_streams", "Open streams in inbound yamux sessions";
         pub(super) streams_rejected: Counter = "rpc_streams_rejected",
-            "Streams reset because there were too many";
+            "Streams reset because the limit on open streams was reached";
         pub(super) calls: Counter = "rpc_calls", "Calls answered";
         pub(super) failures: Counter = "rpc_calls_failed", "Calls answered with an error";
         pub(super) abandoned: Counter = "rpc_calls_abandoned",
             "Calls whose caller disconnected before the response";
         pub(super) streams_overflowed: Counter = "rpc_streams_overflowed",
-            "Streams reset because their session had too many unread bytes";
+            "Streams reset because their yamux session had too many unread bytes";
         pub(super) responses_rejected: Counter = "rpc_responses_rejected",
-            "Responses replaced by an error because too many were waiting to be sent";
+            "Large responses replaced by an error because too many were waiting to be sent";
         pub(super) accept_failures: Counter = "rpc_accept_failures",
             "Failed attempts to accept a connection";
         pub(super) accepted: Counter[kind] = "rpc_connections_accepted",
             "Accepted connections, by protocol";
         pub(super) rejected: Counter[reason] = "rpc_connections_rejected",
             "Rejected connections, by reason";
-        pub(super) muxes: Counter[reason] = "rpc_sessions_ended", "Sessions that ended, by reason";
+        pub(super) muxes: Counter[reason] = "rpc_sessions_ended",
+            "Inbound yamux sessions that ended, by reason";
     }
 }

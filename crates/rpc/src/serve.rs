@@ -214,12 +214,8 @@ impl CallServer {
         let Some(reservation) = quota.try_reserve(units) else {
             self.metrics.responses_rejected.inc();
             let message = "rpc: too many large responses are waiting to be sent, try again";
-            return write_response(
-                stream,
-                header,
-                Err(ServiceError::Method(message.to_owned())),
-            )
-            .await;
+            let error = ServiceError::Method(message.to_owned());
+            return write_response(stream, header, Err(error)).await;
         };
         write_response(stream, header, outcome).await?;
         // The stream has its own limit on the bytes that it still buffers.

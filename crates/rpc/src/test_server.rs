@@ -1,5 +1,5 @@
-//! A server for testing RPC clients. It serves muxes on a real socket, has one method for each way
-//! a call can end, and records what it observes.
+//! A server for testing RPC clients. It serves multiplexed (yamux) connections on a real socket,
+//! has one method for each way a call can end, and records what it observes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -163,16 +163,19 @@ async fn serve_calls(
         };
         stats.send_modify(|stats| stats.calls.push(header.method.clone()));
         let reply = match header.method.as_str() {
+            // Never responds.
             "Test.Park" => {
                 incoming.stream().broken().await;
                 return false;
             }
+            // Closes the whole connection instead of responding.
             "Test.Cut" => {
                 disconnect.cancel();
                 incoming.stream().broken().await;
                 return false;
             }
             "Test.Reset" => return false,
+            // Simulates an election: the first two calls find no leader.
             "Test.Elects" if stats.borrow().count("Test.Elects") < 3 => {
                 response_for("Test.NoLeader", header.sequence, &body)
             }
@@ -182,7 +185,8 @@ async fn serve_calls(
             return false;
         }
         if header.method == "Test.Half" {
-            // The client closes its side once it sees this.
+            // Only part of the response was sent. End the stream, so that the client sees the
+            // truncation and closes its side too.
             incoming.stream().shutdown().await.unwrap();
         }
     }
@@ -195,6 +199,7 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
         "Test.Fail" => response(sequence, method, "no such node", &[0xc0]),
         "Test.NoLeader" => response(sequence, method, "No cluster leader", &[0xc0]),
         "Test.Twice" => [success(), success()].concat(),
+        // Responds with the wrong sequence number.
         "Test.Other" => response(sequence + 1, method, "", body),
         "Test.Half" => success()[..10].to_vec(),
         "Test.Huge" => {

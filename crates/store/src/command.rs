@@ -38,11 +38,8 @@ impl Command {
 
     /// Returns the highest kind among the operations.
     pub fn kind(&self) -> u16 {
-        self.operations
-            .iter()
-            .map(Operation::kind)
-            .max()
-            .unwrap_or(0)
+        let kinds = self.operations.iter().map(Operation::kind);
+        kinds.max().unwrap_or(0)
     }
 
     /// Adapts the command to servers that only know kinds up to `newest`. This is necessary because

@@ -59,13 +59,12 @@ pub mod zone;
 use std::sync::Arc;
 
 use derive_more::From;
+use itertools::chain;
 use serde::{Deserialize, Serialize};
 
-// The catalog provides the DNS projection of the state and the first sections of a snapshot.
 use self::catalog::NodeEvent;
-use self::catalog::index::DnsIndex as Projection;
-use self::catalog::snapshot::{self as first_sections, NodeExtension};
-use self::change::{ApplyContext, ApplyError, InvariantViolation, PrefixShape};
+use self::catalog::snapshot::NodeExtension;
+use self::change::{ApplyContext, ApplyError, PrefixShape};
 use self::session::SessionId;
 use self::stored::{Decoder, Record, StoredError};
 use self::table::AnyTable;
@@ -310,17 +309,8 @@ impl State {
             failovers,
             zone,
         } = self;
-        let single = [
-            coordinates as &dyn AnyTable,
-            history,
-            failovers,
-            &zone.version,
-        ]
-        .into_iter();
-        single
-            .chain(kv.tables())
-            .chain(sessions.tables())
-            .chain(queries.tables())
+        let single: [&dyn AnyTable; 4] = [coordinates, history, failovers, &zone.version];
+        chain!(single, kv.tables(), sessions.tables(), queries.tables())
     }
 
     fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
@@ -335,17 +325,9 @@ impl State {
             failovers,
             zone,
         } = self;
-        let single = [
-            coordinates as &mut dyn AnyTable,
-            history,
-            failovers,
-            &mut zone.version,
-        ]
-        .into_iter();
-        single
-            .chain(kv.tables_mut())
-            .chain(sessions.tables_mut())
-            .chain(queries.tables_mut())
+        let single: [&mut dyn AnyTable; 4] = [coordinates, history, failovers, &mut zone.version];
+        let grouped = chain!(kv.tables_mut(), sessions.tables_mut(), queries.tables_mut());
+        single.into_iter().chain(grouped)
     }
 
     /// Returns the table whose rows are stored alongside their nodes in a snapshot.
@@ -434,17 +416,17 @@ impl State {
         let before = Arc::clone(&self.catalog);
         // Set the batch's dirty set aside, so that the zone sees only the entries that this command
         // changes.
-        let batch_marks = std::mem::take(&mut changes.catalog.dirty);
+        let batch_dirty = std::mem::take(&mut changes.catalog.dirty);
         let outcome = command(self, changes);
-        let marks = std::mem::replace(&mut changes.catalog.dirty, batch_marks);
+        let command_dirty = std::mem::replace(&mut changes.catalog.dirty, batch_dirty);
         let ctx = &mut ApplyContext {
             index: self.applied,
             changed: &mut changes.names,
         };
-        self.zone
-            .revise((&before, &self.catalog), &marks, changes.catalog.time, ctx);
+        let (catalogs, time) = ((&*before, &*self.catalog), changes.catalog.time);
+        self.zone.revise(catalogs, &command_dirty, time, ctx);
         // The DNS views are rebuilt once per batch and still need this command's dirty entries.
-        changes.catalog.dirty.extend(marks);
+        changes.catalog.dirty.extend(command_dirty);
         outcome
     }
 
@@ -463,30 +445,6 @@ impl State {
             self.queries.remove_for_session(id, ctx);
         }
     }
-
-    /// Updates `projection` from the state `published` to this one.
-    fn project(
-        &self,
-        published: &Self,
-        changes: &Changes,
-        projection: &Projection,
-    ) -> Result<(), InvariantViolation> {
-        projection.publish_changes(&published.catalog, &self.catalog, &changes.catalog)
-    }
-
-    /// Fills an empty `projection`.
-    fn project_all(&self, projection: &Projection) {
-        projection.publish_all(&self.catalog);
-    }
-
-    /// Prepares this state, restored from a snapshot, to replace `published`. Returns the changes
-    /// to project.
-    fn take_over_from(&mut self, published: &Self) -> Changes {
-        Changes {
-            catalog: catalog::take_over(&published.catalog, Arc::make_mut(&mut self.catalog)),
-            names: Vec::new(),
-        }
-    }
 }
 
 /// The changes made by a batch of commands.
@@ -494,11 +452,4 @@ impl State {
 struct Changes {
     catalog: catalog::Changes,
     names: Vec<NameScope>,
-}
-
-impl Changes {
-    /// Clears the timestamp of the previous command.
-    fn start_command(&mut self) {
-        self.catalog.time = Timestamp::default();
-    }
 }

@@ -3,69 +3,59 @@
 use herald_base::metrics::Metrics;
 use herald_types::Status;
 
-use crate::{Reader, query};
+use crate::catalog::Catalog;
+use crate::{Reader, State, query};
 
 /// Registers gauges for the sizes of the tables.
 #[expect(clippy::cast_precision_loss, reason = "metric values are approximate")]
 pub fn register(reader: &Reader, metrics: &Metrics) {
-    let gauge = |name, help, read: fn(&Reader) -> f64| {
+    let gauge = |name, help, read: fn(&State) -> f64| {
         let reader = reader.clone();
-        metrics.register_gauge_fn(name, help, move || read(&reader));
+        metrics.register_gauge_fn(name, help, move || read(&reader.state()));
     };
-    let help = "Nodes in the catalog";
-    gauge("catalog_nodes", help, |tables| {
-        tables.catalog().node_count() as f64
+    let catalog_gauge = |name, help, read: fn(&Catalog) -> f64| {
+        let reader = reader.clone();
+        metrics.register_gauge_fn(name, help, move || read(&reader.catalog()));
+    };
+
+    let help = "Number of nodes in the catalog";
+    catalog_gauge("catalog_nodes", help, |it| it.node_count() as f64);
+    let help = "Number of nodes that the servers cannot reach but gossip has not declared dead";
+    catalog_gauge("catalog_nodes_unreachable", help, |it| {
+        it.unreachable_count() as f64
     });
-    let help = "Nodes whose agents the servers cannot reach but that are not yet declared dead";
-    gauge("catalog_nodes_unreachable", help, |tables| {
-        tables.catalog().unreachable_count() as f64
-    });
-    let help = "Service names in the catalog";
-    gauge("catalog_services", help, |tables| {
-        tables.catalog().service_count() as f64
-    });
-    let help = "Service instances in the catalog";
-    gauge("catalog_instances", help, |tables| {
-        tables.catalog().instance_count() as f64
-    });
-    let (store, help) = (reader.clone(), "Checks in the catalog, by status");
+    let help = "Number of service names in the catalog";
+    catalog_gauge("catalog_services", help, |it| it.service_count() as f64);
+    let help = "Number of service instances in the catalog";
+    catalog_gauge("catalog_instances", help, |it| it.instance_count() as f64);
+    let (store, help) = (reader.clone(), "Number of checks in the catalog, by status");
     metrics.register_gauge_family_fn("catalog_checks", help, "status", move || {
         let catalog = store.catalog();
         [Status::Passing, Status::Warning, Status::Critical]
             .map(|status| (status.as_str(), catalog.check_count(status) as f64))
     });
-    let help = "Estimated memory of the catalog in bytes, the same on every server";
-    gauge("catalog_bytes", help, |tables| {
-        tables.catalog().bytes() as f64
-    });
-    let help = "Last log index published in the catalog";
-    gauge("catalog_index", help, |tables| tables.applied().0 as f64);
-    gauge("kv_entries", "Keys", |tables| {
-        tables.state().kv.entries.count() as f64
-    });
-    let help = "Keys that a session has locked";
-    gauge("kv_locks", help, |tables| {
-        tables.state().kv.lock_count() as f64
-    });
-    let help = "Keys whose lock-delay is in force";
-    gauge("kv_lock_delays", help, |tables| {
-        tables.state().kv.delays.count() as f64
-    });
-    let help = "Estimated memory of keys and values in bytes, the same on every server";
-    gauge("kv_bytes", help, |tables| tables.state().kv.bytes() as f64);
-    gauge("sessions", "Sessions", |tables| {
-        tables.state().sessions.count() as f64
-    });
-    let help = "Estimated memory of sessions in bytes, the same on every server";
-    gauge("session_bytes", help, |tables| {
-        tables.state().sessions.bytes() as f64
-    });
-    gauge("history_entries", "Entries in the history", |tables| {
-        tables.state().history.count() as f64
-    });
-    gauge("prepared_queries", "Prepared queries", |tables| {
-        tables.state().queries.count() as f64
-    });
+    let help = "Estimated memory use of the catalog in bytes; the same on every server";
+    catalog_gauge("catalog_bytes", help, |it| it.bytes() as f64);
+    let help = "Index of the last Raft log entry that is applied and visible to reads";
+    gauge("catalog_index", help, |it| it.applied().0 as f64);
+
+    let help = "Number of keys in the KV store";
+    gauge("kv_entries", help, |it| it.kv.entries.count() as f64);
+    let help = "Number of keys that are locked by a session";
+    gauge("kv_locks", help, |it| it.kv.lock_count() as f64);
+    let help = "Number of keys that cannot be locked until their lock-delay expires";
+    gauge("kv_lock_delays", help, |it| it.kv.delays.count() as f64);
+    let help = "Estimated memory use of keys and values in bytes; the same on every server";
+    gauge("kv_bytes", help, |it| it.kv.bytes() as f64);
+
+    let help = "Number of sessions";
+    gauge("sessions", help, |it| it.sessions.count() as f64);
+    let help = "Estimated memory use of sessions in bytes; the same on every server";
+    gauge("session_bytes", help, |it| it.sessions.bytes() as f64);
+    let help = "Number of entries in the history of catalog and leadership changes";
+    gauge("history_entries", help, |it| it.history.count() as f64);
+    let help = "Number of prepared queries";
+    gauge("prepared_queries", help, |it| it.queries.count() as f64);
     let help = "Maximum number of prepared queries";
     gauge("prepared_queries_max", help, |_| query::MAX_QUERIES as f64);
 }

@@ -6,13 +6,14 @@ use arc_swap::ArcSwap;
 
 use herald_types::Index;
 
+use super::catalog::index::DnsIndex;
 use super::watch::{Watcher, Watches};
-use super::{Projection, Scope, State};
+use super::{Scope, State};
 
 /// What the writer publishes to readers.
 #[derive(Debug, Default)]
 pub(super) struct Publication {
-    pub(super) projection: Projection,
+    pub(super) dns_index: DnsIndex,
     pub(super) state: ArcSwap<State>,
     pub(super) watches: Arc<Watches>,
 }

@@ -205,13 +205,9 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
         }
         let name = str::from_utf8(&names.name).unwrap_or_default();
         if !names.is_prefix {
-            let removed = || {
-                self.tombstones
-                    .get(name)
-                    .copied()
-                    .unwrap_or(self.last_pruned)
-            };
-            return self.get(name).map_or_else(removed, |row| row.modify_index);
+            let modified = self.get(name).map(|row| row.modify_index);
+            let changed = modified.or_else(|| self.tombstones.get(name).copied());
+            return changed.unwrap_or(self.last_pruned);
         }
         // The empty prefix covers the whole table, so no scan is needed.
         if name.is_empty() {
@@ -322,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_leaves_other_indexes_until_tombstone_is_pruned() {
+    fn removal_does_not_raise_other_indexes_until_its_tombstone_is_pruned() {
         type WithTombstones = Table<16, u64, 4>;
         let (mut table, changed) = (WithTombstones::default(), &mut Vec::new());
         let mut seen = Vec::new();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use dashmap::DashMap;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Scope;
@@ -37,7 +37,7 @@ impl Watches {
     /// Registers a watcher for `key`.
     pub(super) fn watch(self: &Arc<Self>, key: &Scope) -> Watcher {
         if let Some(shape) = key.shape() {
-            *self.lock_shapes().entry(shape).or_default() += 1;
+            *self.shapes.lock().entry(shape).or_default() += 1;
         }
         let wait_list = {
             let entry = self.lists.entry(key.clone()).or_default();
@@ -76,11 +76,7 @@ impl Watches {
 
     /// Returns the shapes of the watched prefixes.
     pub(super) fn shapes(&self) -> Vec<PrefixShape> {
-        self.lock_shapes().keys().copied().collect()
-    }
-
-    fn lock_shapes(&self) -> MutexGuard<'_, BTreeMap<PrefixShape, usize>> {
-        self.shapes.lock()
+        self.shapes.lock().keys().copied().collect()
     }
 
     #[cfg(test)]
@@ -126,7 +122,7 @@ impl Drop for Watcher {
         };
         self.watches.lists.remove_if_mut(&self.key, unused);
         if let Some(shape) = self.key.shape() {
-            let mut shapes = self.watches.lock_shapes();
+            let mut shapes = self.watches.shapes.lock();
             // The last watcher of a shape removes it, so that writes stop looking up that prefix
             // length.
             if let Some(count @ 2..) = shapes.remove(&shape) {

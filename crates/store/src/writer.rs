@@ -12,12 +12,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use herald_types::Index;
+use herald_types::{Index, Timestamp};
 
+use super::catalog::index::DnsIndex;
+use super::catalog::take_over;
 use super::change::{ApplyError, InvariantViolation, NameScope};
 use super::command::{Command, Outcome};
 use super::reader::{Publication, Reader};
-use super::{Changes, Operation, Projection, Scope, State};
+use super::{Changes, Operation, Scope, State};
 
 /// An invariant was violated while applying the log. This means a bug or a damaged log, never a
 /// user error. Nothing of the batch was published. The caller stops writing and reports the error,
@@ -41,9 +43,9 @@ pub struct Writer {
 }
 
 /// Opens an empty state.
-pub(super) fn open(projection: Projection) -> (Writer, Reader) {
+pub(super) fn open(dns_index: DnsIndex) -> (Writer, Reader) {
     let shared = Arc::new(Publication {
-        projection,
+        dns_index,
         state: ArcSwap::default(),
         watches: Arc::default(),
     });
@@ -106,7 +108,10 @@ impl Writer {
             return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
         }
         // DNS workers cache slots, so the new state must reuse those of the published one.
-        let changes = state.take_over_from(&self.published);
+        let changes = Changes {
+            catalog: take_over(&self.published.catalog, Arc::make_mut(&mut state.catalog)),
+            names: Vec::new(),
+        };
         self.state = state;
         let before = self.publish(&changes)?;
         // A snapshot does not say what changed, so compare the index of every watched scope.
@@ -139,7 +144,8 @@ impl Writer {
         }
         // A rejected command still consumes its log index.
         self.state.applied = index;
-        changes.start_command();
+        // Do not let this command inherit the timestamp of the previous one.
+        changes.catalog.time = Timestamp::default();
         let published = &self.published;
         let applied = self.state.with_revision(changes, |state, changes| {
             apply_all(state, command.operations, published, changes)
@@ -149,8 +155,9 @@ impl Writer {
 
     /// Publishes the DNS views and then the state. Returns the previously published state.
     fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, CorruptState> {
-        let projection = &self.shared.projection;
-        if let Err(violation) = self.state.project(&self.published, changes, projection) {
+        let (old, new) = (&self.published.catalog, &self.state.catalog);
+        let dns_index = &self.shared.dns_index;
+        if let Err(violation) = dns_index.publish_changes(old, new, &changes.catalog) {
             let error = corrupt(self.state.applied, violation);
             self.roll_back();
             return Err(error);
@@ -216,7 +223,7 @@ impl Recovery {
     /// Publishes the state.
     pub fn finish(self) -> Writer {
         let mut writer = self.writer;
-        writer.state.project_all(&writer.shared.projection);
+        writer.shared.dns_index.publish_all(&writer.state.catalog);
         writer.publish_state();
         writer
     }

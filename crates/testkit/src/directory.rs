@@ -15,7 +15,7 @@ impl Directory {
 
     /// Creates an empty directory in `parent`.
     pub fn new_in(parent: &Path) -> Self {
-        // Not the process id, which is not unique across PID namespaces.
+        // The name is random, because process ids are not unique across PID namespaces.
         let path = parent.join(format!("herald-test-{:016x}", rand::random::<u64>()));
         std::fs::create_dir_all(&path).expect("the directory can be created");
         Self(path)

@@ -13,8 +13,9 @@ use nix::time::ClockId;
 use nix::unistd::Pid;
 use procfs::process::Status;
 
-/// Returns a command for `program` without stdin, without the caller's `CONSUL_*` and `HERALD_*`
-/// variables, and with no signal ignored.
+/// Returns a command that runs `program` with an empty stdin and without the caller's `CONSUL_*`
+/// and `HERALD_*` variables. The child does not ignore SIGHUP, SIGINT or SIGQUIT, even if the
+/// caller does.
 ///
 /// # Panics
 /// A signal handler cannot be installed.
@@ -32,8 +33,11 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Replaces "ignore" by a handler that does nothing. A child inherits an ignored signal, but gets
-/// the default action for a caught one. `nohup` ignores SIGHUP, and a script's `&` the other two.
+/// Installs a no-op handler for each of SIGHUP, SIGINT and SIGQUIT that this process ignores.
+///
+/// A child process keeps ignoring a signal that its parent ignores, but gets the default action for
+/// a signal that its parent handles. `nohup` ignores SIGHUP, and a shell script ignores SIGINT and
+/// SIGQUIT in commands that it starts with `&`.
 fn catch_ignored_signals() -> io::Result<()> {
     let ignored = status(std::process::id())?.sigign;
     for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT] {
@@ -53,7 +57,7 @@ pub struct Process {
     log: PathBuf,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "all are the operating system's")]
+#[expect(clippy::missing_errors_doc, reason = "all errors come from the OS")]
 impl Process {
     /// Starts `command`, usually made by [`command`], and appends its stdout and stderr to `log`.
     pub fn start(mut command: Command, log: &Path) -> io::Result<Self> {
@@ -127,7 +131,7 @@ fn spawn(command: &mut Command) -> io::Result<Child> {
 /// # Errors
 /// The process does not exist.
 pub fn cpu_time(process: u32) -> io::Result<Duration> {
-    // Unlike `/proc/PID/stat`, which counts in steps of 10 ms, this clock can measure an idle agent.
+    // `/proc/PID/stat` counts in steps of 10 ms, which is too coarse to measure an idle agent.
     let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()))?;
     Ok(clock.now()?.into())
 }

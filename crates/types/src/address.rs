@@ -60,6 +60,7 @@ fn host_name_problem(host: &str) -> Option<String> {
     let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
     let is_allowed = |character: char| character.is_alphanumeric() || "-_.".contains(character);
     let is_numeric = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
+    let is_bad_label = |label: &str| !(1..=MAX_LABEL_BYTES).contains(&label.len());
     // Look for common errors first, so that the message is more useful than "bad character".
     let problem = if bare.contains("://") {
         "it is a URL, only its host belongs here"
@@ -74,14 +75,10 @@ fn host_name_problem(host: &str) -> Option<String> {
     } else if let Some(character) = bare.chars().find(|character| !is_allowed(*character)) {
         return Some(format!("it has the character {character:?}"));
     } else if bare.len() > MAX_HOST_BYTES {
-        return Some(format!(
-            "it has {} bytes, at most {MAX_HOST_BYTES} are allowed",
-            bare.len()
-        ));
-    } else if bare
-        .split('.')
-        .any(|label| !(1..=MAX_LABEL_BYTES).contains(&label.len()))
-    {
+        let bytes = bare.len();
+        let problem = format!("it has {bytes} bytes, at most {MAX_HOST_BYTES} are allowed");
+        return Some(problem);
+    } else if bare.split('.').any(is_bad_label) {
         "each label must have 1 to 63 bytes"
     } else if bare.contains('.') && bare.split('.').all(is_numeric) {
         "an IPv4 address has four numbers of 0 to 255"

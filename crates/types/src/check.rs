@@ -38,11 +38,8 @@ pub enum Status {
 
 /// The string is not a valid check status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("check status {text:?} is none of passing, warning, critical")]
-pub struct StatusError {
-    /// The rejected input.
-    pub text: String,
-}
+#[error("check status {0:?} is none of passing, warning, critical")]
+pub struct StatusError(pub String);
 
 impl Status {
     /// `passing`, `warning` or `critical`.
@@ -58,9 +55,7 @@ impl FromStr for Status {
             "passing" => Ok(Self::Passing),
             "warning" => Ok(Self::Warning),
             "critical" => Ok(Self::Critical),
-            _ => Err(StatusError {
-                text: text.to_owned(),
-            }),
+            _ => Err(StatusError(text.to_owned())),
         }
     }
 }

@@ -58,10 +58,10 @@ impl Coordinate {
             adjustment,
             height,
         };
-        let valid = coordinate.is_valid();
-        valid
-            .then_some(coordinate)
-            .ok_or(CoordinateError::NotFinite)
+        if !coordinate.is_valid() {
+            return Err(CoordinateError::NotFinite);
+        }
+        Ok(coordinate)
     }
 
     /// Whether all components are finite.
@@ -90,7 +90,7 @@ impl Coordinate {
     /// Returns the Euclidean distance between the two vectors.
     fn euclidean_distance(&self, other: &Self) -> f64 {
         let pairs = self.vector.iter().zip(&other.vector);
-        let square: f64 = pairs.map(|(left, other)| (left - other).powi(2)).sum();
+        let square: f64 = pairs.map(|(left, right)| (left - right).powi(2)).sum();
         square.sqrt()
     }
 

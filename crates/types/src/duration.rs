@@ -27,25 +27,14 @@ pub enum SignedDuration {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// Not a number with a unit.
-    #[error("time: invalid duration {text:?}")]
-    Invalid {
-        /// The rejected input.
-        text: String,
-    },
+    #[error("time: invalid duration {0:?}")]
+    Invalid(String),
     /// A number without a unit.
-    #[error("time: missing unit in duration {text:?}")]
-    MissingUnit {
-        /// The rejected input.
-        text: String,
-    },
-    /// A unit other than ns, us, ms, s, m, h.
-    #[error("time: unknown unit {unit:?} in duration {text:?}")]
-    UnknownUnit {
-        /// The unit found.
-        unit: String,
-        /// The rejected input.
-        text: String,
-    },
+    #[error("time: missing unit in duration {0:?}")]
+    MissingUnit(String),
+    /// A unit other than ns, us, ms, s, m, h. Holds the unit and the whole input.
+    #[error("time: unknown unit {0:?} in duration {1:?}")]
+    UnknownUnit(String, String),
 }
 
 /// Parses a duration: an optional sign, then numbers with units (`ns`, `us`, `ms`, `s`, `m`, `h`),
@@ -60,14 +49,11 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
         _ => (false, text),
     };
     // As in Go, zero is the only number that needs no unit.
-    let nanoseconds = if unsigned == "0" {
-        0
-    } else {
-        sum_components(text, unsigned)?
+    let nanoseconds = match unsigned {
+        "0" => 0,
+        _ => sum_components(text, unsigned)?,
     };
-    let seconds = u64::try_from(nanoseconds / SECOND).map_err(|_| invalid(text))?;
-    let remainder = u32::try_from(nanoseconds % SECOND).map_err(|_| invalid(text))?;
-    let length = Duration::new(seconds, remainder);
+    let length = Duration::from_nanos(u64::try_from(nanoseconds).map_err(|_| invalid(text))?);
     // `-0s` is zero, not a negative duration.
     Ok(if negative && nanoseconds > 0 {
         SignedDuration::Negative(length)
@@ -112,9 +98,7 @@ fn push(text: &mut String, number: u128, unit: &str) {
 }
 
 fn invalid(text: &str) -> DurationError {
-    DurationError::Invalid {
-        text: text.to_owned(),
-    }
+    DurationError::Invalid(text.to_owned())
 }
 
 /// Sums the components of a string such as `1h30m`, in nanoseconds. `unsigned` is the input without
@@ -125,15 +109,12 @@ fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
     if remainder.is_empty() {
         return Err(invalid(text));
     }
+    let is_numeric = |character: char| character.is_ascii_digit() || character == '.';
     while !remainder.is_empty() {
-        let (number, after) = split_while(remainder, |character| {
-            character.is_ascii_digit() || character == '.'
-        });
-        let (unit, after) = split_while(after, |character| {
-            !character.is_ascii_digit() && character != '.'
-        });
-        total +=
-            to_nanoseconds(number, parse_unit(unit, text, number)?).ok_or_else(|| invalid(text))?;
+        let (number, after) = split_while(remainder, is_numeric);
+        let (unit, after) = split_while(after, |character| !is_numeric(character));
+        let unit = parse_unit(unit, text, number)?;
+        total += to_nanoseconds(number, unit).ok_or_else(|| invalid(text))?;
         // Go stores a duration as an `i64` of nanoseconds and rejects anything longer.
         if total > MAX_NANOSECONDS {
             return Err(invalid(text));
@@ -144,10 +125,8 @@ fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
 }
 
 fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
-    let end = text
-        .find(|character| !predicate(character))
-        .unwrap_or(text.len());
-    text.split_at(end)
+    let end = text.find(|character| !predicate(character));
+    text.split_at(end.unwrap_or(text.len()))
 }
 
 /// Returns the length in nanoseconds of `unit`, which follows `number` in the input `text`.
@@ -161,13 +140,8 @@ fn parse_unit(unit: &str, text: &str, number: &str) -> Result<u128, DurationErro
         "s" => Ok(SECOND),
         "m" => Ok(MINUTE),
         "h" => Ok(HOUR),
-        "" => Err(DurationError::MissingUnit {
-            text: text.to_owned(),
-        }),
-        _ => Err(DurationError::UnknownUnit {
-            unit: unit.to_owned(),
-            text: text.to_owned(),
-        }),
+        "" => Err(DurationError::MissingUnit(text.to_owned())),
+        _ => Err(DurationError::UnknownUnit(unit.to_owned(), text.to_owned())),
     }
 }
 
@@ -179,20 +153,14 @@ fn to_nanoseconds(number: &str, unit: u128) -> Option<u128> {
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
     }
-    let whole = if whole.is_empty() {
-        0
-    } else {
-        whole.parse::<u64>().ok()?
+    let parse_digits = |digits: &str| match digits {
+        "" => Some(0),
+        _ => digits.parse::<u64>().ok().map(u128::from),
     };
     // Further digits are below a nanosecond, and could overflow the `u64`.
     let fraction = fraction.get(..MAX_FRACTION_DIGITS).unwrap_or(fraction);
-    let digits = if fraction.is_empty() {
-        0
-    } else {
-        fraction.parse::<u64>().ok()?
-    };
     let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    Some(u128::from(whole) * unit + u128::from(digits) * unit / scale)
+    Some(parse_digits(whole)? * unit + parse_digits(fraction)? * unit / scale)
 }
 
 #[cfg(test)]

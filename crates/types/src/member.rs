@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The status of a member of the gossip pool. The discriminants are the values used in the API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum MemberStatus {
     /// Unknown.
     None = 0,
@@ -22,13 +23,7 @@ pub enum MemberStatus {
 impl MemberStatus {
     /// Returns the name shown in the `members` table.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Alive => "alive",
-            Self::Leaving => "leaving",
-            Self::Left => "left",
-            Self::Failed => "failed",
-        }
+        self.into()
     }
 }
 

@@ -77,24 +77,19 @@ impl Meta {
         if self.0.len() > MAX_PAIRS {
             return Err(MetaError::TooManyPairs);
         }
-        let error = self.iter().find_map(|(key, value)| {
-            let reason = pair_problem(key, value, allowed)?;
-            Some(MetaError::InvalidPair {
-                key: key.to_owned(),
-                value: value.to_owned(),
-                reason,
-            })
-        });
-        error.map_or(Ok(()), Err)
+        for (key, value) in self.iter() {
+            if let Some(reason) = pair_problem(key, value, allowed) {
+                let (key, value) = (key.to_owned(), value.to_owned());
+                return Err(MetaError::InvalidPair { key, value, reason });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the value of `key`, which is case-sensitive.
     pub fn get(&self, key: &str) -> Option<&str> {
-        let position = self
-            .0
-            .binary_search_by(|(candidate, _)| (**candidate).cmp(key))
-            .ok()?;
-        self.0.get(position).map(|(_, value)| &**value)
+        let position = self.0.binary_search_by(|(it, _)| (**it).cmp(key));
+        self.0.get(position.ok()?).map(|(_, value)| &**value)
     }
 
     /// Iterates over the pairs in key order.
@@ -146,7 +141,7 @@ mod tests {
 
     #[test]
     fn service_keys_allow_any_printable_character() {
-        let one = |key: &str| {
+        let validate_key = |key: &str| {
             let meta = Meta::from_pairs([(key.to_owned(), "x".to_owned())]);
             meta.validate_for_service().map(|()| meta)
         };
@@ -157,11 +152,11 @@ mod tests {
             "a:b[0]",
             "caf\u{e9}",
         ] {
-            assert_eq!(one(key).unwrap().get(key), Some("x"));
+            assert_eq!(validate_key(key).unwrap().get(key), Some("x"));
             assert!(Meta::validated([(key.to_owned(), String::new())]).is_err());
         }
         for key in ["", "a\nb", "consul-x", &"k".repeat(129)] {
-            assert!(one(key).is_err(), "{key:?}");
+            assert!(validate_key(key).is_err(), "{key:?}");
         }
     }
 

@@ -51,10 +51,8 @@ pub enum NameError {
 ///
 /// Other names are legal in the catalog and in DNS, but deserve a warning.
 pub fn is_dns_label(text: &str) -> bool {
-    (1..=MAX_LABEL_BYTES).contains(&text.len())
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    (1..=MAX_LABEL_BYTES).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 fn validate_length(what: &'static str, text: &str, max: usize) -> Result<(), NameError> {
@@ -67,10 +65,8 @@ fn validate_length(what: &'static str, text: &str, max: usize) -> Result<(), Nam
 
 fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
     validate_length(what, text, MAX_NAME_BYTES)?;
-    match text
-        .split('.')
-        .find(|label| !(1..=MAX_LABEL_BYTES).contains(&label.len()))
-    {
+    let is_bad_label = |label: &&str| !(1..=MAX_LABEL_BYTES).contains(&label.len());
+    match text.split('.').find(is_bad_label) {
         None => Ok(()),
         Some(label) => Err(NameError::Label {
             what,
@@ -244,17 +240,11 @@ pub struct Datacenter(Arc<str>);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatacenterError {
     /// A character other than a letter, a digit, `-` or `_`.
-    #[error("datacenter {name:?} may only have letters, digits, '-' and '_'")]
-    Characters {
-        /// The rejected input.
-        name: String,
-    },
-    /// Empty, or longer than a DNS label.
-    #[error("datacenter has {bytes} bytes, 1 to 63 are allowed")]
-    Length {
-        /// Actual length in bytes.
-        bytes: usize,
-    },
+    #[error("datacenter {0:?} may only have letters, digits, '-' and '_'")]
+    Characters(String),
+    /// The name is empty, or longer than a DNS label.
+    #[error("datacenter has {0} bytes, 1 to 63 are allowed")]
+    Length(usize),
 }
 
 impl Datacenter {
@@ -272,10 +262,8 @@ impl FromStr for Datacenter {
             1..=MAX_LABEL_BYTES if text.bytes().all(allowed) => {
                 Ok(Self(text.to_ascii_lowercase().into()))
             }
-            1..=MAX_LABEL_BYTES => Err(DatacenterError::Characters {
-                name: text.to_owned(),
-            }),
-            bytes => Err(DatacenterError::Length { bytes }),
+            1..=MAX_LABEL_BYTES => Err(DatacenterError::Characters(text.to_owned())),
+            bytes => Err(DatacenterError::Length(bytes)),
         }
     }
 }
@@ -365,11 +353,11 @@ mod tests {
         assert_eq!("DC1".parse::<Datacenter>().unwrap().as_str(), "dc1");
         assert!(matches!(
             "d.c".parse::<Datacenter>(),
-            Err(DatacenterError::Characters { .. })
+            Err(DatacenterError::Characters(_))
         ));
         assert!(matches!(
             "".parse::<Datacenter>(),
-            Err(DatacenterError::Length { bytes: 0 })
+            Err(DatacenterError::Length(0))
         ));
     }
 }

@@ -27,18 +27,8 @@ impl Network {
 
     /// Whether the network contains `ip`. IPv4-mapped IPv6 addresses count as IPv4.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        match (self.address, ip.to_canonical()) {
-            (IpAddr::V4(first), IpAddr::V4(ip)) => {
-                // The leading zeros of the XOR are the length of the common prefix.
-                let differing = u32::from(first) ^ u32::from(ip);
-                differing.leading_zeros() >= u32::from(self.prefix)
-            }
-            (IpAddr::V6(first), IpAddr::V6(ip)) => {
-                let differing = u128::from(first) ^ u128::from(ip);
-                differing.leading_zeros() >= u32::from(self.prefix)
-            }
-            _ => false,
-        }
+        let network = ipnet::IpNet::new(self.address, self.prefix);
+        network.is_ok_and(|network| network.contains(&ip.to_canonical()))
     }
 }
 
@@ -50,10 +40,8 @@ impl FromStr for Network {
         let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
         let address: IpAddr = address.parse().map_err(|_| invalid())?;
         let prefix: u8 = prefix.parse().map_err(|_| invalid())?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        if prefix > bits {
-            return Err(invalid());
-        }
+        // Rejects a prefix that is longer than the address.
+        ipnet::IpNet::new(address, prefix).map_err(|_| invalid())?;
         Ok(Self { address, prefix })
     }
 }

@@ -38,18 +38,14 @@ impl NodeId {
 impl FromStr for NodeId {
     type Err = NodeIdError;
     fn from_str(text: &str) -> Result<Self, NodeIdError> {
-        match uuid::Uuid::try_parse(text) {
+        let reason = match uuid::Uuid::try_parse(text) {
             // `try_parse` also accepts other forms; only the hyphenated one has 36 characters.
-            Ok(id) if text.len() == 36 => Ok(Self(id)),
-            Ok(_) => Err(NodeIdError {
-                text: text.to_owned(),
-                reason: format!("{} characters, 36 are needed", text.len()),
-            }),
-            Err(error) => Err(NodeIdError {
-                text: text.to_owned(),
-                reason: error.to_string(),
-            }),
-        }
+            Ok(id) if text.len() == 36 => return Ok(Self(id)),
+            Ok(_) => format!("{} characters, 36 are needed", text.len()),
+            Err(error) => error.to_string(),
+        };
+        let text = text.to_owned();
+        Err(NodeIdError { text, reason })
     }
 }
 

@@ -100,8 +100,6 @@ impl Service {
 
     /// Whether the instance has `tag`, ignoring ASCII case.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags
-            .iter()
-            .any(|candidate| candidate.eq_ignore_ascii_case(tag))
+        self.tags.iter().any(|it| it.eq_ignore_ascii_case(tag))
     }
 }

@@ -1,6 +1,5 @@
 //! Cross-datacenter settings of nodes and services: WAN address translation and failover.
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -12,7 +11,8 @@ use super::{Address, Datacenter, DatacenterError, Meta, Node, Service};
 const MAX_DATACENTERS: usize = 8;
 
 /// The datacenters that DNS tries, in order, while a service has no eligible local instance.
-#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref, derive_more::Display)]
+#[display("{}", _0.iter().format(","))]
 pub struct Failover(Arc<[Datacenter]>);
 
 /// The value of [`Failover::KEY`] is not a valid list of datacenters.
@@ -52,12 +52,6 @@ impl FromStr for Failover {
     }
 }
 
-impl fmt::Display for Failover {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}", self.iter().format(","))
-    }
-}
-
 /// Finds the tagged address to use from other datacenters, by calling `find` with each WAN tag in
 /// order of preference. Users set `wan`; agents add `wan_ipv4` and `wan_ipv6`.
 pub fn find_wan_address<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
@@ -68,19 +62,15 @@ impl Node {
     /// Replaces the address with the WAN address, if there is one, so that DNS serves that.
     pub fn translate_to_wan(&mut self) {
         let tagged = &mut self.tagged_addresses;
-        let Some(wan) =
-            find_wan_address(|tag| tagged.get(tag).filter(|entry| !entry.is_none()).cloned())
-        else {
+        let find = |tag: &str| tagged.get(tag).filter(|entry| !entry.is_none()).cloned();
+        let Some(wan) = find_wan_address(find) else {
             return;
         };
-        let v6 = tagged
-            .remove("wan_ipv6")
-            .filter(|entry| is_second_address(entry, &wan, &self.address));
+        let v6 = tagged.remove("wan_ipv6");
+        let v6 = v6.filter(|entry| is_second_address(entry, &wan, &self.address));
         // Drop the remaining tags, or DNS would serve LAN addresses to a remote datacenter.
-        *tagged = v6
-            .map(|entry| ("lan_ipv6".into(), entry))
-            .into_iter()
-            .collect();
+        tagged.clear();
+        tagged.extend(v6.map(|entry| ("lan_ipv6".into(), entry)));
         self.address = wan;
     }
 }
@@ -100,14 +90,11 @@ impl Service {
         if wan.address.is_none() {
             return;
         }
-        // A second address shares the SRV record of the first, so it must have the same port.
-        let v6 = tagged
-            .and_then(|all| all.get("wan_ipv6"))
-            .cloned()
-            .filter(|entry| {
-                entry.port == wan.port
-                    && is_second_address(&entry.address, &wan.address, &self.address)
-            });
+        // The IPv6 address shares the SRV record of the main address, so their ports must match.
+        let v6 = tagged.and_then(|all| all.get("wan_ipv6")).cloned();
+        let v6 = v6.filter(|entry| {
+            entry.port == wan.port && is_second_address(&entry.address, &wan.address, &self.address)
+        });
         self.tagged_addresses = v6.map(|entry| Box::new([("lan_ipv6".into(), entry)].into()));
         self.address = wan.address;
     }
@@ -166,15 +153,22 @@ mod tests {
     #[test]
     fn translation_prefers_wan_tag_and_uses_its_port() {
         let added = [("lan_ipv4", "10.0.0.2", 81), ("wan_ipv4", "10.0.0.2", 81)];
-        let with = |more: &[_]| translated(&[&added, more].concat());
+        let translate_with = |more: &[_]| translated(&[&added, more].concat());
         let wan = ("wan", "198.51.100.2", 9081);
-        assert_eq!(with(&[]), ("10.0.0.2".into(), 81, vec![]));
-        assert_eq!(with(&[wan]), ("198.51.100.2".into(), 9081, vec![]));
-        assert_eq!(with(&[("wan", "198.51.100.2", 0)]).1, 81);
+        assert_eq!(translate_with(&[]), ("10.0.0.2".into(), 81, vec![]));
         assert_eq!(
-            with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2,
+            translate_with(&[wan]),
+            ("198.51.100.2".into(), 9081, vec![])
+        );
+        assert_eq!(translate_with(&[("wan", "198.51.100.2", 0)]).1, 81);
+        assert_eq!(
+            translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2,
             ["2001:db8::2"]
         );
-        assert!(with(&[wan, ("wan_ipv6", "2001:db8::2", 7)]).2.is_empty());
+        assert!(
+            translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 7)])
+                .2
+                .is_empty()
+        );
     }
 }

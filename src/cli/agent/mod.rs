@@ -11,7 +11,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
 pub(super) use options::Options;
-use options::setting;
 
 use super::{Exit, environment, flags, format_error, print};
 use crate::agent::logging::{self, LogGate};
@@ -33,10 +32,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     // This must come first, before any thread is spawned.
     let sockets = InheritedSockets::from_environment();
     let flags = read_flags(arguments)?;
-    let mut config = match Config::load(&flags) {
-        Ok(config) => config,
-        Err(error) => return Err(fail(&error)),
-    };
+    let mut config = Config::load(&flags).map_err(fail)?;
     print(&format!("{GREETING}\n"));
     // Hold back log lines until the banner has been printed.
     let gate = LogGate::default();
@@ -52,13 +48,10 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     // If startup failed, the lines held back may explain why.
     gate.open();
-    match code {
-        Ok(0) => Ok(()),
-        Ok(code) => Err(Exit::Code(code)),
-        Err(error) => Err(fail(format!(
-            "Error starting agent: {}",
-            format_error(&error)
-        ))),
+    let describe = |error| format!("Error starting agent: {}", format_error(&error));
+    match code.map_err(describe).map_err(fail)? {
+        0 => Ok(()),
+        code => Err(Exit::Code(code)),
     }
 }
 
@@ -81,22 +74,22 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         files.extend(positions.zip(paths.iter().cloned()));
     }
     files.sort();
+    // Later settings win, so flags override the variables.
+    let mut settings = interface_settings(|name| std::env::var(name).ok())?;
+    settings.extend(options::settings(&matches)?);
     Ok(Flags {
         development: options.dev,
         files: files.into_iter().map(|(_, path)| path).collect(),
         format: options.config_format,
         variable: environment::variable("LOCAL_CONFIG"),
-        fragments: options.hcl.clone(),
-        // Later settings win, so flags override the variables.
-        settings: interface_settings(|name| std::env::var(name).ok())?
-            .into_iter()
-            .chain(options::settings(&matches)?)
-            .collect(),
+        fragments: options.hcl,
+        settings,
     })
 }
 
-/// Environment variables, as used by container images, that name an interface whose first IPv4
-/// address to bind. The first one set wins, and flags override them.
+/// Environment variables, as used by container images, that name a network interface. The agent
+/// binds that interface's first IPv4 address. For each setting the first variable that is set wins,
+/// and flags override both. Each variable is paired with the name under which errors report it.
 const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "bind_addr",
@@ -141,7 +134,8 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
         let template = format!(
             "{{{{ GetAllInterfaces | include \"name\" \"^{pattern}$\" | include \"type\" \"IPv4\" | attr \"address\" }}}}"
         );
-        settings.push(setting(flag, key, SettingValue::Text(template)));
+        let value = SettingValue::Text(template);
+        settings.push(Setting { flag, key, value });
     }
     Ok(settings)
 }
@@ -193,10 +187,8 @@ fn publish_address(agent: &Agent) {
         && let Some(address) = agent.http_addresses().first()
     {
         // A wildcard address is fine here: Linux treats a connection to it as one to loopback.
-        warn_if_unsupported(
-            "a file with the HTTP address",
-            std::fs::write(path, address.to_string()),
-        );
+        let written = std::fs::write(path, address.to_string());
+        warn_if_unsupported("a file with the HTTP address", written);
     }
 }
 
@@ -206,10 +198,7 @@ enum StopRequest {
     /// Leave the cluster gracefully first.
     Leave,
     /// Stop immediately, and exit with `code`.
-    Stop {
-        /// The exit code.
-        code: u8,
-    },
+    Stop { code: u8 },
 }
 
 impl StopRequest {
@@ -241,17 +230,15 @@ async fn leave_gracefully(agent: &Agent, signals: &mut Signals) -> u8 {
     match left {
         Ok(Ok(())) => {
             tracing::info!(target: "herald::agent", "Graceful exit completed");
-            0
+            return 0;
         }
-        Ok(Err(error)) => {
-            tracing::error!(target: "herald::agent", "Error on leave: {error}");
-            1
-        }
-        Err(_) => {
-            tracing::warn!(target: "herald::agent", "graceful leave timed out after {LEAVE_TIMEOUT:?}, exiting anyway");
-            1
-        }
+        Ok(Err(error)) => tracing::error!(target: "herald::agent", "Error on leave: {error}"),
+        Err(_) => tracing::warn!(
+            target: "herald::agent",
+            "graceful leave timed out after {LEAVE_TIMEOUT:?}, exiting anyway"
+        ),
     }
+    1
 }
 
 /// The signals that an agent handles.
@@ -298,8 +285,8 @@ impl Signals {
                     return stop_request(leave.on_terminate);
                 }
                 _ = self.restart.recv() => {
-                    // Never a leave, whatever the settings: that would remove the node's services,
-                    // sessions and locks.
+                    // Never leave here, whatever the settings say: leaving would remove the node's
+                    // services, sessions and locks.
                     tracing::info!(target: "herald::agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
                     return stop_request(false);
                 }

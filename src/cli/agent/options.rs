@@ -214,9 +214,7 @@ impl Flag {
         match self.kind {
             Kind::Boolean => flag.num_args(0..=1).value_parser(value_parser!(bool)),
             Kind::Text(placeholder) => flag.value_name(placeholder),
-            Kind::Number(placeholder) => flag
-                .value_name(placeholder)
-                .value_parser(value_parser!(i64)),
+            Kind::Number(name) => flag.value_name(name).value_parser(value_parser!(i64)),
             Kind::Item(placeholder) | Kind::Pair(placeholder) => {
                 flag.value_name(placeholder).action(ArgAction::Append)
             }
@@ -245,14 +243,11 @@ pub(super) fn settings(matches: &ArgMatches) -> Result<Vec<Setting>> {
     for flag in FLAGS {
         for text in matches.get_raw(flag.name).into_iter().flatten() {
             let value = flag.value(&text.to_string_lossy())?;
-            settings.push(setting(flag.name, flag.key, value));
+            let (flag, key) = (flag.name, flag.key);
+            settings.push(Setting { flag, key, value });
         }
     }
     Ok(settings)
-}
-
-pub(super) fn setting(flag: &'static str, key: &'static str, value: SettingValue) -> Setting {
-    Setting { flag, key, value }
 }
 
 #[cfg(test)]

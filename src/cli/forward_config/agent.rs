@@ -65,10 +65,9 @@ impl AgentSelf {
         let listener = choose_listener(&self.listeners()?, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
-        ensure!(
-            !peers.is_empty(),
-            "The agent knows no servers: use -dns-addr"
-        );
+        if peers.is_empty() {
+            bail!("The agent knows no servers: use -dns-addr");
+        }
         // Warn if this agent is one of the primaries but does not listen on the address that is
         // printed for it.
         if listener.ip() != self.member.advertised
@@ -78,19 +77,15 @@ impl AgentSelf {
                 "This server serves DNS on {listener}, not on its advertised address: see addresses.dns."
             );
         }
-        let servers = peers
-            .iter()
-            .map(|it| SocketAddr::new(it.ip(), listener.port()));
-        Ok(servers.sorted().collect())
+        let with_dns_port = |peer: &SocketAddr| SocketAddr::new(peer.ip(), listener.port());
+        Ok(peers.iter().map(with_dns_port).sorted().collect())
     }
 
     /// Returns `domain`, and `alt_domain` if it is set.
     pub(super) fn domains(&self) -> Result<Vec<String>> {
         let alternative = self.dns.alt_domain.iter().filter(|it| !it.is_empty());
-        once(&self.dns.domain)
-            .chain(alternative)
-            .map(|it| validate_name(it))
-            .collect()
+        let domains = once(&self.dns.domain).chain(alternative);
+        domains.map(|it| validate_name(it)).collect()
     }
 
     pub(super) fn key_name(&self) -> Result<Option<String>> {

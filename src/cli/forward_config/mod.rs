@@ -25,7 +25,7 @@ use herald_types::Network;
 use self::secondary::{Key, Primaries, Secondary};
 use self::snippets::{Forwarding, Resolver};
 use super::connection::ConnectionFlags;
-use super::{Exit, flags, print};
+use super::print;
 
 /// The default port for `-dns-addr`.
 const DEFAULT_DNS_PORT: u16 = 8600;
@@ -68,8 +68,7 @@ pub(super) struct Options {
     resolver: Option<Resolver>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("forward-config", arguments)?;
+pub(super) fn run(options: &Options) -> Result<()> {
     if let Some(secondary) = options.secondary {
         print(&secondary.snippet(&options.primaries()?));
         return Ok(());
@@ -87,25 +86,23 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 impl Options {
     /// Collects the forwarding settings from the flags, and from the agent unless `-dns-addr` is
     /// given.
-    fn forwarding(self) -> Result<Forwarding> {
+    fn forwarding(&self) -> Result<Forwarding> {
         if self.key_name.is_some() || self.key_file.is_some() {
             bail!("-key-name and -key-file need -secondary");
         }
         let (servers, default_domains) = if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
-            (
-                vec![agent.reachable_address(&self.connection)?],
-                agent.domains()?,
-            )
+            let server = agent.reachable_address(&self.connection)?;
+            (vec![server], agent.domains()?)
         } else {
-            (self.dns_addr, vec![DEFAULT_DOMAIN.to_owned()])
+            (self.dns_addr.clone(), vec![DEFAULT_DOMAIN.to_owned()])
         };
         let domains = if self.domain.is_empty() {
             default_domains
         } else {
-            self.domain
+            self.domain.clone()
         };
-        let reverse_zones = self.reverse.into_iter().flat_map(reverse::zones);
+        let reverse_zones = self.reverse.iter().copied().flat_map(reverse::zones);
         Ok(Forwarding {
             servers: servers.into_iter().unique().collect(),
             domains: domains.into_iter().unique().collect(),
@@ -115,26 +112,23 @@ impl Options {
 
     /// Collects the zone and its primaries from the flags, and from the agent unless `-dns-addr` is
     /// given.
-    fn primaries(self) -> Result<Primaries> {
+    fn primaries(&self) -> Result<Primaries> {
         if self.resolver.is_some() || !self.reverse.is_empty() || self.domain.len() > 1 {
             bail!("-secondary accepts at most one -domain, and no resolver or -reverse");
         }
         let (servers, domains, key_name) = if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
-            (
-                agent.servers(&self.connection)?,
-                agent.domains()?,
-                agent.key_name()?,
-            )
+            let servers = agent.servers(&self.connection)?;
+            (servers, agent.domains()?, agent.key_name()?)
         } else {
-            (self.dns_addr, Vec::new(), None)
+            (self.dns_addr.clone(), Vec::new(), None)
         };
-        let key = match (self.key_name.or(key_name), self.key_file) {
+        let key = match (self.key_name.clone().or(key_name), &self.key_file) {
             (None, None) => None,
             (None, Some(_)) => bail!("-key-file needs -key-name"),
             (Some(name), None) => bail!("the key {name} needs -key-file, a file with its secret"),
             (Some(name), Some(path)) => {
-                let text = std::fs::read_to_string(&path);
+                let text = std::fs::read_to_string(path);
                 let text = text.with_context(|| format!("Cannot read {}", path.display()))?;
                 let secret = text.trim().to_owned();
                 // Validate the secret now, rather than print settings that the name server rejects.
@@ -144,7 +138,7 @@ impl Options {
             }
         };
         // `-domain` wins over the agent's main domain. `alt_domain` is never used.
-        let zone = self.domain.into_iter().chain(domains).next();
+        let zone = self.domain.iter().cloned().chain(domains).next();
         Ok(Primaries {
             servers: servers.into_iter().unique().collect(),
             zone: zone.unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),

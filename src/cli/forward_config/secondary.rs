@@ -107,11 +107,8 @@ fn knot(primaries: &Primaries) -> String {
     let signed = primaries.with_key(|name, _| format!("\n    key: {name}"));
     let ids = (1..=primaries.servers.len()).map(|number| format!("herald-{number}"));
     let remotes = ids.clone().zip(&primaries.servers).map(|(id, it)| {
-        format!(
-            "  - id: {id}\n    address: {}@{}{signed}",
-            it.ip(),
-            it.port()
-        )
+        let (ip, port) = (it.ip(), it.port());
+        format!("  - id: {id}\n    address: {ip}@{port}{signed}")
     });
     let (remotes, ids) = (remotes.format("\n"), ids.format(", "));
     format!(

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 
 use super::shared::{KvFlags, MISSING_KEY, key_argument, print_line};
-use crate::cli::{Exit, block_on, flags};
+use crate::cli::block_on;
 
 /// Deletes a key. A missing key is not an error. With -recurse it deletes all keys that start with
 /// a prefix: foo also matches food and foo/bar.
@@ -24,9 +24,8 @@ pub(super) struct Options {
     key: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("kv delete", arguments)?;
-    Ok(block_on(options.delete())??)
+pub(super) fn run(options: &Options) -> Result<()> {
+    block_on(options.delete())?
 }
 
 impl Options {

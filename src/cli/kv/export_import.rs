@@ -8,7 +8,7 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use herald_client::kv::Condition;
 
 use super::shared::{KvFlags, READ_FAILED, decode_base64, key_argument, load_data, print_line};
-use crate::cli::{Exit, block_on, flags};
+use crate::cli::block_on;
 
 /// One key of an export.
 #[derive(Serialize, Deserialize)]
@@ -31,8 +31,7 @@ pub(super) struct ExportOptions {
     prefix: Vec<String>,
 }
 
-pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
-    let options: ExportOptions = flags::parse("kv export", arguments)?;
+pub(super) fn export(options: &ExportOptions) -> Result<()> {
     let prefix = key_argument(&options.prefix)?.unwrap_or_default();
     let client = options.store.client()?;
     let entries = block_on(client.list(prefix, None))?.context(READ_FAILED)?;
@@ -45,7 +44,7 @@ pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
     // Tab indentation, as in Consul's exports.
     let mut serializer = Serializer::with_formatter(&mut json, PrettyFormatter::with_indent(b"\t"));
     serde::Serializer::collect_seq(&mut serializer, entries)?;
-    Ok(print_line(&json)?)
+    print_line(&json)
 }
 
 /// Writes the keys printed by `herald kv export`, one at a time. If the data is malformed, nothing
@@ -61,9 +60,8 @@ pub(super) struct ImportOptions {
     data: Vec<String>,
 }
 
-pub(super) fn import(arguments: &[String]) -> Result<(), Exit> {
-    let options: ImportOptions = flags::parse("kv import", arguments)?;
-    Ok(block_on(options.import())??)
+pub(super) fn import(options: &ImportOptions) -> Result<()> {
+    block_on(options.import())?
 }
 
 impl ImportOptions {

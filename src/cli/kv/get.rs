@@ -6,7 +6,7 @@ use data_encoding::BASE64;
 use herald_client::kv::Entry;
 
 use super::shared::{KvFlags, MISSING_KEY, READ_FAILED, key_argument, print_line};
-use crate::cli::{Exit, block_on, flags};
+use crate::cli::block_on;
 
 /// Prints the value of a key, and fails if it does not exist. With -recurse or -keys it lists all
 /// keys that start with a prefix.
@@ -34,9 +34,8 @@ pub(super) struct Options {
     key: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("kv get", arguments)?;
-    Ok(block_on(options.get())??)
+pub(super) fn run(options: &Options) -> Result<()> {
+    block_on(options.get())?
 }
 
 impl Options {
@@ -83,16 +82,14 @@ impl Options {
 
 /// Formats an entry's metadata fields, ending with the label for its value.
 fn details(entry: &Entry) -> String {
+    let session = entry.session.as_deref().unwrap_or("-");
     let fields = [
         format!("CreateIndex      {}", entry.create_index),
         format!("Flags            {}", entry.flags),
         format!("Key              {}", entry.key),
         format!("LockIndex        {}", entry.lock_index),
         format!("ModifyIndex      {}", entry.modify_index),
-        format!(
-            "Session          {}",
-            entry.session.as_deref().unwrap_or("-")
-        ),
+        format!("Session          {session}"),
     ];
     // Align the value with the other fields, but leave no trailing spaces if it is empty.
     let gap = if entry.value.is_empty() { 0 } else { 12 };

@@ -6,9 +6,7 @@ mod get;
 mod put;
 mod shared;
 
-use clap::CommandFactory as _;
-
-use super::{Command, Definition, Exit, commands, dispatch_subcommand};
+use super::{Command, commands};
 
 pub(super) const COMMANDS: [Command; 5] = commands! {
     "delete" => delete::run(delete::Options): "Deletes a key, or all keys with a prefix",
@@ -17,8 +15,3 @@ pub(super) const COMMANDS: [Command; 5] = commands! {
     "import" => export_import::import(export_import::ImportOptions): "Imports keys from an export",
     "put" => put::run(put::Options): "Writes a key",
 };
-
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Reads, writes and deletes keys.";
-    dispatch_subcommand("kv", about, &COMMANDS, arguments)
-}

@@ -1,11 +1,11 @@
 //! `herald kv put`: writes a key.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 
 use herald_client::kv::Condition;
 
 use super::shared::{KvFlags, MISSING_KEY, decode_base64, load_data, print_line, validate_key};
-use crate::cli::{Exit, block_on, flags};
+use crate::cli::block_on;
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
 
@@ -44,9 +44,8 @@ pub(super) struct Options {
     key_and_value: Vec<String>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("kv put", arguments)?;
-    Ok(block_on(options.put())??)
+pub(super) fn run(options: &Options) -> Result<()> {
+    block_on(options.put())?
 }
 
 impl Options {
@@ -73,14 +72,12 @@ impl Options {
     }
 
     fn key_and_value(&self) -> Result<(&str, Vec<u8>)> {
+        let count = self.key_and_value.len();
         let (key, mut value) = match self.key_and_value.as_slice() {
             [] => bail!(MISSING_KEY),
             [key] => (key, Vec::new()),
             [key, value] => (key, load_data(value)?),
-            all => bail!(
-                "Error! Too many arguments (expected 1 or 2, got {})",
-                all.len()
-            ),
+            _ => bail!("Error! Too many arguments (expected 1 or 2, got {count})"),
         };
         if self.base64 {
             value = decode_base64(value).context("Error! Cannot base 64 decode data")?;
@@ -89,10 +86,9 @@ impl Options {
     }
 
     fn condition(&self) -> Result<Condition<'_>> {
-        ensure!(
-            !(self.session.is_empty() && (self.acquire || self.release)),
-            "Error! Missing -session (required with -acquire and -release)"
-        );
+        if self.session.is_empty() && (self.acquire || self.release) {
+            bail!("Error! Missing -session (required with -acquire and -release)");
+        }
         Ok(match (self.cas, self.acquire, self.release) {
             (false, false, false) => Condition::Always,
             (true, false, false) => Condition::Cas(self.modify_index),

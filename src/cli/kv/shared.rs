@@ -41,10 +41,9 @@ pub(super) fn key_argument(arguments: &[String]) -> Result<Option<&str>> {
 /// Rejects a key that is empty or starts with a slash.
 pub(super) fn validate_key(key: &str) -> Result<()> {
     ensure!(!key.is_empty(), "Missing key name");
-    ensure!(
-        !key.starts_with('/'),
-        "Invalid key. Key must not begin with a '/': {key}"
-    );
+    if key.starts_with('/') {
+        bail!("Invalid key. Key must not begin with a '/': {key}");
+    }
     Ok(())
 }
 

@@ -29,7 +29,7 @@ use herald_types::excerpt::truncate_utf8;
 use self::protocol::Lock;
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape_lines;
-use super::{Exit, block_on, flags, format_error, print};
+use super::{Exit, block_on, format_error, print};
 
 /// Maximum bytes of the program, and of the prefix, that appear in the session name.
 const MAX_NAME_PART_BYTES: usize = 512;
@@ -98,8 +98,7 @@ struct Job<'a> {
     retries: u64,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("lock", arguments)?;
+pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let has_succeeded = block_on(options.job()?.run())??;
     if options.child_exit_code && !has_succeeded {
         return Err(Exit::Code(2));
@@ -143,10 +142,10 @@ impl Job<'_> {
         http.timeout = TTL;
         let mut parameters = self.options.read.datacenter();
         let sessions = SessionClient::new(http.clone(), parameters.clone());
-        let session = sessions
+        let created = sessions
             .create(&self.session_name(), TTL, self.behavior())
             .await;
-        let session = session.context("failed to create session");
+        let session = created.context("failed to create session");
         let session = session.context(ACQUISITION_FAILED)?;
         // A stale read could show the lock as held after another contender has taken it.
         parameters.push("consistent=".to_owned());

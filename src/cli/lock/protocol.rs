@@ -67,13 +67,11 @@ impl Lock {
             let state = self.parse_state(&read.content)?;
             let is_full = state.holders.len() >= self.limit;
             // Do not attempt a write while all slots are taken; just wait for a change.
-            if !is_full
-                && self
-                    .try_acquire(state)
-                    .await
-                    .context("failed to acquire lock")?
-            {
-                return Ok(true);
+            if !is_full {
+                let acquired = self.try_acquire(state).await;
+                if acquired.context("failed to acquire lock")? {
+                    return Ok(true);
+                }
             }
             // A lock-delay expires without changing a key, so it cannot wake a blocking query.
             let wait = if is_full { BLOCKING_WAIT } else { RETRY_DELAY };
@@ -97,13 +95,8 @@ impl Lock {
                 Ok(Indexed { index, content }) => {
                     let is_held = self.parse_state(&content)?.holders.contains(&self.session);
                     ensure!(is_held, "the session no longer holds the lock");
-                    (blocking, failures) = (
-                        Some(BlockingQuery {
-                            index,
-                            wait: BLOCKING_WAIT,
-                        }),
-                        0,
-                    );
+                    let wait = BLOCKING_WAIT;
+                    (blocking, failures) = (Some(BlockingQuery { index, wait }), 0);
                 }
                 Err(error) if failures >= retries => bail!(error),
                 Err(_) => {
@@ -156,14 +149,11 @@ impl Lock {
             return Ok(self.kv.put(&self.key(), b"", LOCK_FLAGS, acquire).await?);
         }
         // Acquire the contender key first, or others would consider this holder dead.
-        let contender_key = format!("{}{}", self.directory, self.session);
-        if !state.is_contender
-            && !self
-                .kv
-                .put(&contender_key, b"", SEMAPHORE_FLAGS, acquire)
-                .await?
-        {
-            return Ok(false);
+        if !state.is_contender {
+            let key = format!("{}{}", self.directory, self.session);
+            if !self.kv.put(&key, b"", SEMAPHORE_FLAGS, acquire).await? {
+                return Ok(false);
+            }
         }
         state.holders.insert(self.session.clone());
         self.write_holders(state).await
@@ -220,10 +210,9 @@ impl Lock {
     }
 
     fn listed_holders(&self, entry: &Entry) -> Result<BTreeMap<String, bool>> {
-        ensure!(
-            entry.flags == SEMAPHORE_FLAGS,
-            "Existing key does not match semaphore use"
-        );
+        if entry.flags != SEMAPHORE_FLAGS {
+            bail!("Existing key does not match semaphore use");
+        }
         let SemaphoreValue { limit, holders } =
             serde_json::from_slice(&entry.value).context("lock decoding failed")?;
         ensure!(

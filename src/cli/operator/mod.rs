@@ -2,8 +2,7 @@
 
 mod recover;
 
-use anyhow::{Context, anyhow};
-use clap::CommandFactory as _;
+use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -12,10 +11,11 @@ use herald_client::http::{Method, encode};
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::members::Member;
 use super::table::{row, table};
-use super::{Command, Definition, Exit, block_on, commands, dispatch_subcommand, flags, print};
+use super::{Command, block_on, commands, print};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
-    "raft" => raft[RAFT]: "Lists, removes and recovers Raft peers",
+    "raft" => [RAFT, "Lists, removes and recovers Raft peers."]:
+        "Lists, removes and recovers Raft peers",
 };
 
 const RAFT: [Command; 3] = commands! {
@@ -23,16 +23,6 @@ const RAFT: [Command; 3] = commands! {
     "remove-peer" => remove_peer(RemoveOptions): "Removes a permanently failed server",
     "recover" => recover::run(recover::Options): "Recovers a cluster that has lost its quorum",
 };
-
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Cluster administration tools.";
-    dispatch_subcommand("operator", about, &COMMANDS, arguments)
-}
-
-fn raft(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Lists, removes and recovers Raft peers.";
-    dispatch_subcommand("operator raft", about, &RAFT, arguments)
-}
 
 /// Lists the cluster's servers, and shows which is the leader and which are voters.
 #[derive(Debug, clap::Parser)]
@@ -74,27 +64,19 @@ struct Server {
     voter: bool,
 }
 
-fn list_peers(arguments: &[String]) -> Result<(), Exit> {
-    let options: ListOptions = flags::parse("operator raft list-peers", arguments)?;
+fn list_peers(options: &ListOptions) -> Result<()> {
     let client = options.connection.client()?;
-    let path = with_query(
-        "/v1/operator/raft/configuration",
-        &options.read.parameters(),
-    );
+    let parameters = options.read.parameters();
+    let path = with_query("/v1/operator/raft/configuration", &parameters);
     let configuration: Configuration =
         block_on(client.get(&path))?.context("Error getting the servers")?;
     if configuration.servers.is_empty() {
-        return Err(
-            anyhow!("Error getting the servers: this server is not in a cluster yet").into(),
-        );
+        bail!("Error getting the servers: this server is not in a cluster yet");
     }
     // The peers are listed even if this read fails. Only the WAN pool has the servers of remote
     // datacenters.
-    let pool = if options.read.datacenter.is_some() {
-        "?wan=1"
-    } else {
-        ""
-    };
+    let is_remote = options.read.datacenter.is_some();
+    let pool = if is_remote { "?wan=1" } else { "" };
     let members = block_on(client.get(&format!("/v1/agent/members{pool}")))?;
     let members: Vec<Member> = members.unwrap_or_default();
     print(&table(&rows(configuration, &members)));
@@ -120,30 +102,22 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
 
 fn rows(configuration: Configuration, members: &[Member]) -> Vec<Vec<String>> {
     let head = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
-    let rows = configuration.servers.into_iter().map(|entry| {
-        let (state, protocol) = (state(&entry, members), &entry.protocol_version);
-        row![
-            entry.node,
-            entry.id,
-            entry.address,
-            state,
-            entry.voter,
-            protocol
-        ]
+    let rows = configuration.servers.into_iter().map(|it| {
+        let (state, protocol) = (state(&it, members), &it.protocol_version);
+        row![it.node, it.id, it.address, state, it.voter, protocol]
     });
     std::iter::once(head).chain(rows).collect()
 }
 
-fn remove_peer(arguments: &[String]) -> Result<(), Exit> {
-    let options: RemoveOptions = flags::parse("operator raft remove-peer", arguments)?;
+fn remove_peer(options: &RemoveOptions) -> Result<()> {
     let (key, value) = match (&options.id, &options.address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
-        _ => return Err(anyhow!("remove-peer needs exactly one of -id and -address").into()),
+        _ => bail!("remove-peer needs exactly one of -id and -address"),
     };
     let client = options.connection.client()?;
     let path = format!("/v1/operator/raft/peer?{key}={}", encode(value));
-    block_on(client.write(Method::DELETE, &path, &Value::Null))?
+    block_on(client.send_json(Method::DELETE, &path, &Value::Null))?
         .context("Error removing the server")?;
     print(&format!("Removed the server with {key} {value:?}\n"));
     Ok(())

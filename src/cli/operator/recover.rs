@@ -1,14 +1,14 @@
 //! `herald operator raft recover`: recovers a cluster after a majority of its servers is lost.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, Result, bail};
 
 use herald_types::NodeId;
 
-use super::super::table::{row, table};
-use super::super::{Exit, block_on, flags, print};
 use crate::agent::{RecoverError, StoppedServer};
+use crate::cli::table::{row, table};
+use crate::cli::{block_on, print};
 use crate::config::raft_directory;
 
 /// Recovers a cluster that has permanently lost a majority of its servers. The command operates on
@@ -29,14 +29,13 @@ pub(super) struct Options {
     keep: Vec<NodeId>,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let options: Options = flags::parse("operator raft recover", arguments)?;
-    let data_dir = options.data_dir.context("recover needs -data-dir")?;
+pub(super) fn run(options: &Options) -> Result<()> {
+    let data_dir = options.data_dir.as_deref();
+    let data_dir = data_dir.context("recover needs -data-dir")?;
     if options.keep.len() > 1 {
-        return Err(anyhow!(
+        bail!(
             "-keep takes one server: the others join as new servers and replicate everything from it"
-        )
-        .into());
+        );
     }
     let keep = options.keep.first().copied();
     print(&block_on(recover(data_dir, keep))??);
@@ -44,10 +43,10 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 /// Recovers according to `keep`, and returns the report or instructions to print.
-async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit> {
-    let mut server = StoppedServer::open(&raft_directory(&data_dir)).await?;
+async fn recover(data_dir: &Path, keep: Option<NodeId>) -> Result<String> {
+    let mut server = StoppedServer::open(&raft_directory(data_dir)).await?;
     let result = match keep {
-        None => Ok(describe(&server, &data_dir)),
+        None => Ok(describe(&server, data_dir)),
         Some(id) if server.id() == id.into() => continue_alone(&mut server).await,
         // A mistyped ID must not make every server discard its log.
         Some(id) if !server.servers().iter().any(|it| it.id == id.into()) => {
@@ -60,7 +59,7 @@ async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit
     Ok(result?)
 }
 
-fn describe(server: &StoppedServer, data_dir: &std::path::Path) -> String {
+fn describe(server: &StoppedServer, data_dir: &Path) -> String {
     let (term, index) = server.last_term_and_index();
     let (id, servers) = (server.id(), server.servers());
     let mut rows = vec![row!["Node", "ID", "Address", "Voter"]];

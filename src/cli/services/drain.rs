@@ -6,23 +6,27 @@ use anyhow::anyhow;
 use itertools::Itertools as _;
 
 use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
-use herald_client::http::{Method, RequestError, encode};
+use herald_client::http::{Method, encode};
 use herald_types::duration::{self, SignedDuration};
 
+use super::is_not_found;
 use crate::cli::connection::ConnectionFlags;
 use crate::cli::text::escape;
-use crate::cli::{Exit, block_on, flags, print};
+use crate::cli::{Exit, block_on, print};
 
 /// Exit code if the agent applied the change but not every server confirmed it.
 const EXIT_UNCONFIRMED: u8 = 2;
 
-/// Removes an instance of this agent from lookups, and returns once every live server has confirmed
-/// that.
+/// The start of the agent's error message for an instance that it does not have.
+const UNKNOWN_INSTANCE: &str = "No service registered";
+
+/// Removes a service instance registered with this agent from lookups, and returns once every live
+/// server has confirmed the removal.
 ///
 /// Run it before stopping the instance. The drain lasts until -undo, or until the instance is
-/// registered again over HTTP; with the same address and port, it lasts at least the agent's
-/// `drain_hold_time`. Exits with 2 if a server does not confirm in time; the change still reaches
-/// that server later.
+/// registered again over HTTP. If the new registration has the same address and port, the drain
+/// ends no sooner than the agent's `drain_hold_time` after it began. The exit code is 2 if a server
+/// does not confirm in time; the change still reaches that server later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -37,34 +41,23 @@ pub(super) struct Options {
     id: String,
 }
 
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let Options {
-        connection,
-        undo,
-        wait,
-        id,
-    } = flags::parse("services drain", arguments)?;
-    let mut client = connection.client()?;
+pub(super) fn run(options: &Options) -> Result<(), Exit> {
+    let (id, undo) = (&options.id, options.undo);
+    let mut client = options.connection.client()?;
     // A stop hook must not hang even if the agent does.
-    client.timeout = wait + Duration::from_secs(5);
-    let wait = duration::format(wait);
-    let path = format!(
-        "/v1/agent/service/drain/{}?enable={}&wait={}",
-        encode(&id),
-        !undo,
-        encode(&wait)
-    );
-    match block_on(client.read(Method::PUT, &path, String::new()))? {
-        Ok((_, report)) => print_report(&report, &escape(&id), undo, &wait),
-        // On a unit's first start, this runs before the service is registered.
-        Err(error) if undo && is_unknown_service(&error) => {
-            print(&format!(
-                "Service is not registered, so not drained: {}\n",
-                escape(&id)
-            ));
+    client.timeout = options.wait + Duration::from_secs(5);
+    let wait = duration::format(options.wait);
+    let query = format!("enable={}&wait={}", !undo, encode(&wait));
+    let path = format!("/v1/agent/service/drain/{}?{query}", encode(id));
+    match block_on(client.send_and_decode(Method::PUT, &path, String::new()))? {
+        Ok((_, report)) => print_report(&report, &escape(id), undo, &wait),
+        // When a systemd unit first starts, `-undo` runs before the service is registered.
+        Err(error) if undo && is_not_found(&error, UNKNOWN_INSTANCE) => {
+            let message = format!("Service is not registered, so not drained: {id}");
+            print(&format!("{}\n", escape(&message)));
             Ok(())
         }
-        Err(error) if is_unknown_service(&error) => {
+        Err(error) if is_not_found(&error, UNKNOWN_INSTANCE) => {
             let hint = "Use -http-addr to select the agent where it is registered.";
             Err(anyhow!("This agent has no instance with ID {id:?}. {hint}").into())
         }
@@ -99,18 +92,9 @@ fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Resul
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
+    let max = duration::format(MAX_WAIT);
     match duration::parse(text) {
         Ok(SignedDuration::NonNegative(wait)) if !wait.is_zero() && wait <= MAX_WAIT => Ok(wait),
-        _ => Err(format!(
-            "expected a duration above 0s and up to {}",
-            duration::format(MAX_WAIT)
-        )),
+        _ => Err(format!("expected a duration above 0s and up to {max}")),
     }
-}
-
-/// Returns whether the agent reported an unknown service. Any other 404 comes from something that
-/// does not support drains.
-fn is_unknown_service(error: &RequestError) -> bool {
-    matches!(error, RequestError::Status { status, text }
-        if status.as_u16() == 404 && text.starts_with("No service registered"))
 }

@@ -6,27 +6,23 @@ mod drain;
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
-use clap::CommandFactory as _;
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Map, Value, json};
 
 use herald_client::http::{RequestError, encode};
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::text::escape;
-use super::{Command, Definition, Exit, block_on, commands, dispatch_subcommand, flags, print};
+use super::{Command, Exit, block_on, commands, print};
 use crate::config::{self, ServiceFile};
+
+const FLAGS_AND_FILES: &str = "Specify services with either flags or files, not both.";
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
     "deregister" => deregister(DeregisterOptions): "Removes services from an agent",
     "drain" => drain::run(drain::Options): "Removes an instance from lookups before it stops",
     "register" => register(RegisterOptions): "Adds services to an agent",
 };
-
-pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Registers, drains and deregisters services with an agent.";
-    dispatch_subcommand("services", about, &COMMANDS, arguments)
-}
 
 /// Registers a service described by flags, or the services in JSON or HCL files, with an agent.
 #[derive(Debug, clap::Parser)]
@@ -77,40 +73,35 @@ struct DeregisterOptions {
     files: Vec<String>,
 }
 
-fn register(arguments: &[String]) -> Result<(), Exit> {
-    let options: RegisterOptions = flags::parse("services register", arguments)?;
+fn register(options: &RegisterOptions) -> Result<()> {
     let services = match (&options.name, options.files.as_slice()) {
-        (Some(_), [_, ..]) => return Err(flags_and_files_error().into()),
+        (Some(_), [_, ..]) => bail!(FLAGS_AND_FILES),
         (None, []) => {
-            let error = "Service registration requires at least one argument or the -name flag.";
-            return Err(anyhow::anyhow!(error).into());
+            bail!("Service registration requires at least one argument or the -name flag.")
         }
-        (Some(name), []) => vec![from_flags(name, &options)?],
+        (Some(name), []) => vec![from_flags(name, options)?],
         // All files are validated before the first registration.
         (None, files) => from_files(files)?,
     };
     let client = options.connection.client()?;
     let path = with_query("/v1/agent/service/register", &options.read.parameters());
     for service in services {
-        let name = string_field(&service, "name")
-            .unwrap_or_default()
-            .to_owned();
+        let name = string_field(&service, "name").unwrap_or_default();
         block_on(client.put(&path, &service))?
             .with_context(|| format!("Error registering service {name:?}"))?;
-        print(&format!("Registered service: {}\n", escape(&name)));
+        print(&format!("Registered service: {}\n", escape(name)));
     }
     Ok(())
 }
 
-fn deregister(arguments: &[String]) -> Result<(), Exit> {
-    let options: DeregisterOptions = flags::parse("services deregister", arguments)?;
-    let ids = match (options.id, options.files.as_slice()) {
-        (Some(_), [_, ..]) => return Err(flags_and_files_error().into()),
+fn deregister(options: &DeregisterOptions) -> Result<(), Exit> {
+    let ids = match (&options.id, options.files.as_slice()) {
+        (Some(_), [_, ..]) => return Err(anyhow!(FLAGS_AND_FILES).into()),
         (None, []) => {
             let error = "Service deregistration requires at least one argument or the -id flag.";
-            return Err(anyhow::anyhow!(error).into());
+            return Err(anyhow!(error).into());
         }
-        (Some(id), []) => vec![id],
+        (Some(id), []) => vec![id.clone()],
         (None, files) => ids_from_files(files)?,
     };
     let client = options.connection.client()?;
@@ -119,7 +110,7 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
         let path = format!("/v1/agent/service/deregister/{}", encode(&id));
         let path = with_query(&path, &options.read.parameters());
         match block_on(client.put(&path, &Value::Null))? {
-            Err(error) if is_unknown_service(&error) => {
+            Err(error) if is_not_found(&error, "Unknown service ID") => {
                 // The hint is optional, so a failure to list the services is not reported.
                 let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
                 let hint = suggest_id(&id, &registered);
@@ -151,24 +142,18 @@ fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     }
 }
 
-/// Returns whether the agent reported an unknown service. A 404 with any other text does not come
-/// from an agent.
-fn is_unknown_service(error: &RequestError) -> bool {
+/// Returns whether `error` is a 404 whose text starts with `message`. A 404 with any other text
+/// means that the endpoint itself does not exist.
+fn is_not_found(error: &RequestError, message: &str) -> bool {
     matches!(error, RequestError::Status { status, text }
-        if status.as_u16() == 404 && text.starts_with("Unknown service ID"))
-}
-
-fn flags_and_files_error() -> anyhow::Error {
-    anyhow::anyhow!("Specify services with either flags or files, not both.")
+        if status.as_u16() == 404 && text.starts_with(message))
 }
 
 fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
-    let members = service.as_object()?;
+    let mut members = service.as_object()?.iter();
     // Files may spell a key in any case.
-    let found = members
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(key));
-    found.and_then(|(_, value)| value.as_str())
+    let (_, value) = members.find(|(name, _)| name.eq_ignore_ascii_case(key))?;
+    value.as_str()
 }
 
 /// Returns a service's ID, or its name if it has no ID.
@@ -180,40 +165,28 @@ fn service_id(service: &Value) -> Option<String> {
 
 fn from_flags(name: &str, options: &RegisterOptions) -> Result<Value> {
     let mut service = json!({"name": name, "tags": options.tag});
-    let mut set = |key: &str, value: Value| service[key] = value;
     if let Some(id) = &options.id {
-        set("id", json!(id));
+        service["id"] = json!(id);
     }
     if let Some(address) = &options.address {
-        set("address", json!(address));
+        service["address"] = json!(address);
     }
     if let Some(port) = options.port {
-        set("port", json!(port));
+        service["port"] = json!(port);
     }
-    let meta = split_pairs("meta", &options.meta)?
-        .map(|(key, value)| (key.to_owned(), json!(value)))
-        .collect::<Map<_, _>>();
-    if !meta.is_empty() {
-        set("meta", Value::Object(meta));
+    for (key, value) in split_pairs("meta", &options.meta)? {
+        service["meta"][key] = json!(value);
     }
-    let mut tagged = Map::new();
     for (label, target) in split_pairs("tagged-address", &options.tagged_address)? {
-        tagged.insert(label.to_owned(), tagged_address(target)?);
-    }
-    if !tagged.is_empty() {
-        set("taggedaddresses", Value::Object(tagged));
+        service["taggedaddresses"][label] = tagged_address(target)?;
     }
     Ok(service)
 }
 
-fn split_pairs<'a>(
-    flag: &str,
-    pairs: &'a [String],
-) -> Result<impl Iterator<Item = (&'a str, &'a str)>> {
+/// Splits each `key=value` argument of the flag named `flag`.
+fn split_pairs<'a>(flag: &str, pairs: &'a [String]) -> Result<Vec<(&'a str, &'a str)>> {
     let split: Option<Vec<_>> = pairs.iter().map(|pair| pair.split_once('=')).collect();
-    split
-        .map(Vec::into_iter)
-        .with_context(|| format!("-{flag}: expected key=value"))
+    split.with_context(|| format!("-{flag}: expected key=value"))
 }
 
 fn tagged_address(target: &str) -> Result<Value> {
@@ -269,32 +242,28 @@ fn service_for_api(service: Value) -> Value {
     let (mut checks, mut trailing_checks) = (Vec::new(), Vec::new());
     for (key, value) in members {
         let key = key.replace('_', "").to_ascii_lowercase();
-        let target = match key.as_str() {
-            "checks" => &mut checks,
-            "check" => &mut trailing_checks,
-            "weights" => {
-                translated.insert(key, weights_for_api(value));
+        let value = match key.as_str() {
+            "checks" | "check" => {
+                let is_list_key = key == "checks";
+                let target = if is_list_key {
+                    &mut checks
+                } else {
+                    &mut trailing_checks
+                };
+                match value {
+                    Value::Array(values) => target.extend(values.into_iter().map(check_for_api)),
+                    value => target.push(check_for_api(value)),
+                }
                 continue;
             }
-            // A real list, which must stay a list even with one element.
-            "tags" => {
-                translated.insert(key, value);
-                continue;
-            }
+            "weights" => weights_for_api(value),
+            // The API expects a list here, even if it has only one element.
+            "tags" => value,
             // The file reader unwrapped a single-element list, so restore it.
-            "ports" if value.is_object() => {
-                translated.insert(key, Value::Array(vec![value]));
-                continue;
-            }
-            _ => {
-                translated.insert(key, unwrap_single(value));
-                continue;
-            }
+            "ports" if value.is_object() => Value::Array(vec![value]),
+            _ => unwrap_single(value),
         };
-        match value {
-            Value::Array(values) => target.extend(values.into_iter().map(check_for_api)),
-            value => target.push(check_for_api(value)),
-        }
+        translated.insert(key, value);
     }
     // The entries of `checks` come before that of `check`, so that they get the same numbered IDs
     // as in the agent's own files.

@@ -36,9 +36,8 @@ pub(super) fn parse(source: &str, text: &str) -> Result<Node, Problem> {
         scanner: Scanner::new(text),
         peeked: None,
     };
-    let location = parser.location(1);
-    let value = Value::Object(parser.items(&Token::End, 0)?);
-    Ok(Node { location, value })
+    let entries = parser.items(&Token::End, 0)?;
+    Ok(parser.node(1, Value::Object(entries)))
 }
 
 struct Parser<'a> {
@@ -51,6 +50,11 @@ struct Parser<'a> {
 impl Parser<'_> {
     fn location(&self, line: usize) -> SourceLocation {
         SourceLocation::new(Arc::clone(&self.source), Some(line))
+    }
+
+    fn node(&self, line: usize, value: Value) -> Node {
+        let location = self.location(line);
+        Node { location, value }
     }
 
     fn problem(&self, line: usize, message: impl Into<String>) -> Problem {
@@ -92,8 +96,7 @@ impl Parser<'_> {
         let (key, line) = match self.next_token()? {
             (Token::Word(key) | Token::Text(key), line) => (key, line),
             (other, line) => {
-                let message = format!("expected a key, found {other}");
-                return Err(self.problem(line, message));
+                return Err(self.problem(line, format!("expected a key, found {other}")));
             }
         };
         // Words and strings after the key are labels, until `=` or `{` shows which form this is.
@@ -102,9 +105,8 @@ impl Parser<'_> {
             match self.next_token()? {
                 (Token::Word(label) | Token::Text(label), _) => labels.push(label),
                 (Token::Assign, _) if labels.is_empty() => {
-                    let node = self
-                        .value(depth + 1)
-                        .map_err(|error| error.with_parent(&key))?;
+                    let node = self.value(depth + 1);
+                    let node = node.map_err(|error| error.with_parent(&key))?;
                     return Ok(self.entry(key, line, node));
                 }
                 (Token::Open, _) => return self.block(key, &labels, line, depth + 1),
@@ -127,22 +129,17 @@ impl Parser<'_> {
         // Each label adds a nesting level.
         self.validate_depth(line, depth.saturating_add(labels.len()))?;
         let entries = self.items(&Token::Close, depth + labels.len());
-        let mut node = Node {
-            location: self.location(line),
-            value: Value::Object(entries.map_err(|error| error.with_parent(&key))?),
-        };
-        match labels {
+        let entries = entries.map_err(|error| error.with_parent(&key))?;
+        let mut node = self.node(line, Value::Object(entries));
+        if let [name] = labels
+            && is_repeatable(&key)
+        {
             // `service "web" { … }` names the service.
-            [name] if is_repeatable(&key) => {
-                self.apply_label(&mut node, name, line)
-                    .map_err(|error| error.with_parent(&key))?;
-            }
+            let named = self.apply_label(&mut node, name, line);
+            named.map_err(|error| error.with_parent(&key))?;
+        } else {
             // `a "b" "c" { … }` is short for `a { b { c { … } } }`.
-            labels => {
-                node = labels
-                    .iter()
-                    .rfold(node, |node, label| node.nest_under(label));
-            }
+            node = labels.iter().rfold(node, |node, it| node.nest_under(it));
         }
         Ok(self.entry(key, line, node))
     }
@@ -152,27 +149,17 @@ impl Parser<'_> {
         let Value::Object(entries) = &mut node.value else {
             return Ok(());
         };
-        let existing = entries
-            .iter()
-            .find(|entry| entry.key.eq_ignore_ascii_case("name"));
-        match existing.map(|entry| &entry.node) {
-            None => {
-                let location = self.location(line);
-                let value = Value::Text(name.to_owned());
-                let entry = self.entry("name".to_owned(), line, Node { location, value });
-                entries.insert(0, entry);
-                Ok(())
-            }
-            Some(Node {
-                value: Value::Text(existing),
-                ..
-            }) if existing == name => Ok(()),
-            Some(existing) => Err(Problem::at(
-                existing.location.clone(),
-                format!("differs from the block's label {name:?}, specify only one of them"),
-            )
-            .with_parent("name")),
+        let is_name = |entry: &&Entry| entry.key.eq_ignore_ascii_case("name");
+        let Some(Entry { node: existing, .. }) = entries.iter().find(is_name) else {
+            let node = self.node(line, Value::Text(name.to_owned()));
+            entries.insert(0, self.entry("name".to_owned(), line, node));
+            return Ok(());
+        };
+        if matches!(&existing.value, Value::Text(text) if text == name) {
+            return Ok(());
         }
+        let message = format!("differs from the block's label {name:?}, specify only one of them");
+        Err(Problem::at(existing.location.clone(), message).with_parent("name"))
     }
 
     fn value(&mut self, depth: usize) -> Result<Node, Problem> {
@@ -187,20 +174,13 @@ impl Parser<'_> {
             Token::Word(word) => {
                 // Do not print a long word, because it may be a secret.
                 let word = if word.len() < 16 { &word } else { "the value" };
-                let message = format!("{word} must be quoted");
-                return Err(self.problem(line, message));
+                return Err(self.problem(line, format!("{word} must be quoted")));
             }
             Token::Open => Value::Object(self.items(&Token::Close, depth)?),
             Token::ListOpen => Value::List(self.list(depth)?),
-            other => {
-                let message = format!("expected a value, found {other}");
-                return Err(self.problem(line, message));
-            }
+            other => return Err(self.problem(line, format!("expected a value, found {other}"))),
         };
-        Ok(Node {
-            location: self.location(line),
-            value,
-        })
+        Ok(self.node(line, value))
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, Problem> {
@@ -255,10 +235,8 @@ fn add_member(entries: &mut Vec<Entry>, other: Entry) {
             }
         }
         (_, value) => {
-            entry.node = Node {
-                location: other.node.location,
-                value,
-            };
+            entry.node.value = value;
+            entry.node.location = other.node.location;
             // Remember where the overridden value was, for the duplicate key warning.
             entry.replaces = Some(std::mem::replace(&mut entry.location, other.location));
         }

@@ -1,43 +1,32 @@
 //! The HCL tokenizer, which also tracks line numbers.
 
-use std::fmt;
-
 use serde_json::Number;
 
 use herald_base::document::merge;
 
 /// A token.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, derive_more::Display)]
 pub(super) enum Token {
     /// A key, `true` or `false`.
     Word(String),
     /// A quoted string or heredoc.
+    #[display("string {_0:?}")]
     Text(String),
     Number(Number),
+    #[display("=")]
     Assign,
+    #[display(",")]
     Comma,
+    #[display("{{")]
     Open,
+    #[display("}}")]
     Close,
+    #[display("[")]
     ListOpen,
+    #[display("]")]
     ListClose,
+    #[display("end of input")]
     End,
-}
-
-impl fmt::Display for Token {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Word(word) => formatter.write_str(word),
-            Self::Text(text) => write!(formatter, "string {text:?}"),
-            Self::Number(number) => write!(formatter, "{number}"),
-            Self::Assign => formatter.write_str("="),
-            Self::Comma => formatter.write_str(","),
-            Self::Open => formatter.write_str("{"),
-            Self::Close => formatter.write_str("}"),
-            Self::ListOpen => formatter.write_str("["),
-            Self::ListClose => formatter.write_str("]"),
-            Self::End => formatter.write_str("end of input"),
-        }
-    }
 }
 
 /// A line number and an error message.
@@ -66,35 +55,34 @@ impl<'a> Scanner<'a> {
         let Some(ch) = self.peek() else {
             return Ok((Token::End, line));
         };
-        let single = match ch {
-            '=' => Some(Token::Assign),
-            ',' => Some(Token::Comma),
-            '{' => Some(Token::Open),
-            '}' => Some(Token::Close),
-            '[' => Some(Token::ListOpen),
-            ']' => Some(Token::ListClose),
-            _ => None,
-        };
-        let token = match (single, ch) {
-            (Some(token), _) => {
-                self.next();
-                token
-            }
-            (None, '"') => {
+        let token = match ch {
+            '=' => self.punctuation(Token::Assign),
+            ',' => self.punctuation(Token::Comma),
+            '{' => self.punctuation(Token::Open),
+            '}' => self.punctuation(Token::Close),
+            '[' => self.punctuation(Token::ListOpen),
+            ']' => self.punctuation(Token::ListClose),
+            '"' => {
                 self.next();
                 Token::Text(self.quoted(line)?)
             }
-            (None, '<') => Token::Text(self.heredoc(line)?),
-            (None, '-' | '0'..='9') => self.number(line)?,
-            (None, ch) if ch.is_alphabetic() || ch == '_' => {
+            '<' => Token::Text(self.heredoc(line)?),
+            '-' | '0'..='9' => self.number(line)?,
+            ch if ch.is_alphabetic() || ch == '_' => {
                 let predicate = |ch: char| ch.is_alphanumeric() || "_-.".contains(ch);
                 Token::Word(self.take_while(predicate).to_owned())
             }
-            // Probably JSON or YAML syntax, which deserves a specific hint.
-            (None, ':') => return Err((line, "found :, write key = value".to_owned())),
-            (None, other) => return Err((line, format!("unexpected {other:?}"))),
+            // This is probably JSON or YAML syntax, so give a specific hint.
+            ':' => return Err((line, "found :, write key = value".to_owned())),
+            other => return Err((line, format!("unexpected {other:?}"))),
         };
         Ok((token, line))
+    }
+
+    /// Consumes one character and returns `token`, which it stands for.
+    fn punctuation(&mut self, token: Token) -> Token {
+        self.next();
+        token
     }
 
     fn peek(&self) -> Option<char> {
@@ -227,10 +215,8 @@ impl<'a> Scanner<'a> {
         };
         let is_word = |ch: char| ch.is_alphanumeric() || ch == '_';
         if marker.is_empty() || !marker.chars().all(is_word) {
-            return Err((
-                line,
-                format!("{opener:?} does not start a heredoc: write <<EOF"),
-            ));
+            let message = format!("{opener:?} does not start a heredoc: write <<EOF");
+            return Err((line, message));
         }
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
@@ -279,10 +265,8 @@ fn join_lines(lines: &[&str], indent: Option<&str>) -> String {
 }
 
 fn bad_escape(line: usize, text: &str) -> ScanError {
-    (
-        line,
-        format!("\\{} is not a valid escape", text.escape_debug()),
-    )
+    let message = format!("\\{} is not a valid escape", text.escape_debug());
+    (line, message)
 }
 
 /// Converts an escape's digits to a character, if all `count` digits are present.

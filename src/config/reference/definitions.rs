@@ -1,7 +1,7 @@
 //! Descriptions of the fields of service, check and watch definitions.
 //!
-//! Names and ranges come from the readers. The test fails on a field without a description, and on
-//! a description without a field.
+//! The names and ranges of the fields come from the code that reads the definitions. The test of
+//! the reference page fails if a field has no description here, or if a description names no field.
 
 use itertools::Itertools as _;
 
@@ -17,7 +17,7 @@ id: ID of this instance on its node. Default: the name.
 tags: Tags, by which DNS and HTTP queries can select instances.
 address: Address of the instance. Default: the node's address.
 port: Port of the instance.
-ports: Named ports, each with `name`, `port` and `default`. Without `port`, the instance's port is the default one, or else the first.
+ports: Named ports, each with `name`, `port` and `default`. If the service sets no `port` of its own, it uses the entry marked `default`, or else the first entry.
 tagged_addresses: Additional addresses by name, each with `address` and `port`.
 meta: Metadata of the instance.
 weights.passing: Weight in SRV records while all checks pass. Default: 1.
@@ -114,6 +114,6 @@ pub(super) fn fields(list: &Shape, descriptions: &str) -> String {
     });
     let unsupported = unsupported.format(", ");
     format!(
-        "{table}\nThese fields are rejected unless their value leaves the feature off: {unsupported}."
+        "{table}\nThese fields belong to unsupported Consul features and are accepted only if empty or disabled: {unsupported}."
     )
 }

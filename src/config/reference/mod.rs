@@ -1,7 +1,8 @@
 //! Generates the tables of `docs/configuration.md`.
 //!
-//! The configuration reader reports which settings it accepts, and their ranges. The `keys!` blocks
-//! supply descriptions, defaults and reloadability.
+//! The names of the accepted settings and their ranges come from the code that reads the
+//! configuration. The descriptions, the defaults and whether a setting is reloadable come from the
+//! `keys!` macro invocations.
 
 mod definitions;
 
@@ -57,11 +58,11 @@ fn flatten(prefix: &str, shape: &Shape) -> Shapes {
     let Shape::Object(fields) = shape else {
         return [(prefix.trim_end_matches('.').to_owned(), shape.clone())].into();
     };
-    let below = fields.iter().flat_map(|(name, shape)| {
+    let nested = fields.iter().flat_map(|(name, shape)| {
         let name = snake_case(name);
         flatten(&format!("{prefix}{name}."), shape)
     });
-    below.collect()
+    nested.collect()
 }
 
 /// Lists the settings that have the shape `wanted`.
@@ -95,8 +96,8 @@ fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
     let mut sections = BTreeMap::<_, Vec<_>>::new();
     for (names, found) in descriptions().into_iter().into_group_map_by(|it| it.names) {
         let names = names.split('|').collect_vec();
-        // A `lan|wan` setting is described once per pool, and each gets its own row. Other settings
-        // list all their names in one row.
+        // A setting with one name per gossip pool (`lan|wan`) has one description per pool, and
+        // each description gets its own row. For any other setting, all names share one row.
         for (names, key) in names.chunks(names.len() / found.len()).zip(&found) {
             let section = names[0].split_once('.').map(|(section, _)| section);
             let rows = sections.entry(section).or_default();
@@ -108,14 +109,16 @@ fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
         let heads = ["key", "meaning", "value", "default", "change requires"];
         let rows = rows
             .into_iter()
-            // Ignore the backticks, so that a name sorts before the longer names that it is a
-            // prefix of.
+            // Ignore the backticks when sorting, so that `check` comes before
+            // `check_update_interval`.
             .sorted_by_key(|row| row[0].replace('`', " "));
         format!("### {title}\n\n{}", table(heads, rows))
     });
     tables.join("\n")
 }
 
+/// Builds the table row of the setting with these `names`: its spellings, meaning, accepted values
+/// and default, and whether a change requires a reload or a restart.
 fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [String; 5] {
     let name = names[0];
     assert!(!key.doc.is_empty(), "{name} has no doc comment");
@@ -127,7 +130,8 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
     let flag = flags.get(name).map(|flag| format!("flag `-{flag}`"));
     let mut all = spellings.map(|name| format!("`{name}`")).chain(flag);
     let values = values(&keys[name]);
-    // A default stated in the doc comment replaces the field's value, which may depend on the host.
+    // If the doc comment states a default, show that instead of the field's actual value, which may
+    // depend on the host.
     let (meaning, default) = match key.doc.split_once(" Default: ") {
         Some((meaning, default)) => (meaning, default.trim_end_matches('.').to_owned()),
         None => (&*key.doc, default(&key.value, &values)),
@@ -150,13 +154,15 @@ fn values(shape: &Shape) -> String {
             .replace(&format!(" from {} to {}", i64::MIN, i64::MAX), "")
             .replace(&format!(" to {}", i64::MAX), " up"),
         Shape::List(item) => format!("a list, each {}", values(item)),
-        Shape::Map(value) => format!("a map, each value {}", values(value)),
+        Shape::Map(value) => format!("a map, each value {}", values(value))
+            .replace(", each value a list, each a string", " of lists of strings"),
         Shape::Object(_) => "an object".to_owned(),
         Shape::Any | Shape::Unsupported => "any".to_owned(),
     }
 }
 
-/// Converts a field's `Debug` output into the value an operator would write.
+/// Converts a field's `Debug` output into the value that an operator would write. `values` is the
+/// description of the values that the setting accepts.
 fn default(debug: &str, values: &str) -> String {
     // `Some(8500)` is 8500, and `Datacenter("dc1")` is dc1.
     let inner = debug.rsplit('(').next().unwrap_or(debug);

@@ -4,6 +4,7 @@
 
 use std::cmp::Ordering;
 
+use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
 
 use herald_types::Pattern;
@@ -74,19 +75,11 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
 }
 
 /// A token of a template.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 enum Word {
     Name(String),
+    #[display("{_0:?}")]
     Text(String),
-}
-
-impl std::fmt::Display for Word {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Name(name) => formatter.write_str(name),
-            Self::Text(text) => write!(formatter, "{text:?}"),
-        }
-    }
 }
 
 /// Tokenizes a template and splits it into pipeline stages at `|`.
@@ -94,27 +87,17 @@ fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
     let mut stages = vec![Vec::new()];
     // Drop Go's whitespace trim markers, as in `{{- … -}}`.
     let mut chars = template.trim_matches('-').chars().peekable();
-    while let Some(&ch) = chars.peek() {
+    while let Some(ch) = chars.next() {
         let word = match ch {
-            blank if blank.is_whitespace() => {
-                chars.next();
-                continue;
-            }
+            blank if blank.is_whitespace() => continue,
             '|' => {
-                chars.next();
                 stages.push(Vec::new());
                 continue;
             }
-            '"' | '`' => {
-                chars.next();
-                Word::Text(quoted(&mut chars, ch)?)
-            }
-            other if other.is_alphanumeric() => {
-                let mut name = String::new();
-                while let Some(part) = chars.next_if(|ch| ch.is_alphanumeric()) {
-                    name.push(part);
-                }
-                Word::Name(name)
+            '"' | '`' => Word::Text(quoted(&mut chars, ch)?),
+            first if first.is_alphanumeric() => {
+                let rest = chars.peeking_take_while(|ch| ch.is_alphanumeric());
+                Word::Name(std::iter::once(first).chain(rest).collect())
             }
             other => return Err(format!("{other:?} is not supported")),
         };
@@ -134,10 +117,8 @@ fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String,
             '\\' if quote == '"' => match chars.next() {
                 Some(escaped @ ('\\' | '"')) => text.push(escaped),
                 other => {
-                    return Err(format!(
-                        "\\{} is not a valid escape",
-                        String::from_iter(other)
-                    ));
+                    let escaped = String::from_iter(other);
+                    return Err(format!("\\{escaped} is not a valid escape"));
                 }
             },
             ch => text.push(ch),
@@ -151,12 +132,10 @@ fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<
     let interfaces = |selection| Ok(PipeValue::Interfaces(selection));
     match (name, arguments) {
         ("GetAllInterfaces", []) => interfaces(all.to_vec()),
-        ("GetDefaultInterfaces", []) => interfaces(
-            all.iter()
-                .filter(|iface| iface.has_default_route)
-                .cloned()
-                .collect(),
-        ),
+        ("GetDefaultInterfaces", []) => {
+            let default = all.iter().filter(|iface| iface.has_default_route);
+            interfaces(default.cloned().collect())
+        }
         ("GetPrivateInterfaces", []) => interfaces(usable(all, true)),
         ("GetPublicInterfaces", []) => interfaces(usable(all, false)),
         ("GetPrivateIP", []) => Ok(first_address(&usable(all, true))),
@@ -183,13 +162,9 @@ fn evaluate_stage(
     mut selection: Vec<Interface>,
 ) -> Result<PipeValue, String> {
     match (name, arguments) {
-        ("include", [Word::Text(by), Word::Text(value)]) => {
-            let matches = filter(by, value)?;
-            selection.retain(matches);
-        }
-        ("exclude", [Word::Text(by), Word::Text(value)]) => {
-            let matches = filter(by, value)?;
-            selection.retain(|iface| !matches(iface));
+        ("include" | "exclude", [Word::Text(by), Word::Text(value)]) => {
+            let (matches, include) = (filter(by, value)?, name == "include");
+            selection.retain(|iface| matches(iface) == include);
         }
         ("sort", [Word::Text(keys)]) => sort(&mut selection, keys)?,
         ("limit", [Word::Name(count)]) => selection.truncate(number(count)?),
@@ -199,11 +174,8 @@ fn evaluate_stage(
         ("attr", [Word::Text(name)]) => {
             // An empty selection yields an empty string. The caller decides whether that is an
             // error.
-            let value = selection
-                .first()
-                .map(|iface| attribute(iface, name))
-                .transpose()?;
-            return Ok(PipeValue::Text(value.unwrap_or_default()));
+            let value = selection.first().map(|iface| attribute(iface, name));
+            return Ok(PipeValue::Text(value.transpose()?.unwrap_or_default()));
         }
         ("join", [Word::Text(name), Word::Text(separator)]) => {
             return join(&selection, name, separator);
@@ -214,8 +186,7 @@ fn evaluate_stage(
 }
 
 fn unsupported(name: &str, arguments: &[Word]) -> String {
-    let arguments: Vec<String> = arguments.iter().map(Word::to_string).collect();
-    let call = format!("{name} {}", arguments.join(" "));
+    let call = format!("{name} {}", arguments.iter().join(" "));
     format!("{} is not supported here", call.trim_end())
 }
 
@@ -296,8 +267,7 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
             Box::new(move |iface| networks.iter().any(|it| it.contains(&iface.address)))
         }
         "flag" | "flags" => {
-            let flags: Vec<fn(&Interface) -> bool> =
-                value.split('|').map(flag).collect::<Result<_, _>>()?;
+            let flags: Vec<_> = value.split('|').map(flag).collect::<Result<_, _>>()?;
             // Flags must all match, whereas networks and RFCs are alternatives.
             Box::new(move |iface| flags.iter().all(|flag| flag(iface)))
         }

@@ -2,6 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Builds an interface that is up and has the flags typical of its name. `prefix` is the length of
+/// the network prefix.
 fn interface(name: &str, address: &str, prefix: u8) -> Interface {
     let mut flags = InterfaceFlags::IFF_UP;
     match name {
@@ -46,7 +48,8 @@ fn common_templates_select_an_address() {
         ("{{ GetInterfaceIP \"eth1\" }}", "10.1.2.3"),
         ("{{GetInterfaceIP `eth0`}}", "8.8.4.4"),
         ("{{ GetPublicIP }}", "8.8.4.4"),
-        // The default route has no private address, so the largest network wins.
+        // The interface with the default route has no private address, so the address in the
+        // largest private network is chosen.
         ("{{ GetPrivateIP }}", "10.1.2.3"),
         (
             "{{ GetPrivateInterfaces | include \"network\" \"10.0.0.0/8\" | attr \"address\" }}",

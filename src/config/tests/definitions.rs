@@ -116,7 +116,7 @@ fn every_key_of_a_service_reaches_its_definition() {
     assert_eq!((service.weights.passing, service.weights.warning), (5, 2));
     assert!(service.enable_tag_override);
     assert_eq!(service.tagged_addresses.as_ref().unwrap()["wan"].port, 8080);
-    // `checks` is numbered before `check`, as over HTTP.
+    // The entries of `checks` come before `check`, as in a registration over HTTP.
     let checks = &definitions.services[0].definition.checks;
     assert!(matches!(checks[0].kind, CheckKind::Tcp { .. }));
     assert!(matches!(checks[1].kind, CheckKind::Ttl(_)));
@@ -254,7 +254,7 @@ fn services_accumulate_across_files() {
 }
 
 #[test]
-fn check_name_defaults_to_id_and_one_is_required() {
+fn check_name_defaults_to_id_and_name_or_id_is_required() {
     let definitions = load_definitions(r#"{"check": {"id": "c", "ttl": "1s"}}"#);
     assert_eq!(&*definitions.checks[0].definition.name, "c");
     assert!(load_error(r#"{"check": {"ttl": "1s"}}"#).contains("check: Missing check name"));

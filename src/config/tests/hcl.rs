@@ -316,7 +316,7 @@ fn config_format_applies_to_all_files() {
 }
 
 #[test]
-fn fragments_win_over_files_and_flags() {
+fn hcl_flag_overrides_files_and_other_flags() {
     let directory = TempDirectory::new();
     let file = directory.write(
         "a.json",
@@ -351,7 +351,8 @@ mod arbitrary {
 
     use super::*;
 
-    /// Writes JSON as HCL.
+    /// Appends a JSON value to `text` in HCL syntax. With `compact`, the members of an object are
+    /// separated by commas instead of newlines.
     fn write_hcl(value: &serde_json::Value, text: &mut String, compact: bool) {
         let separator = if compact { ", " } else { "\n" };
         match value {
@@ -378,7 +379,8 @@ mod arbitrary {
         }
     }
 
-    /// Unwraps lists of one object, as the parser does for the value of a key.
+    /// Replaces a list that holds a single object by that object, as the parser does for the value
+    /// of a key.
     fn unwrapped(value: serde_json::Value) -> serde_json::Value {
         match value {
             serde_json::Value::Array(mut items) if items.len() == 1 && items[0].is_object() => {
@@ -389,7 +391,8 @@ mod arbitrary {
         }
     }
 
-    /// Inside a list, only the values of keys are unwrapped.
+    /// Normalizes a list item. The item itself is never unwrapped, but the values of any keys
+    /// inside it are.
     fn within_list(value: serde_json::Value) -> serde_json::Value {
         match value {
             serde_json::Value::Array(items) => items.into_iter().map(within_list).collect(),
@@ -405,7 +408,8 @@ mod arbitrary {
         let leaf = prop_oneof![
             any::<bool>().prop_map(serde_json::Value::from),
             any::<i64>().prop_map(serde_json::Value::from),
-            // Excludes characters that JSON escapes differently, and "${".
+            // The alphabet excludes characters that JSON and HCL escape differently, and cannot
+            // form `${`.
             "[a-zA-Z0-9 #/*=<>\\[\\]~é😀-]{0,20}".prop_map(serde_json::Value::from),
         ];
         leaf.prop_recursive(4, 32, 6, |inner| {

@@ -116,7 +116,8 @@ fn gossip_timing_defaults_match_consul() {
     );
 }
 
-/// Asserts that each invalid setting in a file produces its error message.
+/// Takes pairs of an invalid setting and its error message, and asserts that a file with that
+/// setting fails with that message.
 #[track_caller]
 fn assert_errors(cases: &[(&str, &str)]) {
     for (keys, expected) in cases {
@@ -135,7 +136,7 @@ fn invalid_keys_and_join_addresses_are_rejected_with_location() {
         (r#""encrypt": "x y""#, "encrypt: key is not base64 text"),
         (
             r#""encrypt": 7"#,
-            "encrypt: expected a key as a string of base64, found 7",
+            "encrypt: expected a base64-encoded key as a string, found 7",
         ),
         (
             r#""retry_join": ["a", "provider=aws tag_key=x"]"#,
@@ -229,14 +230,14 @@ fn node_id_is_loaded_from_data_dir() {
     let directory = TempDirectory::new();
     let text = format!(r#"{{"data_dir": "{}"}}"#, directory.0.display());
     let id = |text: &str| read(text).map(|config| config.identity.node_id.to_string());
-    // Nothing is written before an agent starts.
+    // Loading does not save the generated ID, so each load generates a different one.
     assert_ne!(id(&text), id(&text));
     let saved = "11111111-2222-3333-4444-555555555555";
     let file = directory.write("node-id", &format!("{saved}\n"));
     assert_eq!(id(&text), Ok(saved.to_owned()));
     let explicit = "99999999-2222-3333-4444-555555555555";
-    let both = text.replace('{', &format!("{{\"node_id\": \"{explicit}\", "));
-    assert_eq!(id(&both), Ok(explicit.to_owned()));
+    let with_explicit_id = text.replace('{', &format!("{{\"node_id\": \"{explicit}\", "));
+    assert_eq!(id(&with_explicit_id), Ok(explicit.to_owned()));
     directory.write("node-id", "x");
     let error = id(&text).unwrap_err();
     let start = format!("{}: node id \"x\" is not a UUID", file.display());

@@ -1,6 +1,6 @@
 //! Tests of whole configurations: files, flags and their errors.
 //!
-//! Long, since each error message is listed next to the input that causes it.
+//! Long, because each expected error message is listed next to the input that causes it.
 
 use std::fs;
 use std::net::IpAddr;
@@ -38,6 +38,7 @@ impl Drop for TempDirectory {
     }
 }
 
+/// Loads `files` in development mode. `settings` stand for command-line flags.
 fn load(files: &[&Path], settings: Vec<Setting>) -> Result<Config, ConfigError> {
     Config::load(&Flags {
         development: true,
@@ -47,12 +48,13 @@ fn load(files: &[&Path], settings: Vec<Setting>) -> Result<Config, ConfigError> 
     })
 }
 
-/// Loads one file in development mode.
+/// Loads `text` as the file `c.json` in development mode.
 fn read(text: &str) -> Result<Config, String> {
     let directory = TempDirectory::new();
     let file = directory.write("c.json", text);
     load(&[&file], Vec::new()).map_err(|error| {
-        // The directory's name differs from run to run.
+        // Remove the temporary directory from the message, because its name differs from run to
+        // run.
         error
             .to_string()
             .replace(&format!("{}/", directory.0.display()), "")
@@ -63,6 +65,7 @@ fn load_error(text: &str) -> String {
     read(text).unwrap_err()
 }
 
+/// Builds the setting that results when the command-line flag `flag` sets `key` to `value`.
 fn flag(flag: &'static str, key: &'static str, value: SettingValue) -> Setting {
     Setting { flag, key, value }
 }
@@ -202,30 +205,30 @@ fn dns_config_reaches_dns_options() {
 
 #[test]
 fn domains_that_shadow_arpa_or_each_other_are_rejected() {
-    let below = |key: &str, domain: &str| {
+    let arpa_error = |key: &str, domain: &str| {
         format!(
             "{key}: domain {domain:?} is in the arpa zone, which is reserved for reverse lookups"
         )
     };
-    let same =
+    let duplicate_error =
         |domain: &str| format!("alt_domain: domain {domain:?} is the same as the domain setting");
     for (keys, expected) in [
-        (r#"{"domain": "arpa"}"#, below("domain", "arpa")),
+        (r#"{"domain": "arpa"}"#, arpa_error("domain", "arpa")),
         (
             r#"{"alt_domain": "10.In-Addr.ARPA."}"#,
-            below("alt_domain", "10.in-addr.arpa"),
+            arpa_error("alt_domain", "10.in-addr.arpa"),
         ),
-        (r#"{"alt_domain": "Consul."}"#, same("consul")),
+        (r#"{"alt_domain": "Consul."}"#, duplicate_error("consul")),
         (
             r#"{"domain": "a.example", "alt_domain": "A.Example."}"#,
-            same("a.example"),
+            duplicate_error("a.example"),
         ),
         (
             r#"{"domain": "x.arpa", "alt_domain": "x.arpa"}"#,
             [
-                below("domain", "x.arpa"),
-                below("alt_domain", "x.arpa"),
-                same("x.arpa"),
+                arpa_error("domain", "x.arpa"),
+                arpa_error("alt_domain", "x.arpa"),
+                duplicate_error("x.arpa"),
             ]
             .join("\n"),
         ),
@@ -358,8 +361,8 @@ fn range_error_names_the_limit() {
         ),
     ] {
         let error = load_error(text);
-        let all = parts.iter().all(|part| error.contains(part));
-        assert!(all && error.starts_with("c.json:1: "), "{error}");
+        let has_all_parts = parts.iter().all(|part| error.contains(part));
+        assert!(has_all_parts && error.starts_with("c.json:1: "), "{error}");
     }
 }
 
@@ -373,18 +376,18 @@ fn duplicate_key_uses_last_value_and_warns() {
     assert!(!config.http.ui);
     assert_eq!(config.identity.meta.get("a"), Some("2"));
     let warnings = config.warnings.iter();
-    let ends: Vec<_> = warnings
+    let without_directory: Vec<_> = warnings
         .map(|warning| warning.rsplit('/').next().unwrap())
         .collect();
     assert_eq!(
-        ends,
+        without_directory,
         [
             "c.json:3: node_meta.a: is given twice, first in line 2: the last value is used",
             "c.json:4: ui: is given twice, first in line 1: the last value is used",
             "c.json:5: services.item 1.name: is given twice, first in line 5: the last value is used",
         ]
     );
-    // Consul also rejects two spellings of a key in the same object.
+    // Two different spellings of one key in the same object are an error, as they are in Consul.
     assert_eq!(
         load_error("{\"ui\": true,\n \"UI\": false}"),
         "c.json:2: UI: is given twice, first as \"ui\""
@@ -408,7 +411,7 @@ fn single_element_list_is_unwrapped() {
     let service = &config.definitions.services[0].definition;
     assert_eq!(service.service.weights.passing, 3);
     assert_eq!(service.checks.len(), 1);
-    // This also holds when another file is merged in.
+    // Single-element lists are also unwrapped when several files are merged.
     let directory = TempDirectory::new();
     directory.write("a.json", r#"{"ports": [{"dns": 1}]}"#);
     directory.write("b.json", r#"{"ports": [{"http": 2}]}"#);
@@ -448,10 +451,10 @@ fn unsupported_settings_are_rejected_unless_off() {
     assert!(load_error(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
     assert!(load_error(r#"{"disable_update_check": false}"#).contains("not supported yet"));
     assert!(load_error(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
-    let quiet = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
+    let all_disabled = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
         "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
         "ui_content_path": "/ui/", "discovery_max_stale": "0s", "ports": {"https": -1}, "encrypt_verify_incoming": null}"#;
-    assert!(read(quiet).is_ok());
+    assert!(read(all_disabled).is_ok());
 }
 
 #[test]
@@ -536,18 +539,24 @@ fn invalid_console_path_or_link_is_rejected() {
 fn log_file_settings_are_applied() {
     let file = |keys: &str| read(&format!("{{{keys}}}")).unwrap().log.file;
     assert_eq!(file(r#""log_file": "", "log_rotate_bytes": 9"#), None);
-    let all = file(r#""log_file": "/l/a.log""#).unwrap();
-    assert_eq!((all.max_bytes, all.max_rotated_files), (None, None));
-    assert_eq!(all.max_age, Duration::from_secs(86_400));
-    let some = file(
+    let defaults = file(r#""log_file": "/l/a.log""#).unwrap();
+    assert_eq!(
+        (defaults.max_bytes, defaults.max_rotated_files),
+        (None, None)
+    );
+    assert_eq!(defaults.max_age, Duration::from_secs(86_400));
+    let limited = file(
         r#""log_file": "/l/", "log_rotate_bytes": 9, "log_rotate_duration": "1h",
             "log_rotate_max_files": 2"#,
     );
-    let some = some.unwrap();
-    assert_eq!((some.max_bytes, some.max_rotated_files), (Some(9), Some(2)));
-    assert_eq!(some.max_age, Duration::from_secs(3_600));
-    let none = file(r#""log_file": "/l/", "log_rotate_max_files": -1"#);
-    assert_eq!(none.unwrap().max_rotated_files, Some(0));
+    let limited = limited.unwrap();
+    assert_eq!(
+        (limited.max_bytes, limited.max_rotated_files),
+        (Some(9), Some(2))
+    );
+    assert_eq!(limited.max_age, Duration::from_secs(3_600));
+    let no_rotated_files = file(r#""log_file": "/l/", "log_rotate_max_files": -1"#);
+    assert_eq!(no_rotated_files.unwrap().max_rotated_files, Some(0));
 }
 
 #[test]
@@ -577,14 +586,14 @@ fn only_dangerous_configurations_get_warnings() {
     set_mode(&directory.0, 0o755);
     let key = directory.write("gossip.key", "cg8StVXbQJ0gPvMd9o7yrg==");
     let file = directory.0.join("c.json");
-    let warnings = |text: &str, mode: u32| {
+    let warnings = |text: &str, key_file_mode: u32| {
         let text = text.replace("KEY", &format!("@{}", key.display()));
         fs::write(&file, text).unwrap();
         set_mode(&file, 0o644);
-        set_mode(&key, mode);
+        set_mode(&key, key_file_mode);
         load(&[&file], Vec::new()).unwrap().warnings
     };
-    let open = r#""bind_addr": "0.0.0.0", "advertise_addr": "10.0.0.1""#;
+    let exposed = r#""bind_addr": "0.0.0.0", "advertise_addr": "10.0.0.1""#;
     for (text, mode, part) in [
         (
             r#"{"enable_script_checks": true, "client_addr": "10.0.0.1"}"#.to_owned(),
@@ -592,7 +601,7 @@ fn only_dangerous_configurations_get_warnings() {
             "HTTP listens on 10.0.0.1:8500: any machine that can reach it can run programs",
         ),
         (
-            format!("{{{open}}}"),
+            format!("{{{exposed}}}"),
             0o600,
             "any machine that can reach 10.0.0.1 can join the cluster",
         ),
@@ -617,15 +626,15 @@ fn only_dangerous_configurations_get_warnings() {
         "{}".to_owned(),
         r#"{"enable_script_checks": true}"#.to_owned(),
         r#"{"enable_local_script_checks": true, "client_addr": "10.0.0.1"}"#.to_owned(),
-        format!(r#"{{{open}, "encrypt": "KEY"}}"#),
-        format!(r#"{{{open}, "server": false}}"#),
+        format!(r#"{{{exposed}, "encrypt": "KEY"}}"#),
+        format!(r#"{{{exposed}, "server": false}}"#),
     ] {
         assert_eq!(warnings(&text, 0o640), [""; 0], "{text}");
     }
     // A file in a private directory is not exposed, whatever its own mode.
     set_mode(&directory.0, 0o700);
     assert_eq!(warnings(r#"{"encrypt": "KEY"}"#, 0o644), [""; 0]);
-    // Every user can see a key on the command line.
+    // A key on the command line causes a warning, because every local user can see it.
     let text = SettingValue::Text("cg8StVXbQJ0gPvMd9o7yrg==".to_owned());
     let config = load(&[], vec![flag("encrypt", "encrypt", text)]).unwrap();
     assert!(config.warnings[0].contains("is on the command line"));
@@ -753,8 +762,8 @@ fn flags_override_files_and_are_named_in_errors() {
             SettingValue::Pair("b.c".into(), "2".into()),
         ),
     ];
-    // `b.c` is rejected as a metadata key, which shows that the dot is not treated as a path
-    // separator.
+    // The error names `b.c` as an invalid metadata key. This shows that the key was not split at
+    // the dot like a setting path.
     let error = load(&[&file], settings).unwrap_err().to_string();
     assert!(error.contains("b.c"), "{error}");
     let port = flag("dns-port", "ports.dns", SettingValue::Number(70_000));
@@ -870,7 +879,7 @@ mod arbitrary {
         }
 
         #[test]
-        fn merging_a_tree_with_itself_changes_no_setting(value in json()) {
+        fn merging_a_document_with_itself_does_not_change_its_validity(value in json()) {
             let text = value.to_string();
             if let Ok(node) = Node::parse("x", &text) {
                 let once = assemble::read(&node).is_ok();

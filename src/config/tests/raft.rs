@@ -5,7 +5,7 @@ use herald_raft::CompactionConfig;
 
 use super::*;
 
-/// Loads one server configuration file outside development mode.
+/// Loads `text` as the file `c.json`, outside development mode.
 fn server(text: &str) -> Result<Config, String> {
     let directory = TempDirectory::new();
     let file = directory.write("c.json", text);

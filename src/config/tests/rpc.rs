@@ -15,7 +15,7 @@ fn certificates() -> TempDirectory {
     directory
 }
 
-/// Loads JSON in which `D/` stands for `directory`.
+/// Loads JSON configuration, after replacing each `D/` in it with the path of `directory`.
 fn read_in(directory: &TempDirectory, text: &str) -> Result<Config, String> {
     read(&text.replace("D/", &format!("{}/", directory.0.display())))
 }
@@ -120,8 +120,8 @@ fn tls_settings_accept_legacy_and_new_names() {
         let rpc = config.rpc.unwrap();
         assert!(rpc.tls.is_some() && rpc.tls_only);
     }
-    let open = r#"{"cert_file": "D/c.pem", "key_file": "D/k.pem"}"#;
-    let rpc = read_in(&directory, open).unwrap().rpc.unwrap();
+    let unverified = r#"{"cert_file": "D/c.pem", "key_file": "D/k.pem"}"#;
+    let rpc = read_in(&directory, unverified).unwrap().rpc.unwrap();
     assert!(rpc.tls.is_some() && !rpc.tls_only);
     let authorities_only = r#"{"ca_path": "D/", "verify_outgoing": true}"#;
     let directory = TempDirectory::new();

@@ -27,16 +27,21 @@ const FILES: [&str; 7] = [
     "wan",
 ];
 
-/// Vectors that have a decoded tree but no effect: a checksum is only valid around a whole packet.
-const WITHOUT_EFFECT: [&str; 1] = ["constructed/crc-inside-compound"];
+/// IDs of vectors that are marked as decodable but that herald rejects: herald accepts a checksum
+/// only around a whole packet, not inside a compound message.
+const REJECTED_BY_HERALD: [&str; 1] = ["constructed/crc-inside-compound"];
 
+/// A packet or stream from `tests/vectors/gossip`, with the expected result of decoding it.
 struct Vector {
     id: String,
     bytes: Vec<u8>,
     is_stream: bool,
     keyring: Option<Arc<Keyring>>,
     label: Arc<[u8]>,
+    /// Whether the vector is expected to decode successfully.
     accepted: bool,
+    /// The expected content, as a JSON tree of layers (such as checksum and compression) and
+    /// messages.
     decoded: Value,
 }
 
@@ -114,6 +119,8 @@ fn vectors() -> Vec<Vector> {
     vectors
 }
 
+/// Returns the vectors that are expected to decode: the streams if `is_stream`, and otherwise the
+/// packets.
 fn accepted(is_stream: bool) -> impl Iterator<Item = Vector> {
     let matches = move |vector: &Vector| vector.accepted && vector.is_stream == is_stream;
     vectors().into_iter().filter(matches)
@@ -130,6 +137,7 @@ fn flatten(tree: &Value) -> Vec<Value> {
     vec![normalise(tree)]
 }
 
+/// Removes the parts of an expected tree that herald's decoder does not preserve.
 fn normalise(tree: &Value) -> Value {
     let mut tree = tree.clone();
     let object = tree.as_object_mut().unwrap();
@@ -183,7 +191,7 @@ fn every_packet_decodes_to_its_tree() {
     for vector in accepted(false) {
         let (outcome, trees, _) = vector.open(&vector.bytes);
         let message = &vector.decoded["message"];
-        if WITHOUT_EFFECT.contains(&vector.id.as_str()) {
+        if REJECTED_BY_HERALD.contains(&vector.id.as_str()) {
             assert!(outcome.is_err() && trees.is_empty(), "{}", vector.id);
             continue;
         }
@@ -245,7 +253,7 @@ fn packets_with_sorted_keys_reencode_identically() {
         let message = &vector.decoded["message"];
         let compressed = contains_message(message, "compress");
         let skip = compressed || !is_sorted(message) || !message["truncated"].is_null();
-        if skip || WITHOUT_EFFECT.contains(&vector.id.as_str()) {
+        if skip || REJECTED_BY_HERALD.contains(&vector.id.as_str()) {
             continue;
         }
         let (_, _, encoded) = vector.open(&vector.bytes);
@@ -376,7 +384,8 @@ proptest! {
 }
 
 thread_local! {
-    /// Vectors with their plaintext, for mutation: mutated ciphertext would only fail to decrypt.
+    /// The vectors shorter than 3,000 bytes, each with its plaintext. The plaintext is what gets
+    /// mutated, since mutated ciphertext would merely fail to decrypt.
     static SHORT: Vec<(Arc<Vector>, Vec<u8>)> = vectors()
         .into_iter()
         .filter(|vector| (1..3_000).contains(&vector.bytes.len()))

@@ -41,6 +41,8 @@ pub(crate) fn stream(message: &StreamMessage<'_>) -> Value {
     }
 }
 
+/// Builds the tree of a message with the type `number` and `name`, and with `value` under the key
+/// `field`.
 fn named(number: u8, name: &str, field: &str, value: Value) -> Value {
     let mut object = Map::new();
     object.insert("type".into(), number.into());
@@ -198,6 +200,7 @@ fn payload_of(body: &[u8]) -> Option<&[u8]> {
     None
 }
 
+/// Decodes one msgpack value, which must fill all of `input`.
 fn decode_exact(input: &[u8]) -> Value {
     let mut reader = Reader::new(input);
     let value = value(&mut reader).unwrap();
@@ -251,8 +254,8 @@ fn filters(reader: &mut Reader<'_>) -> Option<Value> {
     Some(filters.into())
 }
 
-/// Converts a float through its text form, as the vectors were read: the JSON parser may be off in
-/// the last bit.
+/// Converts a float by printing it and parsing the text as JSON. The JSON parser may be off in the
+/// last bit, so both sides of a comparison must go through it.
 fn float(number: f64) -> Value {
     serde_json::from_str(&format!("{number:?}")).unwrap()
 }

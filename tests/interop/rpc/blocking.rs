@@ -1,4 +1,4 @@
-//! Blocking queries through the agent.
+//! Blocking queries that a Consul client agent forwards to a herald server.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn blocking_query_wakes_only_for_its_own_service() {
     assert_eq!(reply.index(), index);
     assert!(started.elapsed() >= Duration::from_secs(2));
     assert!(started.elapsed() < Duration::from_secs(10));
-    // A change to its own service does.
+    // A change to the watched service wakes the query.
     let blocking = format!("{path}?index={index}&wait=15s");
     let started = monotonic();
     let (reply, ()) = tokio::join!(pair.agent.get(&blocking), register(&pair, "web", "web-2"));
@@ -95,7 +95,7 @@ async fn list_endpoints_support_blocking_queries() {
         assert!(reply.index() > index, "{path}");
         assert!(reply.text().contains(&id), "{path}: {}", reply.text());
     }
-    // Nodes change when one is registered.
+    // The node list changes only when a node is registered, so it needs a different write.
     let path = "/v1/catalog/nodes";
     let index = pair.agent.get(path).await.index();
     let blocking = format!("{path}?index={index}&wait=15s");

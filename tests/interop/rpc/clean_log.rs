@@ -4,9 +4,9 @@ use serde_json::json;
 
 use super::{is_control, pair, wait_within};
 
-/// Warnings that are expected whichever kind the peer is.
+/// Warnings that are expected with a herald server and with a Consul server alike.
 const EXPECTED_WARNINGS: &[&str] = &[
-    // The states of the service's check.
+    // The test itself puts the service's check into these states.
     "Check is now critical",
     "Check is now warning",
 ];
@@ -71,7 +71,7 @@ async fn agent_logs_no_warnings_during_a_normal_run() {
     let log = pair.agent.process.log();
     assert!(
         log.contains("Synced service"),
-        "the agent's log was captured"
+        "the agent's log was not captured"
     );
     // The agent starts without a server, and logs sync failures until it finds one.
     let (_, log) = log.split_once("adding server").unwrap();

@@ -1,5 +1,5 @@
-//! An unsupported method is an error that the agent returns immediately, without affecting other
-//! calls.
+//! When a Consul client agent calls an RPC method that herald does not support, it gets an error
+//! immediately, and its other calls are unaffected.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::{Pair, pair};
 use crate::support::http::{self, Reply};
 
-/// Maximum time until an error: far less than the agent spends on retrying a call.
+/// How soon an error must arrive. This is far less than the time for which the agent would retry a
+/// call.
 const ERROR_DEADLINE: Duration = Duration::from_secs(3);
 
 async fn request_with_deadline(pair: &Pair, method: &str, path: &str, body: &Value) -> Reply {

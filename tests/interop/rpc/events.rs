@@ -1,4 +1,4 @@
-//! User events and member lists, in both directions.
+//! User events and member lists, between a Consul client agent and a herald server.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Keys, sessions and transactions through the agent.
+//! KV, session and transaction requests that a Consul client agent forwards to a herald server.
 
 use serde_json::json;
 
@@ -10,9 +10,11 @@ use crate::kv::{create_session, kv_op, send, status_and_text, transact, try_acqu
 async fn agent_forwards_keys_sessions_and_transactions() {
     let pair = pair().await;
     let address = pair.agent.http();
-    super::wait_within(30, "the agent has its check", async || {
-        send(address, "GET health/node/c", "").await.json()[0].is_object()
-    })
+    super::wait_within(
+        30,
+        "the agent's node has its serfHealth check",
+        async || send(address, "GET health/node/c", "").await.json()[0].is_object(),
+    )
     .await;
     let id = create_session(address, json!({"TTL": "1h", "Behavior": "delete"})).await;
     assert!(try_acquire(address, "a/lock", &id).await);

@@ -1,4 +1,5 @@
-//! Maintenance, deregistration, leave, failure and restart of the agent and of its server.
+//! Maintenance, deregistration, leave, failure and restart, with a Consul client agent and a herald
+//! server.
 
 use serde_json::{Value, json};
 
@@ -13,7 +14,8 @@ async fn register(pair: &Pair, number: u8) {
         "Port": 8080, "Check": {"TTL": "1h"}
     }))
     .await;
-    // A reported check status survives a restart of the agent; an initial status does not.
+    // Report the status with a TTL update rather than in the registration: only a reported status
+    // survives a restart of the agent.
     pair.put_ok(&format!("/v1/agent/check/pass/service:web-{number}"))
         .await;
 }
@@ -92,9 +94,9 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     pair.put_ok("/v1/agent/service/deregister/web-1").await;
     pair.wait_for_records(question, &["10.1.0.2"]).await;
     wait_within(10, "the deregistered checks are gone", async || {
-        let mut left = checks(&pair).await;
-        left.sort();
-        left == ["extra", "serfHealth", "service:web-2"]
+        let mut remaining = checks(&pair).await;
+        remaining.sort();
+        remaining == ["extra", "serfHealth", "service:web-2"]
     })
     .await;
     let left = pair.agent.run(&["leave"]).await;
@@ -123,7 +125,7 @@ async fn deregistration_and_leave_remove_catalog_entries() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn killed_agent_leaves_dns_and_restores_everything_on_restart() {
+async fn killed_agent_is_omitted_from_dns_and_restores_its_services_on_restart() {
     let mut pair = pair().await;
     register(&pair, 1).await;
     register(&pair, 2).await;
@@ -135,7 +137,8 @@ async fn killed_agent_leaves_dns_and_restores_everything_on_restart() {
     wait_for_status(&pair.server, "c", "failed").await;
     pair.wait_for_no_eligible_instances(question).await;
     assert_eq!(serf_health(&pair).await, "critical");
-    // Its services stay in the catalog, except what is deregistered meanwhile.
+    // The failed agent's services stay in the catalog. Deregister one there, to check that the
+    // agent restores it.
     pair.wait_for_count("web", "", 2).await;
     let body = json!({"Node": "c", "ServiceID": "web-2"});
     let deregistered = pair.server.put("/v1/catalog/deregister", &body).await;
@@ -164,7 +167,7 @@ async fn agent_resyncs_everything_to_a_server_that_lost_its_catalog() {
     let failed = pair.agent.get("/v1/health/service/web").await;
     let expected = (500, "No known Consul servers");
     assert_eq!((failed.status, failed.text().as_str()), expected);
-    // Both kinds of server persist the catalog, so delete it.
+    // Delete the Raft data, or the server (herald or Consul) would restore its catalog on restart.
     let raft = pair.server.directory.0.join("data/raft");
     std::fs::remove_dir_all(&raft).unwrap();
     pair.server.restart().await;

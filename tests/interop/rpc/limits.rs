@@ -1,5 +1,6 @@
-//! Edge cases: responses larger than a yamux window, connections that outlive a keepalive ping,
-//! several agents, and registrations that use unsupported features.
+//! RPC edge cases with a Consul client agent: responses larger than a yamux flow-control window,
+//! connections that outlive a keepalive ping, several agents, and registrations that use
+//! unsupported features.
 
 use std::time::Duration;
 
@@ -14,9 +15,9 @@ use crate::support::loopback;
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn responses_larger_than_a_window_arrive_intact() {
+async fn responses_larger_than_the_yamux_window_arrive_intact() {
     let pair = pair().await;
-    // About 900 kB in total, where a window is 256 KiB.
+    // The response has about 900 kB; the yamux window is 256 KiB.
     let mut registering = tokio::task::JoinSet::new();
     for number in 0..1_000 {
         let address = pair.server.http();
@@ -63,7 +64,8 @@ async fn connection_survives_keepalive_pings() {
     let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80})).await;
     pair.wait_for_count("web", "", 1).await;
-    // An agent pings every 30 s, and gives up 10 s later.
+    // The agent sends a keepalive ping every 30 s and closes the connection if it is not answered
+    // within 10 s, so a 42 s query spans both.
     let path = "/v1/health/service/web";
     let index = pair.agent.get(path).await.index();
     let blocking_path = format!("{path}?index={index}&wait=42s");
@@ -116,8 +118,8 @@ async fn agents_see_each_other_through_the_server() {
     .await;
 }
 
-/// Returns a single-row response without `ServiceProxy`: herald stores that field for the agent
-/// that sent it, and does not show it over HTTP.
+/// Returns the rows of `reply` with `ServiceProxy` cleared in the first row, which excludes that
+/// field from comparisons.
 fn without_proxy(reply: &Reply) -> Value {
     let mut rows = reply.json();
     rows[0]["ServiceProxy"].take();
@@ -147,7 +149,7 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     let row = pair.agent.get(path).await.json()[0].clone();
     assert_eq!(row["ServicePort"], 21000);
     assert_eq!(row["ServiceKind"], "connect-proxy");
-    // The agent gets back what it sent of the proxy.
+    // The agent gets back the proxy configuration that it registered.
     assert_eq!(row["ServiceProxy"]["Upstreams"][0]["DestinationName"], "db");
     // The proxy configuration has no effect, and herald warns the operator.
     if !is_control() {
@@ -187,7 +189,7 @@ async fn services_resync_when_herald_replaces_a_consul_server() {
     let server = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     join(&server, agent.address).await;
     wait_for_status(&agent, "h", "alive").await;
-    // A new server triggers a sync.
+    // The agent runs a full sync when it discovers a new server.
     for agent in [&server, &agent] {
         wait_for_records(agent, "web.service.consul A", &["10.1.0.1"]).await;
     }

@@ -1,4 +1,4 @@
-//! Prepared queries through the agent's HTTP API and its DNS.
+//! Prepared queries through the HTTP API and the DNS of a Consul client agent with a herald server.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The agent's HTTP and DNS responses match the server's.
+//! The HTTP and DNS responses of a Consul client agent match those of its herald server.
 
 use serde_json::{Value, json};
 
@@ -147,7 +147,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
     let nodes = nodes.as_array().unwrap().iter();
     let nodes: Vec<&Value> = nodes.map(|node| &node["Node"]).collect();
     assert_eq!(nodes, ["c", "ext", "h"]);
-    // No service is in a mesh.
+    // No service uses the service mesh, so these lists are empty.
     for path in ["/v1/health/connect/web", "/v1/catalog/connect/web"] {
         let reply = pair.agent.get(path).await;
         assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
@@ -238,7 +238,8 @@ async fn coordinates_match_and_near_sorts_by_them() {
     let pair = populated().await;
     let missing = pair.agent.get("/v1/coordinate/node/none").await;
     assert_eq!(missing.status, 404, "{}", missing.text());
-    // The agent sends its own within half a minute, and the server has one too.
+    // Wait until the catalog has a coordinate for the agent and for the server. The agent sends its
+    // coordinate within half a minute.
     for node in ["c", "h"] {
         let path = format!("/v1/coordinate/node/{node}");
         wait_within(60, &format!("{node} has a coordinate"), async || {

@@ -1,4 +1,4 @@
-//! What the agent registers appears unchanged in the server's DNS and catalog.
+//! What a Consul client agent registers appears unchanged in the herald server's DNS and catalog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! TLS between the agent and its server, and gossip encryption.
+//! TLS and gossip encryption between a Consul client agent and a herald server.
 
 use std::path::PathBuf;
 
@@ -99,13 +99,13 @@ async fn key_rotation_on_the_server_reaches_the_agent() {
     let encrypted = json!({"encrypt": key});
     let pair = pair_with(encrypted.clone(), encrypted).await;
     assert_discovery_works(&pair).await;
-    let other = "mP9wcGQXNFzUmqQAYyWnGWDFBxSQOgeAgBJHbbmnjgI=";
+    let new_key = "mP9wcGQXNFzUmqQAYyWnGWDFBxSQOgeAgBJHbbmnjgI=";
     for (flag, keys) in [
-        ("-install", json!({key: 2, other: 2})),
-        ("-use", json!({key: 2, other: 2})),
-        ("-remove", json!({other: 2})),
+        ("-install", json!({key: 2, new_key: 2})),
+        ("-use", json!({key: 2, new_key: 2})),
+        ("-remove", json!({new_key: 2})),
     ] {
-        let argument = if flag == "-remove" { key } else { other };
+        let argument = if flag == "-remove" { key } else { new_key };
         let finished = pair.server.run(&["keyring", flag, argument]).await;
         assert_eq!(finished.code, 0, "{flag}: {}{}", finished.out, finished.err);
         let keyrings = pair.server.get("/v1/operator/keyring").await.json();
@@ -133,7 +133,8 @@ async fn plaintext_agent_is_rejected_when_tls_is_required() {
     let reply = pair.agent.get("/v1/catalog/nodes").await;
     assert_eq!(reply.status, 500, "{}", reply.text());
     assert!(reply.text().contains("rpc error"), "{}", reply.text());
-    // The agent is still a member, and so a node, but its own metadata has not been synced.
+    // Gossip needs no TLS, so the agent is still a member and has a catalog node. Its node metadata
+    // is synced over RPC, so it is missing.
     wait_within(10, "the agent is a node", async || {
         pair.server.has_node("c").await
     })

@@ -39,7 +39,8 @@ pub(crate) struct Options {
     /// Seconds of each load
     #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.1"))]
     time: Duration,
-    /// Keys at the three servers; all are listed, and each has a blocking query
+    /// Number of keys in the three-server cluster; the list benchmark reads all of them, and each
+    /// has a blocking query
     #[arg(long, default_value_t = size(10_000, 100))]
     keys: usize,
     /// Keys at the single server whose memory is measured
@@ -119,6 +120,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Adds the table rows for one load: its rate, its latency, and the CPU time per request. `load`
+/// selects that load's result from a sample.
 fn add_load(
     table: &mut Table,
     title: &str,
@@ -174,7 +177,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         let path = format!("/v1/kv/written/{}", number % keys);
         connection.put(&path, new_value(WRITTEN_BYTES)).await
     };
-    // Reads come first, since they leave no deferred work for the next load.
+    // Run the reads first, because they leave no deferred work that would distort the next load.
     let leader_reads = read(at_leader, "").await?;
     let stale_reads = read(at_follower, "?stale").await?;
     let lists = run_load(at_leader, 1, time, list).await?;
@@ -200,7 +203,8 @@ async fn run_load(
     Throughput::measure(servers, drive(connections, during(time), request)).await
 }
 
-/// Fills a new server, and returns its growth in bytes per key, beyond name and value.
+/// Writes `keys` keys to a new server. Returns the growth of its resident memory per key, in bytes,
+/// excluding the key's name and value.
 async fn overhead(bench: &Bench, program: &Program, keys: usize) -> Result<f64> {
     let cluster = Cluster::start(bench, program, 1).await?;
     let server = &cluster.servers[0];
@@ -254,7 +258,8 @@ fn key(number: usize) -> String {
     format!("stored/app-{:04}/setting-{number:016}", number / 1_000)
 }
 
-/// Makes a value that no key has had, since a write that changes nothing is cheaper.
+/// Returns a unique value of `bytes` bytes. Rewriting an unchanged value would be cheaper for the
+/// server than a real write.
 fn new_value(bytes: usize) -> String {
     static COUNT: AtomicUsize = AtomicUsize::new(0);
     format!("{:v>bytes$}", COUNT.fetch_add(1, Ordering::Relaxed))

@@ -1,4 +1,5 @@
-//! Changes one key at the leader, while every other key has a blocking query.
+//! Measures how quickly a change of one key wakes its blocking queries, while every other key also
+//! has a blocking query.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -18,22 +19,25 @@ use crate::http::Connection;
 use crate::stats::Latencies;
 use crate::time::scaled;
 
-/// Maximum watchers of other keys at the leader; the rest use a follower. A herald server accepts
-/// 8,192 HTTP connections, or 7,500 if it may open 20,000 files.
+/// Maximum number of watchers of unchanged keys that connect to the leader. The rest connect to a
+/// follower. A herald server accepts 8,192 HTTP connections, or only 7,500 if its limit on open
+/// files is 20,000.
 pub(super) const MAX_AT_LEADER: usize = 7_400;
-/// The watchers of the key that changes.
+/// Number of watchers of the key that changes.
 const WATCHERS: usize = 10;
 const MAX_CONNECTING: usize = 64;
+/// The watched key is changed once for every this many stored keys.
 const KEYS_PER_CHANGE: usize = 20;
-/// How long the key's watchers get to block before it changes.
+/// Time allowed for the watchers' queries to start blocking before the key is changed.
 const GRACE: Duration = Duration::from_millis(10);
 /// The timeout for all changes; shorter than the wait that the watchers request.
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The wake-ups caused by the changes.
 pub(super) struct Wakeups {
-    /// From sending a write to the response for each watcher of its key.
+    /// The time from sending a write until each watcher of the written key gets its response.
     pub(super) latencies: Latencies,
+    /// Number of times that a watcher of an unchanged key was woken.
     pub(super) other_keys: usize,
 }
 
@@ -68,7 +72,8 @@ impl Watcher {
     }
 }
 
-/// Watches each of the first `keys` keys, and changes their next sibling.
+/// Starts a blocking query on each of the first `keys` keys. Then repeatedly changes one further
+/// key under the same prefix, and measures the wake-ups.
 pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
     let index = cluster.leader_index().await?;
     let (leader, follower) = (&cluster.servers[index], &cluster.servers[(index + 1) % 3]);
@@ -94,7 +99,8 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
         while opened.get() < keys {
             sleep(GRACE).await;
         }
-        // The servers are idle once they have read all those requests.
+        // Wait until the servers have received all the blocking queries, at which point they are
+        // idle.
         wait_until_idle(&cluster.servers).await?;
         change(leader, &key(keys), keys / KEYS_PER_CHANGE).await
     };
@@ -107,6 +113,7 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
     }
 }
 
+/// Writes `key` `changes` times, and returns the wake-up latencies of its watchers.
 async fn change(server: &Agent, key: &str, changes: usize) -> Result<Latencies> {
     let (mut writer, path) = (server.connect().await?, format!("/v1/kv/{key}"));
     writer.put(&path, new_value(STORED_BYTES)).await?;

@@ -1,8 +1,8 @@
 //! DNS over UDP at half of its saturation rate, first alone and then while the agent is flooded.
 //!
-//! The agent is the only server of its cluster, with its log on disk and one core for all threads.
-//! All loads share the other core. The measured load sleeps between its sends, and the floods of
-//! `streams` run only while it sleeps, so they cannot delay it.
+//! The agent is a single-server cluster with its Raft log on disk, and all its threads run on one
+//! core. The measured load and the floods share another core. The measured load sleeps between
+//! sends. The floods in `streams` run only during those sleeps, so they cannot delay it.
 
 mod recursor;
 mod streams;
@@ -27,10 +27,12 @@ use crate::time::seconds;
 
 /// The measured load's share of the saturation rate.
 const MEASURED_SHARE: f64 = 0.5;
-/// The share of queries for outside names. They use the same queue as the measured ones, so without
-/// a bound they would only repeat `saturation`.
+/// The rate of queries for outside names (names that the agent forwards to its recursor), as a
+/// fraction of the saturation rate. These queries share a queue with the measured queries, so an
+/// unlimited rate would only repeat the `saturation` measurement.
 const OUTSIDE_SHARE: f64 = 0.1;
-/// The time for the floods to open their connections and to use up the recursor's permits.
+/// Time allowed for the floods to open their connections and to reach the agent's limit on
+/// concurrent forwarded queries.
 const WARM_UP: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
@@ -54,7 +56,7 @@ enum Flood {
     Http,
     /// Reads and registrations over the agent RPC
     Rpc,
-    /// Outside names for a recursor that never responds
+    /// Queries that the agent forwards to a recursor that never responds
     Recursor,
 }
 
@@ -76,6 +78,7 @@ impl Tally {
         }
     }
 
+    /// Records `count` failures. `error` describes them, and is kept only for the first failure.
     fn fail(&mut self, count: usize, error: impl FnOnce() -> String) {
         self.failed += count;
         if count > 0 {
@@ -98,14 +101,15 @@ struct Counters {
     agent_shed: u64,
     agent_drops: u64,
     load_drops: usize,
-    /// Ticks that the host of a virtual machine has given to others.
+    /// CPU ticks that the hypervisor gave to other virtual machines (steal time).
     stolen_ticks: u64,
     all_ticks: u64,
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     bench.pin_load()?;
-    // Bound but never answered, so the kernel sends no ICMP error either.
+    // The recursor's socket is bound but never responds. Because it is bound, the kernel sends no
+    // ICMP error either.
     let recursor = UdpSocket::bind((bench.new_address(), 0))?;
     let recursor_flag = format!("-recursor={}", recursor.local_addr()?);
     let mut launch = Launch::new("bench", &["-server", "-bootstrap", &recursor_flag]).pinned(bench);
@@ -121,8 +125,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     agent.register_all(3, instance).await?;
 
     let mut generator = Generator::new(agent.dns(), QUESTION)?;
-    // After one stall the agent sheds and a closed loop runs far too slowly, so take the best
-    // round.
+    // A single stall makes the agent shed queries, which slows the closed loop far below the true
+    // saturation rate. So measure several times and take the highest rate.
     let mut saturation = 0.0_f64;
     for _ in 0..size(5, 2) {
         let time = options.time.min(Duration::from_secs(10)) / 5;
@@ -133,7 +137,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let quiet = measure(&agent, &mut generator, rate, options.time).await?;
 
     let stop = CancellationToken::new();
-    // On a busy machine, a thread that yields to all others would never run.
+    // Do not give the floods idle priority in a smoke run: on a busy machine they would never be
+    // scheduled.
     let mut threads = vec![streams::spawn(
         &agent,
         &options.floods,
@@ -156,7 +161,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 
     print(options.time, &[quiet, flooded?], &tallies);
     for tally in tallies {
-        // Otherwise the table would not show what it claims to.
+        // If every request of a flood failed, the results do not show the effect of that flood.
         let name = tally.name;
         ensure!(
             tally.succeeded > 0 || tally.failed == 0,

@@ -1,4 +1,5 @@
-//! Floods the agent's UDP port with distinct outside names, while its only recursor never responds.
+//! Floods the agent's UDP port with queries for distinct names outside its zones. The agent
+//! forwards them to its only recursor, which never responds.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -17,7 +18,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The RCODE that every query should get (RFC 1035 §4.1.1).
 const SERVFAIL: u8 = 2;
 
-/// Sends `rate` queries per second until `stop`, whatever comes back.
+/// Sends `rate` queries per second, regardless of responses, until `stop` is cancelled.
 pub(super) fn flood(
     dns: SocketAddr,
     recursor: &UdpSocket,

@@ -25,7 +25,7 @@ use crate::rpc::client::Session;
 
 /// The queries that a pipelining client writes before it reads.
 const PIPELINE: usize = 64;
-/// The instances that registrations rewrite in turn, so that the catalog stays small.
+/// Number of instances that the registrations update in rotation, so that the catalog stays small.
 const INSTANCES: usize = 1_000;
 
 /// Each kind of client with its flood, its row in the table, and the number of clients.
@@ -45,7 +45,9 @@ const CLIENTS: [(Kind, Flood, &str, usize); 6] = [
 
 #[derive(Clone, Copy)]
 enum Kind {
+    /// Sends batches of DNS queries over one TCP connection.
     Pipeline,
+    /// Opens a new TCP connection for every DNS query.
     Churn,
     HttpRead,
     HttpWrite,
@@ -121,7 +123,8 @@ impl Clients {
         }
     }
 
-    /// Sends requests over one connection until it fails. A churning client sends only one.
+    /// Sends requests over one connection until it fails. A [`Kind::Churn`] client returns after
+    /// one request.
     async fn use_connection(&self) -> Result<()> {
         let count = |requests: usize| self.tally.borrow_mut().succeeded += requests;
         match self.kind {
@@ -165,7 +168,8 @@ impl Clients {
         }
     }
 
-    /// Picks an instance and a new port for it, so that every registration is a change.
+    /// Returns the number of the next instance to register and a new port for it, so that every
+    /// registration changes the catalog.
     fn next_instance(&self) -> (usize, u16) {
         let number = self.registrations.replace(self.registrations.get() + 1);
         (number % INSTANCES, 1 + (number / INSTANCES % 60_000) as u16)
@@ -175,7 +179,8 @@ impl Clients {
 async fn connect(dns: SocketAddr) -> Result<BufReader<TcpStream>> {
     let stream = TcpStream::connect(dns).await?;
     stream.set_nodelay(true)?;
-    // A reset leaves no TIME_WAIT, which would use up the machine's ports within seconds.
+    // Close with a TCP reset. A normal close leaves sockets in TIME_WAIT, which would exhaust the
+    // machine's ports within seconds.
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     Ok(BufReader::new(stream))
 }

@@ -70,10 +70,10 @@ impl FieldPart {
                 _ => None,
             },
             Self::KeyAddress(key) | Self::KeyPort(key) => {
-                let Value::TaggedAddresses(places) = value else {
+                let Value::TaggedAddresses(addresses) = value else {
                     return None;
                 };
-                let tagged = places.get(key)?;
+                let tagged = addresses.get(key)?;
                 Some(match self {
                     Self::KeyPort(_) => Value::Number(tagged.port.into()),
                     _ => (&tagged.address).into(),
@@ -113,7 +113,7 @@ fn contains(value: &Value<'_>, expected: &str) -> bool {
         Value::Meta(meta) => meta.get(expected).is_some(),
         Value::Tags(tags) => tags.contains_key(expected),
         Value::Addresses(addresses) => addresses.contains_key(expected),
-        Value::TaggedAddresses(places) => places.contains_key(expected),
+        Value::TaggedAddresses(addresses) => addresses.contains_key(expected),
         value => as_str(value).is_some_and(|text| text.contains(expected)),
     }
 }
@@ -124,7 +124,7 @@ fn is_empty(value: &Value<'_>) -> bool {
         Value::Meta(meta) => meta.is_empty(),
         Value::Tags(tags) => tags.is_empty(),
         Value::Addresses(addresses) => addresses.is_empty(),
-        Value::TaggedAddresses(places) => places.is_empty(),
+        Value::TaggedAddresses(addresses) => addresses.is_empty(),
         Value::List { is_empty } => *is_empty,
         _ => false,
     }

@@ -231,8 +231,7 @@ impl<'a> Lexer<'a> {
         };
         let mut code = 0_u32;
         for _ in 0..digits {
-            let digit = self.peek().and_then(|ch| ch.to_digit(16));
-            let Some(digit) = digit else {
+            let Some(digit) = self.peek().and_then(|ch| ch.to_digit(16)) else {
                 return Err(SyntaxError::expected(self.position, &["[0-9a-fA-F]"]));
             };
             self.bump();

@@ -5,6 +5,8 @@ use super::lexer::{Lexer, Position, SyntaxError, Token};
 use super::syntax::{Condition, Expression, Operator, Selector};
 use super::{MAX_CONDITIONS, MAX_NESTING};
 
+type Result<T> = std::result::Result<T, SyntaxError>;
+
 const SPACE: &str = "[ \\t\\r\\n]";
 /// The tokens that may follow a whole expression.
 const EXPECTED_AFTER_EXPRESSION: &[&str] = &["\"and\"", "\"or\"", SPACE, "EOF"];
@@ -26,8 +28,8 @@ const EXPECTED_AFTER_SELECTOR: &[&str] = &[
 ///
 /// # Errors
 /// [`SyntaxError`] if the filter violates the grammar or exceeds a limit.
-pub(super) fn parse(message: &str) -> Result<Expression, SyntaxError> {
-    let mut lexer = Lexer::new(message);
+pub(super) fn parse(text: &str) -> Result<Expression> {
+    let mut lexer = Lexer::new(text);
     let (token, position) = lexer.next_token()?;
     let mut parser = Parser {
         lexer,
@@ -39,10 +41,7 @@ pub(super) fn parse(message: &str) -> Result<Expression, SyntaxError> {
     // Trailing input is an error, or a typo would silently shorten the filter.
     match parser.token {
         Token::End => Ok(expression),
-        _ => Err(SyntaxError::expected(
-            parser.position,
-            EXPECTED_AFTER_EXPRESSION,
-        )),
+        _ => parser.fail_expecting(EXPECTED_AFTER_EXPRESSION),
     }
 }
 
@@ -56,23 +55,23 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn parse_or(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+    fn parse_or(&mut self, depth: usize) -> Result<Expression> {
         let mut parts = vec![self.parse_and(depth)?];
         while self.eat_word("or")? {
             parts.push(self.parse_and(depth)?);
         }
-        Ok(single_or(parts, Expression::Any))
+        Ok(join_unless_single(parts, Expression::Any))
     }
 
-    fn parse_and(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+    fn parse_and(&mut self, depth: usize) -> Result<Expression> {
         let mut parts = vec![self.parse_not(depth)?];
         while self.eat_word("and")? {
             parts.push(self.parse_not(depth)?);
         }
-        Ok(single_or(parts, Expression::All))
+        Ok(join_unless_single(parts, Expression::All))
     }
 
-    fn parse_not(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+    fn parse_not(&mut self, depth: usize) -> Result<Expression> {
         // Every recursive path passes through here, so this check bounds the stack depth.
         if depth > MAX_NESTING {
             let message = format!("nested more than {MAX_NESTING} deep");
@@ -93,14 +92,14 @@ impl Parser<'_> {
         self.advance()?;
         let inner = self.parse_or(depth + 1)?;
         if self.token != Token::RightParen {
-            return Err(SyntaxError::expected(self.position, EXPECTED_AFTER_INNER));
+            return self.fail_expecting(EXPECTED_AFTER_INNER);
         }
         self.advance()?;
         Ok(inner)
     }
 
     /// Parses the rest of a condition whose first token is `first`.
-    fn parse_condition(&mut self, first: Token) -> Result<Expression, SyntaxError> {
+    fn parse_condition(&mut self, first: Token) -> Result<Expression> {
         // Every condition is evaluated for every row, so their number is limited.
         self.conditions += 1;
         if self.conditions > MAX_CONDITIONS {
@@ -114,23 +113,17 @@ impl Parser<'_> {
                 let negated = self.negation_before("in")?;
                 self.parse_in_selector(value, negated)?
             }
-            _ => return Err(SyntaxError::expected(self.position, EXPECTED_AT_START)),
+            _ => return self.fail_expecting(EXPECTED_AT_START),
         };
         Ok(Expression::Condition(condition))
     }
 
-    fn parse_after_path(
-        &mut self,
-        parts: Vec<String>,
-        indexed: bool,
-    ) -> Result<Condition, SyntaxError> {
+    /// Parses the rest of a condition that starts with the path `parts`.
+    fn parse_after_path(&mut self, parts: Vec<String>, indexed: bool) -> Result<Condition> {
         if matches!(self.token, Token::Equal | Token::NotEqual) {
             let negated = self.advance()? == Token::NotEqual;
-            return Ok(condition(
-                parts,
-                Operator::Equal(self.parse_value()?),
-                negated,
-            ));
+            let operator = Operator::Equal(self.parse_value()?);
+            return Ok(condition(parts, operator, negated));
         }
         if self.eat_word("is")? {
             let negated = self.negation_before("empty")?;
@@ -147,45 +140,32 @@ impl Parser<'_> {
             return Ok(condition(parts, Operator::In(self.parse_value()?), negated));
         }
         if self.eat_word("matches")? {
-            return Ok(condition(
-                parts,
-                Operator::Matches(self.parse_value()?),
-                negated,
-            ));
+            let operator = Operator::Matches(self.parse_value()?);
+            return Ok(condition(parts, operator, negated));
         }
         // After `not`, fewer operators are possible.
         if negated {
-            let words = &["\"contains\"", "\"in\"", "\"matches\""];
-            return Err(SyntaxError::expected(self.position, words));
+            return self.fail_expecting(&["\"contains\"", "\"in\"", "\"matches\""]);
         }
-        Err(SyntaxError::expected(
-            self.position,
-            EXPECTED_AFTER_SELECTOR,
-        ))
+        self.fail_expecting(EXPECTED_AFTER_SELECTOR)
     }
 
     /// Consumes an optional `not` and checks that `word` follows. Returns whether `not` was
     /// present.
-    fn negation_before(&mut self, word: &str) -> Result<bool, SyntaxError> {
+    fn negation_before(&mut self, word: &str) -> Result<bool> {
         let negated = self.eat_word("not")?;
         if self.is_word(word) {
             return Ok(negated);
         }
         let word = format!("{word:?}");
-        let words: &[&str] = if negated {
-            &[&word]
-        } else {
-            &[&word, "\"not\""]
-        };
-        Err(SyntaxError::expected(self.position, words))
+        if negated {
+            return self.fail_expecting(&[&word]);
+        }
+        self.fail_expecting(&[&word, "\"not\""])
     }
 
     /// Parses `in` and the selector after it.
-    fn parse_in_selector(
-        &mut self,
-        value: String,
-        negated: bool,
-    ) -> Result<Condition, SyntaxError> {
+    fn parse_in_selector(&mut self, value: String, negated: bool) -> Result<Condition> {
         self.advance()?;
         let start = self.position;
         match self.advance()? {
@@ -194,25 +174,22 @@ impl Parser<'_> {
         }
     }
 
-    fn parse_value(&mut self) -> Result<String, SyntaxError> {
+    fn parse_value(&mut self) -> Result<String> {
         let value = match &self.token {
             // A bare word such as `web.example.net` lexes as a path; join it again.
-            Token::Path {
-                parts,
-                indexed: false,
-            } => parts.join("."),
+            Token::Path { parts, indexed } if !indexed => parts.join("."),
             Token::Number(value) | Token::Quoted(value) => value.clone(),
-            _ => return Err(SyntaxError::expected(self.position, EXPECTED_VALUE)),
+            _ => return self.fail_expecting(EXPECTED_VALUE),
         };
         self.advance()?;
         Ok(value)
     }
 
     /// Consumes the current token, which must be able to start a condition.
-    fn expect_operand(&mut self) -> Result<Token, SyntaxError> {
+    fn expect_operand(&mut self) -> Result<Token> {
         match self.token {
             Token::Path { .. } | Token::Number(_) | Token::Quoted(_) => self.advance(),
-            _ => Err(SyntaxError::expected(self.position, EXPECTED_AT_START)),
+            _ => self.fail_expecting(EXPECTED_AT_START),
         }
     }
 
@@ -221,7 +198,7 @@ impl Parser<'_> {
     }
 
     /// Consumes `word` if it is next, and returns whether it was.
-    fn eat_word(&mut self, word: &str) -> Result<bool, SyntaxError> {
+    fn eat_word(&mut self, word: &str) -> Result<bool> {
         let is_next = self.is_word(word);
         if is_next {
             self.advance()?;
@@ -229,8 +206,13 @@ impl Parser<'_> {
         Ok(is_next)
     }
 
+    /// Returns the error that one of `tokens` was expected instead of the current token.
+    fn fail_expecting<T>(&self, tokens: &[&str]) -> Result<T> {
+        Err(SyntaxError::expected(self.position, tokens))
+    }
+
     /// Advances by one token and returns the consumed token.
-    fn advance(&mut self) -> Result<Token, SyntaxError> {
+    fn advance(&mut self) -> Result<Token> {
         let (token, position) = self.lexer.next_token()?;
         self.position = position;
         Ok(std::mem::replace(&mut self.token, token))
@@ -238,7 +220,10 @@ impl Parser<'_> {
 }
 
 /// Returns the only part as is, or else combines the parts with `join`.
-fn single_or(parts: Vec<Expression>, join: fn(Vec<Expression>) -> Expression) -> Expression {
+fn join_unless_single(
+    parts: Vec<Expression>,
+    join: fn(Vec<Expression>) -> Expression,
+) -> Expression {
     <[_; 1]>::try_from(parts).map_or_else(join, |[only]| only)
 }
 

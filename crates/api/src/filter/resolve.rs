@@ -44,10 +44,8 @@ impl Resolver {
     }
 
     fn resolve_all(&mut self, parts: &[Expression]) -> Result<Vec<Predicate>, FilterError> {
-        parts
-            .iter()
-            .map(|part| self.resolve_expression(part))
-            .collect()
+        let predicates = parts.iter().map(|part| self.resolve_expression(part));
+        predicates.collect()
     }
 
     fn resolve_condition(
@@ -68,6 +66,10 @@ impl Resolver {
                 reason,
             })
         };
+        let is_collection = matches!(
+            target.kind,
+            FieldType::StringList | FieldType::StringMap | FieldType::AddressMap
+        );
         // Convert the value now, so that evaluating a row cannot fail.
         let comparison = match (&condition.operator, target.kind) {
             (Operator::Equal(value), FieldType::String) => {
@@ -82,20 +84,12 @@ impl Resolver {
             (Operator::Matches(expression), FieldType::String) => {
                 Comparison::Matches(self.compile(expression)?)
             }
-            (
-                Operator::In(value),
-                FieldType::String
-                | FieldType::StringList
-                | FieldType::StringMap
-                | FieldType::AddressMap,
-            ) => Comparison::In(value.as_str().into()),
-            (
-                Operator::Empty,
-                FieldType::StringList
-                | FieldType::StringMap
-                | FieldType::AddressMap
-                | FieldType::List,
-            ) => Comparison::Empty,
+            (Operator::In(value), kind) if is_collection || kind == FieldType::String => {
+                Comparison::In(value.as_str().into())
+            }
+            (Operator::Empty, kind) if is_collection || kind == FieldType::List => {
+                Comparison::Empty
+            }
             _ => return Err(invalid_operator()),
         };
         Ok(Condition {
@@ -129,19 +123,16 @@ fn parse_int(text: &str) -> Result<i64, String> {
         [b'0', _, ..] => (8, &digits[1..]),
         _ => (10, digits),
     };
-    let reason = |reason: &str| Err(format!("strconv.ParseInt: parsing {text:?}: {reason}"));
+    let fail = |reason: &str| format!("strconv.ParseInt: parsing {text:?}: {reason}");
     // `from_str_radix` would accept a sign in this position.
     if digits.starts_with(['+', '-']) {
-        return reason("invalid syntax");
+        return Err(fail("invalid syntax"));
     }
     // Parse with the sign attached, or `i64::MIN` would overflow.
-    match i64::from_str_radix(&format!("{sign}{digits}"), base) {
-        Ok(number) => Ok(number),
-        Err(error) => match error.kind() {
-            IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => reason("value out of range"),
-            _ => reason("invalid syntax"),
-        },
-    }
+    i64::from_str_radix(&format!("{sign}{digits}"), base).map_err(|error| match error.kind() {
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => fail("value out of range"),
+        _ => fail("invalid syntax"),
+    })
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.

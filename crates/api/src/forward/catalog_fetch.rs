@@ -59,13 +59,10 @@ impl Forwarder {
             index = index.max(self.fetch_index(&non_blocking, other).await?);
         }
         // Fetch the rows last, so that they are at least as new as the index.
-        let (fragment, meta) = self
-            .fetch_fragment(&non_blocking, CatalogSubset::All)
-            .await?;
-        Ok((
-            State::from_catalog(fragment.finish(index), index),
-            ReadMeta { index, ..meta },
-        ))
+        let fetch = self.fetch_fragment(&non_blocking, CatalogSubset::All);
+        let (fragment, meta) = fetch.await?;
+        let state = State::from_catalog(fragment.finish(index), index);
+        Ok((state, ReadMeta { index, ..meta }))
     }
 
     /// Fetches part of the catalog and builds a state from it.
@@ -100,9 +97,8 @@ impl Forwarder {
         // `Health.NodeChecks` returns only checks, so the node and its services need a separate
         // call.
         if let CatalogSubset::Node(_) = subset {
-            let bytes = self
-                .read(context, catalog::NodeServices::METHOD, &request)
-                .await?;
+            let method = catalog::NodeServices::METHOD;
+            let bytes = self.read(context, method, &request).await?;
             read_response(&bytes, ResponseRows::NodeServices, &mut fragment)?;
         }
         let (method, rows) = match subset {

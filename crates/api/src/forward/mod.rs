@@ -74,7 +74,7 @@ impl Forwarder {
 
     /// Returns the number of servers that can be called.
     pub(super) fn server_count(&self) -> usize {
-        self.servers.len()
+        self.servers.rotation.len()
     }
 
     /// Returns the addresses of the live servers.
@@ -97,12 +97,10 @@ impl Forwarder {
         let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
         // A blocking query holds a stream permit for minutes. Blocking queries therefore use a
         // separate `Caller`, with its own permits, so that they cannot starve short calls.
+        let wait = self.config.wait_time(context);
         let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
-            Some(_) if is_stale => (&servers.blocking_queries, self.config.wait_time(context)),
-            Some(_) => (
-                &servers.consistent_blocking_queries,
-                self.config.wait_time(context),
-            ),
+            Some(_) if is_stale => (&servers.blocking_queries, wait),
+            Some(_) => (&servers.consistent_blocking_queries, wait),
             None => (&servers.calls, Duration::ZERO),
         };
         // Look up the target server before the call, because the order of the servers may change
@@ -129,22 +127,13 @@ impl Forwarder {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        // Keep the wait short: if the caller gives up, the server still holds the call.
-        let header = Header::new(
-            context,
-            self.config.target_datacenter(context),
-            Duration::from_secs(1),
-        );
-        let (request, deadline) = (
-            with_header(request, &header)?,
-            clock::now() + timeout(context, CALL_TIMEOUT),
-        );
-        let response = self
-            .servers
-            .calls
-            .pool()
-            .call(server, method, &request, deadline)
-            .await;
+        let datacenter = self.config.target_datacenter(context);
+        // Keep the wait short: the server goes on waiting even if the caller gives up.
+        let header = Header::new(context, datacenter, Duration::from_secs(1));
+        let request = with_header(request, &header)?;
+        let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
+        let pool = self.servers.calls.pool();
+        let response = pool.call(server, method, &request, deadline).await;
         Ok(response.map_err(CallerError::Call)?)
     }
 
@@ -178,21 +167,19 @@ impl Forwarder {
             return send(timeout(context, CALL_TIMEOUT)).await;
         }
         let limit = timeout(context, WAN_READ_TIMEOUT);
+        let target = rotation.first();
         // Hedge only a non-blocking read: a blocking query is slow by design.
-        let Some(server) = rotation
-            .first()
-            .filter(|_| wait.is_zero() && rotation.len() > 1)
-        else {
+        let Some(server) = target.filter(|_| wait.is_zero() && rotation.len() > 1) else {
             return Box::pin(send(limit)).await;
         };
         // Leave at least half of the timeout for the second attempt.
-        let (mut first, budget) = (Box::pin(send(limit)), HEDGE_DELAY.min(limit / 2));
-        if let Ok(response) = tokio::time::timeout(budget, &mut first).await {
+        let (mut first, hedge_delay) = (Box::pin(send(limit)), HEDGE_DELAY.min(limit / 2));
+        if let Ok(response) = tokio::time::timeout(hedge_delay, &mut first).await {
             return response;
         }
         // Rotate the slow server away, so that the second attempt goes to another one.
         rotation.mark_failed(server);
-        let second = Box::pin(send(limit.saturating_sub(budget)));
+        let second = Box::pin(send(limit.saturating_sub(hedge_delay)));
         // The first success wins. A failure counts only once both attempts have failed.
         match select(first, second).await {
             Either::Left((Ok(response), _)) | Either::Right((Ok(response), _)) => Ok(response),
@@ -223,8 +210,8 @@ impl Forwarder {
             header.shared.crossed_wan = self.servers.path == ServerPath::Wan;
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
-        let (mut retries, mut budget) = (RetryBudget::default(), limit);
-        let servers = self.servers.len();
+        let (mut retries, mut leader_wait_left) = (RetryBudget::default(), limit);
+        let servers = self.server_count();
         loop {
             // If no server is reachable, a read that is not stale must fail quickly. Lock holders
             // rely on such reads to learn that they may have lost their lock.
@@ -245,11 +232,11 @@ impl Forwarder {
                 Err(CallerError::Call(CallError::Remote(message)))
                     if self.servers.path == ServerPath::Wan
                         && is_forwarding_failure(&message)
-                        && !budget.is_zero()
+                        && !leader_wait_left.is_zero()
                         && clock::now() + LOST_LEADER_DELAY < deadline =>
                 {
                     target.inspect(|server| self.servers.rotation.mark_failed(*server));
-                    budget = budget.saturating_sub(LOST_LEADER_DELAY);
+                    leader_wait_left = leader_wait_left.saturating_sub(LOST_LEADER_DELAY);
                     tokio::time::sleep(LOST_LEADER_DELAY).await;
                 }
                 response => return Ok(response?),

@@ -82,24 +82,18 @@ impl Servers {
         config.dial_timeout = WAN_DIAL_TIMEOUT;
         config.mux.ping_interval = WAN_PING_INTERVAL;
         config.mux.peer_timeout = 2 * WAN_PING_INTERVAL;
-        Self::with_pool(
-            &Pool::new(config, metrics, tasks),
-            Arc::default(),
-            ServerPath::Wan,
-        )
+        let pool = Pool::new(config, metrics, tasks);
+        Self::with_pool(&pool, Arc::default(), ServerPath::Wan)
     }
 
     /// Returns a handle to the same servers, for calls that they relay to other datacenters. The
     /// handle has its own stream permits, so that an unresponsive datacenter cannot delay local
     /// calls.
     pub(crate) fn as_relays(&self) -> Self {
+        let (pool, rotation) = (self.calls.pool(), Arc::clone(&self.rotation));
         Self {
             has_consul: Arc::clone(&self.has_consul),
-            ..Self::with_pool(
-                self.calls.pool(),
-                Arc::clone(&self.rotation),
-                ServerPath::Relayed,
-            )
+            ..Self::with_pool(pool, rotation, ServerPath::Relayed)
         }
     }
 
@@ -122,11 +116,8 @@ impl Servers {
             ),
         };
         let caller = |permits| {
-            Caller::new(
-                pool.with_separate_limit(permits),
-                Arc::clone(&rotation),
-                rotate_policy,
-            )
+            let pool = pool.with_separate_limit(permits);
+            Caller::new(pool, Arc::clone(&rotation), rotate_policy)
         };
         let blocking_queries = caller(max_blocking_queries);
         Self {
@@ -178,25 +169,12 @@ impl Servers {
     /// Returns whether a recent failure on all servers suggests that a read with this consistency
     /// would fail too. Servers without a leader fail other reads, but still answer stale ones.
     pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
-        self.last_failure
-            .load()
-            .as_deref()
-            .is_some_and(|&(time, failed)| {
-                // A failed stale read implies that all reads fail, but not the reverse.
-                let is_comparable =
-                    failed == Consistency::Stale || consistency != Consistency::Stale;
-                is_comparable && clock::now() < time + UNREACHABLE_PERIOD
-            })
-    }
-
-    /// Returns the number of servers.
-    pub fn len(&self) -> usize {
-        self.rotation.len()
-    }
-
-    /// Returns whether there are no servers.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        let last_failure = self.last_failure.load();
+        last_failure.as_deref().is_some_and(|&(time, failed)| {
+            // A failed stale read implies that all reads fail, but not the reverse.
+            let is_comparable = failed == Consistency::Stale || consistency != Consistency::Stale;
+            is_comparable && clock::now() < time + UNREACHABLE_PERIOD
+        })
     }
 
     /// Starts a task that switches back to this agent's preferred server every few minutes, so that

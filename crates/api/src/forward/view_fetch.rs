@@ -56,7 +56,36 @@ impl ViewSource for Forwarder {
         wait: Duration,
         timeout: Duration,
     ) -> BoxFuture<'_, Option<ViewUpdate>> {
-        Box::pin(self.send_heartbeat(index, wait, timeout))
+        Box::pin(async move {
+            let servers = &self.servers;
+            let server = servers.rotation.first()?;
+            // `heartbeats_from` is `None` if the servers run Consul, which has no heartbeats.
+            if clock::now() < *servers.heartbeats_from.load_full()? {
+                return None;
+            }
+            let request = encode(&HeartbeatRequest {
+                index: index.0,
+                wait: u64::try_from(wait.as_nanos()).ok()?,
+            });
+            // Allow for the server's jitter of up to 1/16 of the wait.
+            let deadline = clock::now() + wait + wait / 16 + timeout;
+            let caller = &servers.view_watches;
+            let response = caller.call(HEARTBEAT, &request, deadline).await;
+            // An error from the server itself, unlike a broken connection, means that the server
+            // does not support heartbeats.
+            if let Err(CallerError::Call(CallError::Remote(_))) = &response {
+                let retry_at = clock::now() + HEARTBEAT_RETRY;
+                servers.heartbeats_from.store(Some(retry_at.into()));
+            }
+            let bytes = response.ok()?;
+            let update = empty_update(decode(&bytes).ok()?);
+            if update.last_contact > MAX_LAST_CONTACT {
+                // This server has had no leader for longer than an election takes. The other
+                // servers may have one, so switch to them.
+                servers.rotation.mark_failed(server);
+            }
+            Some(update)
+        })
     }
 }
 
@@ -85,13 +114,11 @@ impl Forwarder {
             index: (!read.is_polled).then_some(options.index),
             ..self.view_context(options)
         };
-        match self
-            .send_view_read(&context, read.method, &read.request, options)
-            .await
-        {
+        let response = self.send_view_read(&context, read.method, &read.request, options);
+        match response.await {
             Ok(body) => {
-                Ok(empty_update(decode(&body)?)
-                    .with_content(Some(ViewContent::Response(body.into()))))
+                let update = empty_update(decode(&body)?);
+                Ok(update.with_content(Some(ViewContent::Response(body.into()))))
             }
             // The token or the prepared query was deleted, so remove the cached response too.
             Err(error)
@@ -121,10 +148,8 @@ impl Forwarder {
             include_unreachable: true,
             ..ServiceRequest::default()
         });
-        let method = health::ServiceNodes::METHOD;
-        let (state, update) = self
-            .fetch_rows(method, &request, ResponseRows::Health, options)
-            .await?;
+        let (method, rows) = (health::ServiceNodes::METHOD, ResponseRows::Health);
+        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
         let exists = state.service(name).is_some();
         Ok(update.with_content(exists.then(|| ViewContent::Service(Box::new(state)))))
     }
@@ -156,20 +181,17 @@ impl Forwarder {
             index: Index::ZERO,
             ..options.clone()
         };
-        let (method, request) = (catalog::ListNodes::METHOD, address_request(ip, "Address"));
-        let (state, update) = self
-            .fetch_rows(method, &request, ResponseRows::Nodes, options)
-            .await?;
+        let (method, rows) = (catalog::ListNodes::METHOD, ResponseRows::Nodes);
+        let request = address_request(ip, "Address");
+        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
         // A node takes precedence, which also saves the more expensive service query.
         if let Some(entry) = state.nodes().next() {
             let owner = AddressOwner::Node(entry.node.name.clone());
             return Ok(update.with_content(Some(ViewContent::Owner(owner))));
         }
-        let method = internal::ServiceDump::METHOD;
+        let (method, rows) = (internal::ServiceDump::METHOD, ResponseRows::Health);
         let request = address_request(ip, "Service.Address");
-        let (state, update) = self
-            .fetch_rows(method, &request, ResponseRows::Health, options)
-            .await?;
+        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
         let service = state.services().next();
         let owner = service.map(|entry| AddressOwner::Service(entry.name.clone()));
         Ok(update.with_content(owner.map(ViewContent::Owner)))
@@ -219,43 +241,6 @@ impl Forwarder {
         };
         self.send_hedged(caller, context, wait, method, request)
             .await
-    }
-
-    async fn send_heartbeat(
-        &self,
-        index: Index,
-        wait: Duration,
-        timeout: Duration,
-    ) -> Option<ViewUpdate> {
-        let servers = &self.servers;
-        let server = servers.rotation.first()?;
-        // Returns early as well if the servers run Consul, which has no heartbeats.
-        if clock::now() < *servers.heartbeats_from.load_full()? {
-            return None;
-        }
-        let request = encode(&HeartbeatRequest {
-            index: index.0,
-            wait: u64::try_from(wait.as_nanos()).ok()?,
-        });
-        // Allow for the server's jitter of up to a sixteenth.
-        let deadline = clock::now() + wait + wait / 16 + timeout;
-        let response = servers
-            .view_watches
-            .call(HEARTBEAT, &request, deadline)
-            .await;
-        // An error from the server itself, unlike a broken connection, means that it does not
-        // support heartbeats.
-        if let Err(CallerError::Call(CallError::Remote(_))) = &response {
-            let retry_at = clock::now() + HEARTBEAT_RETRY;
-            servers.heartbeats_from.store(Some(retry_at.into()));
-        }
-        let bytes = response.ok()?;
-        let update = empty_update(decode(&bytes).ok()?);
-        if update.last_contact > MAX_LAST_CONTACT {
-            // That is longer than an election takes, so the other servers may have a leader.
-            servers.rotation.mark_failed(server);
-        }
-        Some(update)
     }
 }
 

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use herald_store::Scope;
-use herald_store::State;
 use herald_store::catalog::{NodeEntry, WatchKey};
+use herald_store::{Scope, State};
 use herald_types::{Address, Datacenter};
 
 use super::select::{NodeSelector, ServiceSelector, all_instances};
@@ -14,7 +13,7 @@ use crate::method::{Lookup, Read};
 use crate::selection::Selection;
 use crate::server::Server;
 use crate::wire::{
-    self, DatacenterRequest, Map, Named, Node, NodeRequest, NodeService, ServiceNode,
+    self, DatacenterRequest, Map, NamedService, Node, NodeRequest, NodeService, ServiceNode,
     ServiceRequest, Text,
 };
 
@@ -28,11 +27,8 @@ impl Lookup for ListDatacenters {
     type Reply = Vec<String>;
 
     fn respond(server: &Server) -> Self::Reply {
-        server
-            .datacenters()
-            .iter()
-            .map(ToString::to_string)
-            .collect()
+        let datacenters = server.datacenters();
+        datacenters.iter().map(ToString::to_string).collect()
     }
 }
 
@@ -113,16 +109,12 @@ impl Read for ListServices {
         } else {
             let owned =
                 |tags: Vec<Arc<str>>| tags.iter().map(|tag| tag.to_string().into()).collect();
-            state
-                .catalog
-                .services()
-                .map(|entry| (entry.name.as_str().into(), owned(entry.tags())))
-                .collect()
+            let entries = state.catalog.services();
+            let rows = entries.map(|entry| (entry.name.as_str().into(), owned(entry.tags())));
+            rows.collect()
         };
-        std::iter::once(Map(state
-            .catalog
-            .rotate_tags(services.into_iter())
-            .collect()))
+        let rotated = state.catalog.rotate_tags(services.into_iter());
+        std::iter::once(Map(rotated.collect()))
     }
 
     /// Consul 1.8 ignores the filter of this method.
@@ -139,7 +131,7 @@ impl Read for ServiceList {
     const METHOD: &'static str = "Catalog.ServiceList";
     const FIELD: &'static str = "Services";
     type Request<'a> = DatacenterRequest<'a>;
-    type Row<'a> = Named<'a>;
+    type Row<'a> = NamedService<'a>;
 
     fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
         Ok(Self)
@@ -158,7 +150,7 @@ impl Read for ServiceList {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.catalog.services().map(|entry| Named {
+        state.catalog.services().map(|entry| NamedService {
             name: entry.name.as_str().into(),
         })
     }
@@ -187,7 +179,7 @@ impl Read for ServiceNodes {
         // herald has no service mesh, so a request for proxies or gateways must match nothing, even
         // if it has an address.
         let address = address
-            .filter(|_| !service.in_mesh)
+            .filter(|_| !service.is_mesh_request)
             .map(|text| Address::from_text(text));
         Ok(Self { service, address })
     }
@@ -317,7 +309,7 @@ impl Read for GatewayServices {
     const METHOD: &'static str = "Catalog.GatewayServices";
     const FIELD: &'static str = "Services";
     type Request<'a> = ServiceRequest<'a>;
-    type Row<'a> = Named<'a>;
+    type Row<'a> = NamedService<'a>;
 
     fn new(_: &ServiceRequest<'_>) -> Result<Self, MethodError> {
         Ok(Self)

@@ -25,7 +25,7 @@ record! {
         "Name" name: Text<'a>,
         "Datacenters" datacenters: Text<'a>,
         // The first of these datacenters with an eligible instance. Set only in the overview.
-        "AnsweredBy" answered_by: String [later] => omit_zero,
+        "AnsweredBy" answered_by: String [rpc_omit_zero] => omit_zero,
     }
 }
 
@@ -54,17 +54,20 @@ impl Api {
         records: &mut [FailoverRecord<'_>],
     ) {
         let mut searches = Vec::new();
-        for name in records {
+        for record in records {
             searches.push(async move {
-                let datacenters = name.datacenters.split(',').filter_map(|it| it.parse().ok());
+                let datacenters = record
+                    .datacenters
+                    .split(',')
+                    .filter_map(|it| it.parse().ok());
                 let mut reads = Vec::new();
                 for datacenter in datacenters.collect::<Vec<Datacenter>>() {
-                    reads.push(self.probe_datacenter(caller, &name.name, datacenter));
+                    reads.push(self.probe_datacenter(caller, &record.name, datacenter));
                 }
                 // `join_all` preserves the order, so this is the first datacenter in the policy
                 // that has an instance, not the first to respond.
                 let first = join_all(reads).await.into_iter().flatten().next();
-                name.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
+                record.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
             });
         }
         join_all(searches).await;

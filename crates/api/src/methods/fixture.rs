@@ -1,5 +1,5 @@
-//! Test fixtures: a server with an in-memory catalog and loopback pools, and recorded calls to
-//! compare against.
+//! Test fixtures: a server with an in-memory catalog and gossip pools on loopback, and calls
+//! recorded from Consul to compare against.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -39,7 +39,7 @@ impl Fixture {
         Self::in_datacenter("dc1").await
     }
 
-    /// Creates the same server in another datacenter.
+    /// Creates a server like `new`, but in `datacenter`.
     pub(super) async fn in_datacenter(datacenter: &str) -> Self {
         let (writer, reader) = open_server();
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
@@ -88,6 +88,7 @@ impl Fixture {
         self.call_as(true, method, body).await
     }
 
+    /// Calls a method. `verified` is whether the caller presented a verified certificate.
     pub(super) async fn call_as(&self, verified: bool, method: &str, body: &[u8]) -> CallResult {
         let peer = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let call = Call {
@@ -116,6 +117,7 @@ impl Fixture {
         response.unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
+    /// Commits `operation` directly, without an RPC, and returns its index.
     pub(super) async fn write(&self, operation: impl Into<herald_store::Operation>) -> Index {
         let context = RequestContext::default();
         let server = self.service.api.server().unwrap();
@@ -156,7 +158,7 @@ fn pool(scope: Scope, name: &str, ip: Ipv4Addr, tasks: &Tasks) -> Pool {
 
 pub(super) fn to_msgpack(value: &impl Encode) -> Vec<u8> {
     let mut out = Vec::new();
-    value.write(&mut Writer::old(&mut out));
+    value.write(&mut Writer::old_dialect(&mut out));
     out
 }
 
@@ -175,7 +177,8 @@ pub(super) struct RecordedCall {
     pub(super) response: Vec<u8>,
     /// Whether the server had ACLs enabled.
     pub(super) acl_enabled: bool,
-    /// Whether a real agent sent it; those write every field, in order.
+    /// Whether a real Consul agent sent the request, rather than the test client. Agents write
+    /// every field, in order.
     pub(super) canonical: bool,
 }
 
@@ -186,8 +189,8 @@ pub(super) fn recorded_calls(file: &str) -> Vec<RecordedCall> {
     calls.map(|entry| RecordedCall::from_json(&entry)).collect()
 }
 
-/// Loads the snapshot connections of a recording as request and response, without the protocol
-/// byte.
+/// Loads the request and response of each snapshot connection in a recording. The request's first
+/// byte, which selects the protocol, is removed.
 pub(super) fn recorded_snapshots(file: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = entries(file).into_iter();
     let snapshots = entries.filter(|entry| text(entry, "method").starts_with("SNAPSHOT"));
@@ -217,6 +220,7 @@ fn hex_field(entry: &serde_json::Value, name: &str) -> Vec<u8> {
 
 impl RecordedCall {
     fn from_json(entry: &serde_json::Value) -> Self {
+        // A recorded message is a header followed by the body.
         let body = |bytes: Vec<u8>| {
             let mut reader = Reader::new(&bytes);
             reader.skip().unwrap();

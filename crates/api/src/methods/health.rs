@@ -1,8 +1,7 @@
 //! `Health.*` reads: checks, and instances with the checks that determine their health.
 
-use herald_store::Scope;
-use herald_store::State;
 use herald_store::catalog::{CheckEntry, NodeEntry, WatchKey};
+use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, Status, StatusError};
 
 use super::select::{ServiceSelector, node_name};
@@ -20,7 +19,7 @@ pub struct ServiceNodes {
     /// those instances are flagged, and each unhealthy instance reports when its worst check
     /// entered its status. Otherwise, instances on unreachable nodes are returned only if no other
     /// instance is passing.
-    marks_unreachable: bool,
+    include_unreachable: bool,
 }
 
 impl Read for ServiceNodes {
@@ -34,7 +33,7 @@ impl Read for ServiceNodes {
         service.selection.health = HealthFilter::from_wire(request.health_filter);
         Ok(Self {
             service,
-            marks_unreachable: request.include_unreachable,
+            include_unreachable: request.include_unreachable,
         })
     }
 
@@ -64,12 +63,12 @@ impl Read for ServiceNodes {
         };
         // Whether unreachable nodes are hidden depends on all matching instances, so this takes two
         // passes over them.
-        let hides_unreachable = !self.marks_unreachable && should_hide_unreachable(state, rows());
+        let hides_unreachable = !self.include_unreachable && should_hide_unreachable(state, rows());
         let visible = rows().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
         let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
         visible.map(|(node, instance)| {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
-            if self.marks_unreachable {
+            if self.include_unreachable {
                 row.unreachable = node.unreachable;
                 // Only the check that explains the status gets a timestamp.
                 if let Some(fault) = node.worst_check_of(instance) {
@@ -146,9 +145,8 @@ impl Read for ServiceChecks {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        self.0
-            .selection
-            .watch_keys(self.0.watch_key(WatchKey::ServiceChecks))
+        let key = self.0.watch_key(WatchKey::ServiceChecks);
+        self.0.selection.watch_keys(key)
     }
 
     fn estimated_rows(&self, state: &State) -> usize {
@@ -160,11 +158,10 @@ impl Read for ServiceChecks {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let checks = self
-            .0
-            .instances(state)
-            .flat_map(|(node, instance)| instance.checks.iter().map(move |check| (node, &**check)));
-        let mut checks: Vec<_> = checks.collect();
+        let mut checks: Vec<(&NodeEntry, &CheckEntry)> = Vec::new();
+        for (node, instance) in self.0.instances(state) {
+            checks.extend(instance.checks.iter().map(|check| (node, &**check)));
+        }
         checks.sort_by_key(|&(node, entry)| (&node.node.name, &entry.check.id));
         select(&self.0.selection, state, checks.into_iter())
     }
@@ -209,10 +206,8 @@ impl Read for ChecksInState {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let checks = self
-            .status
-            .iter()
-            .flat_map(|status| state.catalog.checks_in(*status));
+        let status = self.status.iter();
+        let checks = status.flat_map(|status| state.catalog.checks_in(*status));
         let checks = checks.map(|(node, entry, _)| (&**node, &**entry));
         select(&self.selection, state, checks)
     }

@@ -113,7 +113,7 @@ impl Service for RpcService {
             // Not in the table: either a replication call from a Consul secondary, or unsupported.
             None => Box::pin(async move {
                 let response = secondary::handle(self, call).await;
-                response.unwrap_or_else(|| unsupported::reject(call.method, METHODS))
+                response.unwrap_or_else(|| Err(unsupported::error_for(call.method, METHODS)))
             }),
         }
     }
@@ -165,7 +165,7 @@ pub mod fuzz {
         // A client agent passes the rows on as JSON.
         drop(serde_json::to_vec(&rows));
         let mut out = Vec::new();
-        let mut writer = Writer::old(&mut out);
+        let mut writer = Writer::old_dialect(&mut out);
         writer.map(1);
         rows.write(writer.key(M::FIELD));
         Some(out)

@@ -5,7 +5,7 @@ use herald_types::find_wan_address;
 
 use crate::method::Row;
 use crate::wire::{
-    CheckServiceNode, HealthCheck, Map, Named, Node, NodeInfo, NodeService, NodeServiceList,
+    CheckServiceNode, HealthCheck, Map, NamedService, Node, NodeInfo, NodeService, NodeServiceList,
     NodeServices, ServiceAddress, ServiceNode, Text,
 };
 use crate::{Resource, TokenPermissions};
@@ -20,7 +20,7 @@ impl Row for Node<'_> {
     }
 }
 
-impl Row for Named<'_> {
+impl Row for NamedService<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         can_read_service(permissions, &self.name)
     }
@@ -32,11 +32,8 @@ impl Row for NodeService<'_> {
     }
 
     fn translate(&mut self) {
-        translate_service(
-            &mut self.address,
-            &mut self.port,
-            self.tagged_addresses.as_ref(),
-        );
+        let tagged = self.tagged_addresses.as_ref();
+        translate_service(&mut self.address, &mut self.port, tagged);
     }
 }
 

@@ -35,9 +35,8 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
             token: token(call),
             ..RequestContext::default()
         };
-        let allowed = service
-            .api
-            .authorize(&context, &[Resource::OPERATOR.write("")]);
+        let required = [Resource::OPERATOR.write("")];
+        let allowed = service.api.authorize(&context, &required);
         // Acknowledge and discard the report, so that the secondary stops retrying.
         return Some(allowed.map(|_| encode(&true)).map_err(Into::into));
     }
@@ -48,11 +47,8 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
     if context.consistency != Consistency::Stale || service.api.is_remote(&context) {
         return None;
     }
-    Some(
-        empty_list(service, &context, *key)
-            .await
-            .map_err(Into::into),
-    )
+    let response = empty_list(service, &context, *key).await;
+    Some(response.map_err(Into::into))
 }
 
 /// Returns an empty list under the response field `key`. A blocking query first waits for its
@@ -71,7 +67,7 @@ async fn empty_list(
         // followed by the query metadata.
         return Ok(encode(&[encode(&0_u64), encode(&meta)].concat().as_slice()));
     };
-    let mut writer = Writer::old(&mut list);
+    let mut writer = Writer::old_dialect(&mut list);
     writer.map(1);
     writer.string(key);
     writer.array(0);

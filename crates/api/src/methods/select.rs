@@ -15,7 +15,7 @@ pub(super) struct ServiceSelector {
     /// `None` if no instance can match.
     name: Option<ServiceName>,
     /// Whether the request is for the service's proxies or gateways, which herald does not have.
-    pub(super) in_mesh: bool,
+    pub(super) is_mesh_request: bool,
     pub(super) selection: Selection,
 }
 
@@ -48,11 +48,15 @@ impl ServiceSelector {
             .iter()
             .filter(|tag| request.tag_filter && !tag.is_empty());
         selection.tags = tags.map(ToString::to_string).collect();
-        let in_mesh = request.connect || request.ingress;
+        let is_mesh_request = request.connect || request.ingress;
         Ok(Self {
             // An invalid name is not an error: no such service can exist, so the result is empty.
-            name: request.service_name.parse().ok().filter(|_| !in_mesh),
-            in_mesh,
+            name: request
+                .service_name
+                .parse()
+                .ok()
+                .filter(|_| !is_mesh_request),
+            is_mesh_request,
             selection,
         })
     }
@@ -64,12 +68,10 @@ impl ServiceSelector {
     }
 
     pub(super) fn estimated_rows(&self, state: &State) -> usize {
-        let entry = self
-            .name
-            .as_ref()
-            .and_then(|name| state.catalog.service(name));
-        self.selection
-            .estimate_cost(entry.map_or(0, |entry| entry.len()))
+        let name = self.name.as_ref();
+        let entry = name.and_then(|name| state.catalog.service(name));
+        let instances = entry.map_or(0, |entry| entry.len());
+        self.selection.estimate_cost(instances)
     }
 
     /// Returns all instances of the service with their nodes, before the selection is applied.
@@ -112,10 +114,9 @@ impl NodeSelector {
     }
 
     pub(super) fn estimated_rows(&self, state: &State) -> usize {
-        self.selection.estimate_cost(
-            self.find(state)
-                .map_or(0, |entry| entry.instances().count()),
-        )
+        let entry = self.find(state);
+        let instances = entry.map_or(0, |entry| entry.instances().count());
+        self.selection.estimate_cost(instances)
     }
 }
 
@@ -129,8 +130,6 @@ pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, M
 
 /// Returns every instance with its node, ordered by node and ID.
 pub(super) fn all_instances(state: &State) -> impl Iterator<Item = (&NodeEntry, &Instance)> {
-    state
-        .catalog
-        .nodes()
-        .flat_map(|node| node.instances().map(|instance| (&**node, &**instance)))
+    let nodes = state.catalog.nodes();
+    nodes.flat_map(|node| node.instances().map(|instance| (&**node, &**instance)))
 }

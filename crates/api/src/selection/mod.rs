@@ -12,7 +12,8 @@ use super::wire::{Map, QueryOptions, QuerySource, Text};
 use crate::filter::{CatalogRow, Filter, NodeRow, Row, RowKind, ServiceRow};
 
 /// Selects instances by health. Node checks count as checks of each instance on the node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::FromRepr)]
+#[repr(i64)]
 pub enum HealthFilter {
     /// All instances.
     #[default]
@@ -27,10 +28,7 @@ impl HealthFilter {
     /// Converts the value of the `HealthFilterType` field of a request. An unknown value selects
     /// all instances, as does an absent field.
     pub fn from_wire(number: i64) -> Self {
-        [Self::NotCritical, Self::Passing]
-            .into_iter()
-            .find(|filter| *filter as i64 == number)
-            .unwrap_or_default()
+        Self::from_repr(number).unwrap_or_default()
     }
 
     /// Returns whether an instance with a check in this status is selected.
@@ -62,14 +60,9 @@ impl Selection {
     /// Creates a selection from a request's filter, compiled for the given kind of row.
     pub(crate) fn new(options: &QueryOptions<'_>, rows: RowKind) -> Result<Self, MethodError> {
         let text = Some(&options.filter).filter(|text| !text.is_empty());
-        let filter = text
-            .map(|text| Filter::parse(text, rows))
-            .transpose()
-            .map_err(|error| {
-                MethodError::Invalid(format!(
-                    "Failed to create boolean expression evaluator: {error}"
-                ))
-            })?;
+        let filter = text.map(|text| Filter::parse(text, rows)).transpose();
+        let prefix = "Failed to create boolean expression evaluator";
+        let filter = filter.map_err(|error| MethodError::Invalid(format!("{prefix}: {error}")))?;
         Ok(Self {
             filter,
             ..Self::default()
@@ -114,12 +107,9 @@ impl Selection {
         rows.sort_by_cached_key(|row| {
             let name = &node(row).node.name;
             let distance = round_trip(name);
-            // Coordinates can make another node appear nearer to a node than it is to itself.
-            (
-                self.near.as_ref() != Some(name),
-                distance.is_none(),
-                distance,
-            )
+            // Put the origin first: by their coordinates, other nodes can appear even nearer.
+            let is_origin = self.near.as_ref() == Some(name);
+            (!is_origin, distance.is_none(), distance)
         });
         Box::new(rows.into_iter())
     }
@@ -162,19 +152,13 @@ impl Selection {
         datacenter: &Datacenter,
     ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
         let mut tags: BTreeMap<&ServiceName, BTreeSet<&str>> = BTreeMap::new();
-        let nodes = state
-            .catalog
-            .nodes()
-            .filter(|entry| self.matches_node(&entry.node));
+        let nodes = state.catalog.nodes();
+        let nodes = nodes.filter(|entry| self.matches_node(&entry.node));
         let instances = nodes.flat_map(|node| node.instances().map(move |it| (node, it)));
         let matches = instances.filter(|(entry, instance)| {
-            self.matches_row(&CatalogRow {
-                node: NodeRow {
-                    node: &entry.node,
-                    datacenter,
-                },
-                service: ServiceRow(&instance.service),
-            })
+            let (node, service) = (&entry.node, ServiceRow(&instance.service));
+            let node = NodeRow { node, datacenter };
+            self.matches_row(&CatalogRow { node, service })
         });
         for (_, instance) in matches {
             let service_tags = tags.entry(&instance.service.name).or_default();
@@ -192,9 +176,8 @@ impl Selection {
 
     /// Returns whether the node has all of the required metadata.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
-        self.node_meta
-            .iter()
-            .all(|(key, value)| node.meta.get(key) == Some(value))
+        let mut required = self.node_meta.iter();
+        required.all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
     /// Returns whether the instance has all required tags, ignoring case, and its node has the

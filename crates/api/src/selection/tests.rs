@@ -10,8 +10,8 @@ use herald_types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights
 use super::*;
 use crate::filter::{RowKind, ServiceRow};
 
-/// Registers a node with a `web` instance tagged `tag`. `states` are those of the node check and
-/// the service check.
+/// Builds the registration of a node with a `web` instance tagged `tag`. `states` holds the status
+/// of the node check, then that of the service check.
 fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
     let check = |id: &str, status, service_id| Check {
         id: id.parse().unwrap(),
@@ -60,7 +60,8 @@ fn location(node: &str, seconds: f64) -> NodeCoordinate {
     }
 }
 
-/// Builds three nodes, two with coordinates: `b` at the origin and `a` one second away.
+/// Builds a state with the nodes `a`, `b` and `c`. Node `b` is at the origin, `a` is one second
+/// away from it, and `c` has no coordinate.
 fn state() -> Arc<State> {
     let (mut writer, reader) = open_server();
     let operations = vec![
@@ -76,7 +77,7 @@ fn state() -> Arc<State> {
     reader.state()
 }
 
-/// Returns the nodes of the selected `web` instances, in order.
+/// Returns the one-letter node names of the selected `web` instances, concatenated in order.
 fn selected(selection: &Selection) -> String {
     let (state, web) = (state(), "web".parse().unwrap());
 
@@ -117,21 +118,21 @@ fn instance_must_have_all_tags_ignoring_case() {
 
 #[test]
 fn node_must_have_all_metadata() {
-    let on = |pairs: &[(&str, &str)]| {
+    let with_meta = |pairs: &[(&str, &str)]| {
         let pairs = pairs.iter().map(|&(key, value)| (key.into(), value.into()));
         Selection {
             node_meta: pairs.collect(),
             ..Selection::default()
         }
     };
-    assert_eq!(selected(&on(&[("on", "b")])), "b");
-    assert_eq!(selected(&on(&[("on", "b"), ("off", "")])), "");
-    assert!(on(&[("on", "b")]).depends_on_nodes());
+    assert_eq!(selected(&with_meta(&[("on", "b")])), "b");
+    assert_eq!(selected(&with_meta(&[("on", "b"), ("off", "")])), "");
+    assert!(with_meta(&[("on", "b")]).depends_on_nodes());
     assert!(!Selection::default().depends_on_nodes());
 }
 
 #[test]
-fn passing_excludes_warnings_and_failed_node_checks() {
+fn passing_filter_excludes_warnings_and_failed_node_checks() {
     let selection = Selection {
         health: HealthFilter::Passing,
         ..Selection::default()
@@ -156,7 +157,7 @@ fn nearest_come_first_and_unknown_distances_last() {
 }
 
 #[test]
-fn order_is_unchanged_if_the_origin_has_no_coordinate() {
+fn order_is_unchanged_if_the_near_node_has_no_coordinate() {
     for origin in ["c", "nobody", "no such name", "_agent"] {
         assert_eq!(selected(&near(origin)), "abc", "{origin}");
     }

@@ -70,11 +70,9 @@ impl Failovers {
         match &self.0 {
             Origin::State(reader) => {
                 let state = reader.state();
-                state
-                    .failovers
-                    .enabled()
-                    .map(|(name, it)| (name.to_owned(), it.clone()))
-                    .collect()
+                let policies = state.failovers.enabled();
+                let owned = policies.map(|(name, it)| (name.to_owned(), it.clone()));
+                owned.collect()
             }
             Origin::Servers(replica) => BTreeMap::clone(&replica.by_name.load()),
         }
@@ -125,10 +123,8 @@ impl Replica {
         if api.may_reach_consul(&context) {
             return Ok(None);
         }
-        let response = match api
-            .read::<List>(&context, &DatacenterRequest::default())
-            .await
-        {
+        let request = DatacenterRequest::default();
+        let response = match api.read::<List>(&context, &request).await {
             Err(MethodError::Remote(RemoteError::Denied(_))) => return Ok(None),
             Err(error) if error.is_unknown_method() => return Ok(None),
             response => response?,

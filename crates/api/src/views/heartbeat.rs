@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use herald_types::Index;
 
-use super::shared::{ReadReport, Shared};
+use super::shared::{HEARTBEAT_INTERVAL, MIN_READ_INTERVAL, READ_TIMEOUT, ReadReport, Shared};
+
+/// How long the heartbeat of an agent without other views blocks.
+const IDLE_WAIT: Duration = Duration::from_secs(600);
 
 /// Sends heartbeats until the index of `consul` differs from `index`, or a heartbeat fails.
 pub(super) async fn run_until_change(shared: &Shared, index: Index) {
-    let timing = &shared.timing;
-    let send = |wait| shared.source.heartbeat(index, wait, timing.timeout);
+    let send = |wait| shared.source.heartbeat(index, wait, READ_TIMEOUT);
     let mut has_leader = false;
     loop {
         if shared.source.take_server_changed() {
@@ -28,12 +30,12 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
         // The long wait is safe only after a response has confirmed a leader.
         let response = if has_leader && is_idle(shared) {
             tokio::select! {
-                response = send(timing.idle_wait) => response,
+                response = send(IDLE_WAIT) => response,
                 // Another view has appeared: cancel the long wait and switch to short ones.
                 () = report_contact_while_idle(shared) => continue,
             }
         } else {
-            send(timing.heartbeat_interval).await
+            send(HEARTBEAT_INTERVAL).await
         };
         // On a change or a failure, return. The caller's next full read fetches the change or
         // handles the failure.
@@ -44,9 +46,9 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
         has_leader = update.has_leader;
         // A server without a leader responds immediately, so sleep a whole interval.
         tokio::time::sleep(if has_leader {
-            timing.min_interval
+            MIN_READ_INTERVAL
         } else {
-            timing.heartbeat_interval
+            HEARTBEAT_INTERVAL
         })
         .await;
     }
@@ -55,7 +57,7 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
 async fn report_contact_while_idle(shared: &Shared) {
     while is_idle(shared) {
         report_contact(shared, Duration::ZERO).await;
-        tokio::time::sleep(shared.timing.heartbeat_interval).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 

@@ -57,6 +57,9 @@ pub(super) use self::source::{
 };
 use self::task::{RequestKind, ViewRequest, ViewTask};
 
+/// Capacity of the view task's request queue.
+const MAX_QUEUED_REQUESTS: usize = 4_096;
+
 /// Identifies what a view caches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum ViewKey {
@@ -113,7 +116,8 @@ pub enum ViewError {
 }
 
 /// The limits of the views that differ between the local datacenter and remote ones.
-#[derive(Clone, Debug, SmartDefault)]
+#[derive(Clone, Copy, Debug, SmartDefault)]
+#[expect(clippy::struct_field_names, reason = "every field is a limit")]
 pub(super) struct Config {
     /// Maximum number of views.
     #[default(8_192)]
@@ -122,61 +126,24 @@ pub(super) struct Config {
     /// size.
     #[default(u64::MAX)]
     max_bytes: u64,
-    /// Maximum number of address views. They are expensive: servers have no index by address and
-    /// cannot block on one.
-    #[default(256)]
-    max_address_views: usize,
-    /// Time after which an unused view is removed.
-    #[default(Duration::from_secs(600))]
-    max_idle: Duration,
-    /// Time after which an unused address view is removed. It is polled until then.
-    #[default(Duration::from_secs(30))]
-    max_address_idle: Duration,
-    /// Time after which an unused cached response is removed, unless it is polled. As in Consul.
-    #[default(Duration::from_secs(72 * 3_600))]
-    max_response_idle: Duration,
-    /// Maximum number of names in the negative cache.
-    #[default(4_096)]
-    max_missing: usize,
-    /// How long a name stays in the negative cache.
-    #[default(Duration::from_secs(1))]
-    missing_ttl: Duration,
-    /// Maximum number of initial fetches per second.
-    #[default(500)]
-    fetches_per_second: u32,
-    /// Maximum number of initial fetches in flight.
-    #[default(64)]
-    max_fetches: usize,
-    /// How many of those may be for addresses, each of which makes a server scan its catalog.
-    #[default(8)]
-    max_address_fetches: usize,
-    /// Timeout of an initial fetch.
-    #[default(Duration::from_secs(3))]
-    fetch_timeout: Duration,
-    /// Capacity of the view task's request queue.
-    #[default(4_096)]
-    max_queued_requests: usize,
-    /// Interval between scans for unused views.
+    /// Maximum backoff of the `consul` view, which detects when the servers are back.
     #[default(Duration::from_secs(5))]
-    sweep_interval: Duration,
-    /// Timing of the reads that keep views up to date.
-    timing: shared::WatchTiming,
+    max_heartbeat_backoff: Duration,
+    /// Maximum backoff of the other views. It can be long, because the `consul` view wakes them
+    /// when the servers are back.
+    #[default(Duration::from_secs(60))]
+    max_backoff: Duration,
 }
 
 impl Config {
     /// Returns the limits for a remote datacenter. Failed reads are retried sooner, because gossip
     /// does not notify the views when that datacenter fails or recovers.
     pub(super) fn remote() -> Self {
-        let timing = shared::WatchTiming {
+        Self {
+            max_views: shared::MAX_BLOCKING_QUERIES,
+            max_bytes: 64 << 20,
             max_heartbeat_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(5),
-            ..shared::WatchTiming::default()
-        };
-        Self {
-            max_views: timing.max_blocking_queries,
-            max_bytes: 64 << 20,
-            timing,
-            ..Self::default()
         }
     }
 }
@@ -208,22 +175,15 @@ impl Views {
     /// Starts the view task, initially with only the view of `consul`.
     pub(super) fn start(
         config: Config,
-        start: Dependencies,
+        dependencies: Dependencies,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Self {
-        let (requests, receiver) = mpsc::channel(config.max_queued_requests);
-        let (wakeup, _) = watch::channel(());
-        let view_task = ViewTask::new(config, start, wakeup.clone(), metrics, tasks);
-        let (count, absent, responses) = view_task.shared_handles();
+        let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let view_task = ViewTask::new(config, dependencies, metrics, tasks);
+        let views = view_task.new_handle(requests);
         tasks.spawn(view_task.run(receiver));
-        Self {
-            requests,
-            wakeup,
-            count,
-            absent,
-            responses,
-        }
+        views
     }
 
     /// Returns the number of views, including that of `consul`.
@@ -271,12 +231,11 @@ impl Views {
         let (reply, response) = oneshot::channel();
         let request = ViewRequest { key, kind, reply };
         // Fail instead of waiting for queue space, so that a flood of names cannot pile up callers.
-        self.requests
-            .try_send(request)
-            .map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => ViewError::Busy,
-                mpsc::error::TrySendError::Closed(_) => ViewError::Stopping,
-            })?;
+        let sent = self.requests.try_send(request);
+        sent.map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => ViewError::Busy,
+            mpsc::error::TrySendError::Closed(_) => ViewError::Stopping,
+        })?;
         response.await.unwrap_or(Err(ViewError::Stopping))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -58,26 +58,23 @@ impl ResponseCache {
     /// Subscribes to the cached response of `read`, and to its later versions. Returns `None` if
     /// the read has no view.
     pub(crate) fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<CachedResponse>> {
-        self.lock().by_read.get(read).map(watch::Sender::subscribe)
+        let inner = self.0.lock();
+        inner.by_read.get(read).map(watch::Sender::subscribe)
     }
 
     /// Returns the response's age: the time during which a change may have been missed.
     pub(crate) fn age(&self, read: &CachedRead, response: &CachedResponse) -> Duration {
         let since = |time| clock::now().saturating_duration_since(time);
+        let inner = self.0.lock();
         // While the servers were responding, the blocking query would have reported any change.
-        match self
-            .lock()
-            .contact_at
-            .filter(|_| !read.is_polled)
-            .map(since)
-        {
+        match inner.contact_at.filter(|_| !read.is_polled).map(since) {
             Some(silence) if silence <= HEARTBEAT_GRACE => Duration::ZERO,
             silence => since(response.current_at).min(silence.unwrap_or(Duration::MAX)),
         }
     }
 
     pub(super) fn put(&self, read: &Arc<CachedRead>, response: CachedResponse) {
-        let by_read = &mut self.lock().by_read;
+        let by_read = &mut self.0.lock().by_read;
         match by_read.get(read) {
             Some(sender) => drop(sender.send_replace(response)),
             None => drop(by_read.insert(Arc::clone(read), watch::Sender::new(response))),
@@ -85,11 +82,11 @@ impl ResponseCache {
     }
 
     pub(super) fn remove(&self, read: &CachedRead) {
-        self.lock().by_read.remove(read);
+        self.0.lock().by_read.remove(read);
     }
 
     pub(super) fn record_contact(&self, last_contact: Duration) {
-        let contact_at = &mut self.lock().contact_at;
+        let contact_at = &mut self.0.lock().contact_at;
         // A late response from a lagging server must not move the time backwards.
         *contact_at = clock::now().checked_sub(last_contact).max(*contact_at);
     }
@@ -108,14 +105,10 @@ impl ResponseCache {
 
     /// Returns the number of responses and their total size.
     fn size(&self) -> (usize, usize) {
-        let by_read = &self.lock().by_read;
+        let by_read = &self.0.lock().by_read;
         let sizes = by_read
             .iter()
             .map(|(read, it)| read.request.len() + it.borrow().body.len());
         (by_read.len(), sizes.sum())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock()
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_base::clock;
-use herald_base::metrics::Metrics;
+use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
 use herald_store::Reader;
 use herald_types::{Consistency, Index, SERVERS_SERVICE};
@@ -22,12 +22,42 @@ use super::catalog::{UpdateError, ViewCatalog};
 use super::fetch_limiter::FetchLimiter;
 use super::negative_cache::{AbsentNames, NegativeCache};
 use super::responses::{CachedResponse, ResponseCache};
-use super::shared::{MAX_REGRESSIONS, ReadReport, Shared};
+use super::shared::{
+    FetchKey, HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport,
+    Shared,
+};
 use super::watcher::ViewWatcher;
 use super::{
     Config, ContactCallback, Dependencies, MAX_LAST_CONTACT, MethodError, Presence, ReadOptions,
-    ViewContent, ViewError, ViewKey, ViewUpdate,
+    ViewContent, ViewError, ViewKey, ViewUpdate, Views,
 };
+
+/// Maximum number of address views. They are expensive: servers have no index by address, and no
+/// blocking query reports changes of an address.
+const MAX_ADDRESS_VIEWS: usize = 256;
+/// Time after which an unused view is removed.
+const MAX_IDLE: Duration = Duration::from_secs(600);
+/// Time after which an unused address view is removed. It is polled until then.
+const MAX_ADDRESS_IDLE: Duration = Duration::from_secs(30);
+/// Time after which an unused cached response is removed, as in Consul. A response that is polled
+/// is removed after `MAX_IDLE` instead.
+const MAX_RESPONSE_IDLE: Duration = Duration::from_secs(72 * 3_600);
+/// Interval between scans for unused views.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum number of names in the negative cache.
+const MAX_MISSING: usize = 4_096;
+/// How long a name stays in the negative cache.
+const MISSING_TTL: Duration = Duration::from_secs(1);
+
+/// Maximum number of initial fetches per second.
+const FETCHES_PER_SECOND: u32 = 500;
+/// Maximum number of initial fetches in flight.
+const MAX_FETCHES: usize = 64;
+/// Maximum number of address fetches in flight. Each makes a server scan its catalog.
+const MAX_ADDRESS_FETCHES: usize = 8;
+/// Timeout of an initial fetch.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Capacity of the queue of read reports.
 const MAX_QUEUED_REPORTS: usize = 64;
@@ -81,18 +111,18 @@ struct Waiters {
     next: Vec<Reply>,
 }
 
-/// The metrics of the views.
-#[derive(Debug)]
-struct ViewMetrics {
-    fetches: Counter,
-    rejected: Counter,
-    failed: Counter,
-    missing: Arc<AtomicUsize>,
+metrics! {
+    /// The counters of the views.
+    struct ViewMetrics {
+        fetches: Counter = "views_reads", "Fetches of names that DNS did not have in its cache";
+        rejected: Counter = "views_rejected",
+            "Fetches of uncached names that were rejected by the rate or concurrency limit";
+        failed: Counter = "views_failures", "Fetches of uncached names that failed";
+    }
 }
 
 /// The state of all views, owned by the view task.
 pub(super) struct ViewTask {
-    config: Config,
     catalog: ViewCatalog,
     reader: Reader,
     on_contact: ContactCallback,
@@ -103,9 +133,11 @@ pub(super) struct ViewTask {
     views: HashMap<ViewKey, View>,
     address_views: usize,
     last_generation: u64,
-    /// Fetches in flight, by view key and by whether they must be fresh.
-    fetches: HashMap<(ViewKey, bool), Waiters>,
+    /// The fetches in flight.
+    fetches: HashMap<FetchKey, Waiters>,
     missing: NegativeCache,
+    /// The number of names in `missing`, for its gauge.
+    missing_count: Arc<AtomicUsize>,
     /// Names that retain their view even while they do not exist. Each has a view or a fetch in
     /// flight.
     watched: HashSet<ViewKey>,
@@ -118,51 +150,35 @@ pub(super) struct ViewTask {
     tasks: Tasks,
 }
 
-impl ViewMetrics {
-    #[expect(clippy::cast_precision_loss, reason = "metric values")]
-    fn new(metrics: &Metrics, views: &Arc<AtomicUsize>) -> Self {
-        let counter = |name, help| metrics.register(name, help, Counter::default());
-        let gauge = |name, help, count: &Arc<AtomicUsize>| {
-            let count = Arc::clone(count);
-            metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
-        };
-        let missing = Arc::default();
-        gauge("views", "Names that are cached and watched for DNS", views);
-        gauge("views_missing", "Names in the negative cache", &missing);
-        Self {
-            fetches: counter(
-                "views_reads",
-                "Fetches of names that DNS did not have in its cache",
-            ),
-            rejected: counter(
-                "views_rejected",
-                "Fetches of uncached names that were rejected by the rate or concurrency limit",
-            ),
-            failed: counter("views_failures", "Fetches of uncached names that failed"),
-            missing,
-        }
-    }
-}
-
 impl ViewTask {
     pub(super) fn new(
         config: Config,
         dependencies: Dependencies,
-        wakeup: watch::Sender<()>,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Self {
         let (report_sender, reports) = mpsc::channel(MAX_QUEUED_REPORTS);
-        let view_count = Arc::default();
-        let view_metrics = ViewMetrics::new(metrics, &view_count);
+        let (view_count, missing_count) = (Arc::default(), Arc::default());
+        #[expect(clippy::cast_precision_loss, reason = "metric values")]
+        let gauge = |name: &str, help: &str, count: &Arc<AtomicUsize>| {
+            let count = Arc::clone(count);
+            metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
+        };
+        let help = "Names that are cached and watched for DNS";
+        gauge("views", help, &view_count);
+        gauge(
+            "views_missing",
+            "Names in the negative cache",
+            &missing_count,
+        );
         let now = clock::now();
         let shared = Shared {
             source: dependencies.source,
-            permits: Arc::new(Semaphore::new(config.timing.max_blocking_queries)),
-            timing: config.timing.clone(),
+            permits: Arc::new(Semaphore::new(MAX_BLOCKING_QUERIES)),
+            config,
             reports: report_sender,
             view_count,
-            wakeup,
+            wakeup: watch::Sender::new(()),
         };
         let mut task = Self {
             catalog: ViewCatalog::new(dependencies.writer),
@@ -174,15 +190,15 @@ impl ViewTask {
             address_views: 0,
             last_generation: 0,
             fetches: HashMap::new(),
-            missing: NegativeCache::new(config.max_missing, config.missing_ttl),
+            missing: NegativeCache::new(MAX_MISSING, MISSING_TTL),
+            missing_count,
             watched: HashSet::new(),
             absent: AbsentNames::default(),
             responses: ResponseCache::default(),
-            limiter: FetchLimiter::new(config.fetches_per_second, config.max_fetches, now),
-            config,
+            limiter: FetchLimiter::new(FETCHES_PER_SECOND, MAX_FETCHES, now),
             shared,
             reports,
-            metrics: view_metrics,
+            metrics: ViewMetrics::new(metrics),
             tasks: tasks.clone(),
         };
         // The view of `consul` exists from the start, because it carries the heartbeat.
@@ -192,18 +208,19 @@ impl ViewTask {
         task
     }
 
-    /// Returns the shared handles: the view count, the watched names that are missing, and the
-    /// cached responses.
-    pub(super) fn shared_handles(&self) -> (Arc<AtomicUsize>, AbsentNames, ResponseCache) {
-        (
-            Arc::clone(&self.shared.view_count),
-            self.absent.clone(),
-            self.responses.clone(),
-        )
+    /// Creates a handle that shares this task's state and sends it requests through `requests`.
+    pub(super) fn new_handle(&self, requests: mpsc::Sender<ViewRequest>) -> Views {
+        Views {
+            requests,
+            wakeup: self.shared.wakeup.clone(),
+            count: Arc::clone(&self.shared.view_count),
+            absent: self.absent.clone(),
+            responses: self.responses.clone(),
+        }
     }
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<ViewRequest>) {
-        let mut sweep = tokio::time::interval(self.config.sweep_interval);
+        let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
@@ -211,15 +228,12 @@ impl ViewTask {
                     None => return,
                 },
                 // `shared` holds a sender, so this channel never closes.
-                Some(reports) = self.reports.recv() => self.handle_report(reports),
+                Some(report) = self.reports.recv() => self.handle_report(report),
                 _ = sweep.tick() => self.sweep(),
             }
-            self.metrics
-                .missing
-                .store(self.missing.len(), Ordering::Relaxed);
-            self.shared
-                .view_count
-                .store(self.views.len(), Ordering::Relaxed);
+            let (missing, views) = (self.missing.len(), self.views.len());
+            self.missing_count.store(missing, Ordering::Relaxed);
+            self.shared.view_count.store(views, Ordering::Relaxed);
         }
     }
 
@@ -272,11 +286,11 @@ impl ViewTask {
     fn has_capacity_for(&self, view_key: &ViewKey) -> bool {
         let is_address = |it: &ViewKey| matches!(it, ViewKey::Address(_));
         let in_flight = self.fetches.keys().filter(|(it, _)| is_address(it));
-        !is_address(view_key) || in_flight.count() < self.config.max_address_fetches
+        !is_address(view_key) || in_flight.count() < MAX_ADDRESS_FETCHES
     }
 
     /// Starts a fetch that the limiter has admitted.
-    fn start_fetch(&mut self, (view_key, fresh): (ViewKey, bool), waiters: Vec<Reply>) {
+    fn start_fetch(&mut self, (view_key, fresh): FetchKey, waiters: Vec<Reply>) {
         self.metrics.fetches.inc();
         let options = ReadOptions {
             consistency: if fresh {
@@ -286,7 +300,7 @@ impl ViewTask {
             },
             index: Index::ZERO,
             wait: Duration::ZERO,
-            timeout: self.config.fetch_timeout,
+            timeout: FETCH_TIMEOUT,
             is_watch: false,
         };
         let entry = self.fetches.entry((view_key.clone(), fresh)).or_default();
@@ -295,11 +309,7 @@ impl ViewTask {
         // Read in a separate task, so that a slow server does not stall the other views.
         self.tasks.spawn(async move {
             let outcome = source.read(&view_key, &options).await;
-            let report = ReadReport::Fetched {
-                key: view_key,
-                fresh,
-                outcome,
-            };
+            let report = ReadReport::Fetched((view_key, fresh), outcome);
             // The send fails only when the agent is stopping.
             drop(reports.send(report).await);
         });
@@ -307,11 +317,7 @@ impl ViewTask {
 
     fn handle_report(&mut self, report: ReadReport) {
         match report {
-            ReadReport::Fetched {
-                key: view_key,
-                fresh,
-                outcome,
-            } => self.finish_fetch(view_key, fresh, outcome),
+            ReadReport::Fetched(key, outcome) => self.finish_fetch(key, outcome),
             ReadReport::Contact(last_contact) => self.record_contact(last_contact),
             ReadReport::Watched {
                 key: view_key,
@@ -320,11 +326,8 @@ impl ViewTask {
                 update,
             } => {
                 // Ignore a late report from the watcher of a view that has since been removed.
-                if self
-                    .views
-                    .get(&view_key)
-                    .is_none_or(|view| view.generation != generation)
-                {
+                let view = self.views.get(&view_key);
+                if view.is_none_or(|view| view.generation != generation) {
                     return;
                 }
                 if let Some(update) = update
@@ -350,14 +353,8 @@ impl ViewTask {
     }
 
     /// Applies the result of a finished fetch and replies to its callers.
-    fn finish_fetch(
-        &mut self,
-        view_key: ViewKey,
-        fresh: bool,
-        outcome: Result<ViewUpdate, MethodError>,
-    ) {
+    fn finish_fetch(&mut self, key: FetchKey, outcome: Result<ViewUpdate, MethodError>) {
         self.limiter.release();
-        let key = (view_key, fresh);
         let Some(waiters) = self.fetches.remove(&key) else {
             return;
         };
@@ -428,9 +425,8 @@ impl ViewTask {
                 self.enforce_count_limit(view_key, now)?;
                 self.start_view(view_key.clone(), index, None);
             }
-            return self
-                .mark_missing(view_key, index)
-                .map(|()| Presence::Missing);
+            self.mark_missing(view_key, index)?;
+            return Ok(Presence::Missing);
         };
         self.missing.remove(view_key);
         if !self.views.contains_key(view_key) {
@@ -446,14 +442,12 @@ impl ViewTask {
             }
             (ViewKey::Read(read), ViewContent::Response(body)) => {
                 let current_at = now.checked_sub(update.last_contact).unwrap_or(now);
-                self.responses.put(
-                    read,
-                    CachedResponse {
-                        body,
-                        index,
-                        current_at,
-                    },
-                );
+                let response = CachedResponse {
+                    body,
+                    index,
+                    current_at,
+                };
+                self.responses.put(read, response);
             }
             // The source never pairs a key with another kind of content.
             (_, ViewContent::Service(_) | ViewContent::Owner(_) | ViewContent::Response(_)) => {}
@@ -532,26 +526,21 @@ impl ViewTask {
 
     fn release_data(&mut self, view_key: &ViewKey) -> Result<(), UpdateError> {
         match view_key {
-            ViewKey::Service(name) => self.catalog.drop_service(name),
-            ViewKey::Node(name) => self.catalog.drop_node(name),
-            ViewKey::Address(ip) => {
-                self.catalog.writer.set_owner(*ip, None);
-                Ok(())
-            }
-            ViewKey::Read(read) => {
-                self.responses.remove(read);
-                Ok(())
-            }
+            ViewKey::Service(name) => self.catalog.drop_service(name)?,
+            ViewKey::Node(name) => self.catalog.drop_node(name)?,
+            ViewKey::Address(ip) => self.catalog.writer.set_owner(*ip, None),
+            ViewKey::Read(read) => self.responses.remove(read),
         }
+        Ok(())
     }
 
     /// Evicts the least recently used views if the count is at its limit.
     fn enforce_count_limit(&mut self, view_key: &ViewKey, now: Instant) -> Result<(), UpdateError> {
         let is_address = matches!(view_key, ViewKey::Address(_));
         let (count, max) = if is_address {
-            (self.address_views, self.config.max_address_views)
+            (self.address_views, MAX_ADDRESS_VIEWS)
         } else {
-            (self.views.len(), self.config.max_views)
+            (self.views.len(), self.shared.config.max_views)
         };
         if count < max {
             return Ok(());
@@ -572,7 +561,7 @@ impl ViewTask {
         let is_read = |key: &ViewKey| matches!(key, ViewKey::Read(_));
         let is_full = |task: &Self| match newest {
             ViewKey::Read(_) => task.responses.is_full(),
-            _ => task.reader.catalog().bytes() > task.config.max_bytes,
+            _ => task.reader.catalog().bytes() > task.shared.config.max_bytes,
         };
         if !is_full(self) {
             return Ok(());
@@ -605,16 +594,15 @@ impl ViewTask {
         self.missing.sweep(now);
         self.refresh_last_used(now);
         // A reachable server would have answered a heartbeat within this time.
-        let recent = self.config.timing.heartbeat_interval + self.config.timing.timeout;
+        let recent = HEARTBEAT_INTERVAL + READ_TIMEOUT;
         if self.last_response_at.is_none_or(|time| now - time > recent) {
             return;
         }
-        let config = &self.config;
         let views = self.views.iter().filter(|(view_key, view)| {
             let max = match view_key {
-                ViewKey::Address(_) => config.max_address_idle,
-                ViewKey::Read(read) if !read.is_polled => config.max_response_idle,
-                _ => config.max_idle,
+                ViewKey::Address(_) => MAX_ADDRESS_IDLE,
+                ViewKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
+                _ => MAX_IDLE,
             };
             !is_pinned(view_key) && now - view.last_used > max
         });

@@ -8,31 +8,45 @@ use tokio::sync::watch;
 
 use herald_types::{Consistency, Index};
 
-use super::shared::{MAX_REGRESSIONS, ReadReport, Shared, WatchTiming};
-use super::{ReadOptions, ViewKey, heartbeat};
+use super::shared::{
+    HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, MIN_READ_INTERVAL, READ_TIMEOUT,
+    ReadReport, Shared,
+};
+use super::{Config, ReadOptions, ViewKey, heartbeat};
 
-impl WatchTiming {
-    /// Returns how long each blocking query waits. With more `views` than permits the wait is
-    /// shortened, so that all get a turn.
-    fn wait_time(&self, views: usize) -> Duration {
-        if views <= self.max_blocking_queries {
-            return self.wait;
-        }
-        let permits = u32::try_from(self.max_blocking_queries).unwrap_or(u32::MAX);
-        let views = u32::try_from(views).unwrap_or(u32::MAX);
-        self.wait.min(self.round_time * permits / views.max(1))
-    }
+/// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` views.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+/// If there are more views than that, they take turns, and each gets one query within this time.
+const ROUND_TIME: Duration = Duration::from_secs(20);
+/// Minimum delay before the next read after a response with an older index.
+const REGRESSION_DELAY: Duration = Duration::from_secs(3);
+/// How often a polled view, such as that of an address, is read again.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Initial backoff after a failure. It doubles with each further failure.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum delay between a wake-up and the next read, so that the views do not all read at once.
+const WAKEUP_JITTER: Duration = Duration::from_millis(500);
 
-    /// Returns the exponential backoff after consecutive `failures`, with jitter.
-    fn backoff(&self, failures: u32, is_heartbeat: bool) -> Duration {
-        let max = if is_heartbeat {
-            self.max_heartbeat_backoff
-        } else {
-            self.max_backoff
-        };
-        let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
-        jittered(self.min_backoff.saturating_mul(factor).min(max))
+/// Returns how long each blocking query waits. If there are more `views` than permits, the wait is
+/// shortened, so that every view gets a turn.
+fn wait_time(views: usize) -> Duration {
+    if views <= MAX_BLOCKING_QUERIES {
+        return MAX_WAIT;
     }
+    let permits = u32::try_from(MAX_BLOCKING_QUERIES).unwrap_or(u32::MAX);
+    let views = u32::try_from(views).unwrap_or(u32::MAX);
+    MAX_WAIT.min(ROUND_TIME * permits / views.max(1))
+}
+
+/// Returns the exponential backoff after consecutive `failures`, with jitter.
+fn backoff(config: &Config, failures: u32, is_heartbeat: bool) -> Duration {
+    let max = if is_heartbeat {
+        config.max_heartbeat_backoff
+    } else {
+        config.max_backoff
+    };
+    let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
+    jittered(MIN_BACKOFF.saturating_mul(factor).min(max))
 }
 
 /// The task that keeps one view up to date.
@@ -70,7 +84,7 @@ impl ViewWatcher {
             // Sleep before the first poll too, because the initial fetch has just read the view.
             // After a failure, the backoff replaces this delay.
             if is_polled && failures == 0 {
-                tokio::time::sleep(jittered(self.shared.timing.poll_interval)).await;
+                tokio::time::sleep(jittered(POLL_INTERVAL)).await;
             }
             // Only wake-ups that arrive from here on concern this read.
             wakeup.mark_unchanged();
@@ -81,12 +95,11 @@ impl ViewWatcher {
                         self.shared.wakeup.send_replace(());
                     }
                     failures = 0;
-                    let timing = &self.shared.timing;
                     let is_lagging = self.regressions > 0;
                     tokio::time::sleep(if is_lagging {
-                        timing.regression_delay
+                        REGRESSION_DELAY
                     } else {
-                        timing.min_interval
+                        MIN_READ_INTERVAL
                     })
                     .await;
                     // Once the data is current, cheap heartbeats replace full reads until it
@@ -107,7 +120,6 @@ impl ViewWatcher {
 
     /// Performs one read and reports the result to the view task.
     async fn read(&mut self, is_polled: bool, wakeup: &mut watch::Receiver<()>) -> Outcome {
-        let timing = &self.shared.timing;
         // The heartbeat needs no permit, so that other views cannot starve it.
         let _permit = if self.is_heartbeat {
             None
@@ -124,17 +136,17 @@ impl ViewWatcher {
                 self.index
             },
             wait: if self.is_heartbeat {
-                timing.heartbeat_interval
+                HEARTBEAT_INTERVAL
             } else {
-                timing.wait_time(self.shared.view_count.load(Ordering::Relaxed))
+                wait_time(self.shared.view_count.load(Ordering::Relaxed))
             },
-            timeout: timing.timeout,
+            timeout: READ_TIMEOUT,
             is_watch: true,
         };
         let interrupted = async {
             // `shared` holds the sender, so this cannot fail.
             drop(wakeup.changed().await);
-            tokio::time::sleep(jittered(timing.wakeup_jitter)).await;
+            tokio::time::sleep(jittered(WAKEUP_JITTER)).await;
         };
         let response = tokio::select! {
             response = self.shared.source.read(&self.key, &options) => response,
@@ -172,14 +184,13 @@ impl ViewWatcher {
 
     /// Waits after a failure, until the backoff ends or shortly after a server comes back.
     async fn wait_before_retry(&self, failures: u32, wakeup: &mut watch::Receiver<()>) {
-        let timing = &self.shared.timing;
-        let delay = tokio::time::sleep(timing.backoff(failures, self.is_heartbeat));
+        let delay = tokio::time::sleep(backoff(&self.shared.config, failures, self.is_heartbeat));
         tokio::select! {
             () = delay => {}
             Ok(()) = wakeup.changed() => {
                 // The heartbeat view retries immediately, because it wakes all the others.
                 if !self.is_heartbeat {
-                    tokio::time::sleep(jittered(timing.wakeup_jitter)).await;
+                    tokio::time::sleep(jittered(WAKEUP_JITTER)).await;
                 }
             }
         }
@@ -197,16 +208,15 @@ mod tests {
 
     #[test]
     fn wait_shrinks_when_views_exceed_permits() {
-        let timing = WatchTiming::default();
-        assert_eq!(timing.wait_time(1), timing.wait);
-        assert_eq!(timing.wait_time(1_000), timing.wait);
-        assert_eq!(timing.wait_time(2_000), Duration::from_secs(10));
-        assert!(timing.wait_time(8_192) * 8_192 / 1_000 <= timing.round_time);
+        assert_eq!(wait_time(1), MAX_WAIT);
+        assert_eq!(wait_time(1_000), MAX_WAIT);
+        assert_eq!(wait_time(2_000), Duration::from_secs(10));
+        assert!(wait_time(8_192) * 8_192 / 1_000 <= ROUND_TIME);
     }
 
     #[test]
     fn backoff_grows_up_to_its_limit() {
-        let timing = WatchTiming::default();
+        let config = Config::default();
         for (failures, is_heartbeat, max) in [
             (1, true, 100),
             (2, true, 200),
@@ -216,7 +226,7 @@ mod tests {
             (u32::MAX, false, 60_000),
         ] {
             let (delay, max) = (
-                timing.backoff(failures, is_heartbeat),
+                backoff(&config, failures, is_heartbeat),
                 Duration::from_millis(max),
             );
             assert!(delay >= max / 2 && delay <= max, "{failures}: {delay:?}");

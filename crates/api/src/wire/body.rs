@@ -64,11 +64,7 @@ impl RegisterRequest<'_> {
             id: fields.get("ID"),
             node: fields.get("Node"),
             address: fields.get_with("Address", address),
-            tagged_addresses: Some(
-                fields
-                    .get_with("TaggedAddresses", |it| it.map(address))
-                    .into(),
-            ),
+            tagged_addresses: Some(node_tagged_addresses(fields)),
             node_meta: fields.get("NodeMeta"),
             skip_node_update: fields.get("SkipNodeUpdate"),
             service: fields.get("Service"),
@@ -205,22 +201,21 @@ fn node(fields: &mut Fields<'_>) -> Node<'static> {
         id: fields.get("ID"),
         node: fields.get("Node"),
         address: fields.get_with("Address", address),
-        tagged_addresses: Some(
-            fields
-                .get_with("TaggedAddresses", |it| it.map(address))
-                .into(),
-        ),
+        tagged_addresses: Some(node_tagged_addresses(fields)),
         meta: fields.get("Meta"),
         modify_index,
         ..Node::default()
     }
 }
 
+fn node_tagged_addresses(fields: &mut Fields<'_>) -> Map<'static, Text<'static>> {
+    Map::from(fields.get_with("TaggedAddresses", |it| it.map(address)))
+}
+
 fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
     let modify_index = modify_index(fields);
     fields.skip(&IGNORED_FIELDS);
-    fields.skip(&["ContentHash", "Datacenter"]);
-    fields.skip(&["LocallyRegisteredAsSidecar"]);
+    fields.skip(&["ContentHash", "Datacenter", "LocallyRegisteredAsSidecar"]);
     NodeService {
         modify_index,
         ..NodeService::from_fields(fields, "Service").with_passthrough(fields)
@@ -251,11 +246,8 @@ fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
     fields.skip(&IGNORED_FIELDS);
     fields.skip(&IGNORED_DEFINITION_FIELDS);
     let parse_duration = |it: &mut Field<'_>| {
-        it.non_empty()?
-            .get::<Duration>()?
-            .as_nanos()
-            .try_into()
-            .ok()
+        let duration = it.non_empty()?.get::<Duration>()?;
+        duration.as_nanos().try_into().ok()
     };
     let header = fields.get_with("Header", headers);
     HealthCheckDefinition {
@@ -305,7 +297,7 @@ fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
 /// Encodes `value` as msgpack, unless it is nested too deeply to be decoded again.
 fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
     let mut bytes = Vec::new();
-    json::write(value, &mut Writer::old(&mut bytes));
+    json::write(value, &mut Writer::old_dialect(&mut bytes));
     field.ok_or_reject(Reader::new(&bytes).skip())?;
     Some(Raw(bytes.into()))
 }

@@ -41,11 +41,8 @@ impl ResponseRows {
 
     fn read(self, reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
         // `NodeServices` holds a single map instead of a list.
-        let count = if self == Self::NodeServices {
-            1
-        } else {
-            reader.array()?
-        };
+        let is_list = self != Self::NodeServices;
+        let count = if is_list { reader.array()? } else { 1 };
         (0..count).try_for_each(|_| match self {
             Self::Nodes => put_node(Node::read(reader)?, fragment).map(drop),
             Self::NodeServices => read_node(reader, fragment),
@@ -95,11 +92,8 @@ fn read_node(reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), Dec
             _ => reader.skip()?,
         }
     }
-    let node = node
-        .map(|node| put_node(node, fragment))
-        .transpose()?
-        .flatten();
-    let (Some(node), Some(mut services)) = (node, services) else {
+    let node = node.map(|node| put_node(node, fragment)).transpose()?;
+    let (Some(node), Some(mut services)) = (node.flatten(), services) else {
         return Ok(());
     };
     for _ in 0..services.map()? {

@@ -15,19 +15,17 @@ record! {
         "AllowStale" allow_stale: bool,
         "MaxQueryTime" max_query_time: i64,
         "MinQueryIndex" min_query_index: u64,
-        "PeerName" peer: Text<'a> [later],
+        "PeerName" peer: Text<'a> [rpc_omit_zero],
         "RequireConsistent" require_consistent: bool,
         flatten { shared: WriteHeader<'a> }
     }
-}
 
-record! {
     /// The context of a write.
     WriteHeader<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Token" token: Text<'a>,
         // Set by a herald server that calls another datacenter.
-        "CrossedWAN" crossed_wan: bool [later],
+        "CrossedWAN" crossed_wan: bool [rpc_omit_zero],
     }
 }
 
@@ -66,6 +64,7 @@ impl<'a> Header<'a> {
     /// becomes `None`.
     pub(crate) fn into_context(self, source: IpAddr) -> RequestContext {
         let non_empty = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
+        let wait = self.max_query_time.try_into().map(Duration::from_nanos);
         RequestContext {
             token: non_empty(self.shared.token),
             datacenter: self.shared.datacenter.parse().ok(),
@@ -76,17 +75,11 @@ impl<'a> Header<'a> {
                 (false, false) => Consistency::Default,
             },
             index: Some(Index(self.min_query_index)),
-            wait: self
-                .max_query_time
-                .try_into()
-                .ok()
-                .map(Duration::from_nanos),
-            cache: None,
-            deadline: None,
-            leader_only: false,
+            wait: wait.ok(),
             // Unmap IPv4-mapped addresses, so that a client has one identity on a dual-stack
             // listener.
             source: Some(source.to_canonical()),
+            ..RequestContext::default()
         }
     }
 }
@@ -101,7 +94,7 @@ pub(crate) fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8
         }
     }
     let mut out = Vec::with_capacity(request.len() + header.len());
-    let mut writer = Writer::old(&mut out);
+    let mut writer = Writer::old_dialect(&mut out);
     writer.map(fields.len());
     for (key, value) in fields {
         writer.bytes(key);

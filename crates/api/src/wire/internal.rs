@@ -13,9 +13,7 @@ record! {
         "Payload" payload: &'a [u8],
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// A request to run a keyring operation on the members of the pools.
     KeyringRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
@@ -26,9 +24,7 @@ record! {
         "RelayFactor" relay_factor: u8,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// The aggregated responses of one pool's members.
     KeyringResponse<'a> {
         "Datacenter" datacenter: Text<'a>,
@@ -40,17 +36,13 @@ record! {
         "Segment" segment: Text<'a>,
         "WAN" wan: bool,
     }
-}
 
-record! {
     /// The responses of all pools.
     KeyringReply<'a> {
         "Responses" responses: Vec<KeyringResponse<'a>>,
         flatten { meta: QueryMeta<'a> }
     }
-}
 
-record! {
     /// A read of all services.
     ServiceDumpRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
@@ -58,10 +50,10 @@ record! {
         "Source" source: super::QuerySource<'a>,
         "UseServiceKind" use_kind: bool,
         // Only herald agents send these conditions. An empty list of names means all services.
-        "HealthFilterType" health_filter: i64 [later],
-        "NodeMetaFilters" node_meta: Option<Map<'a, Text<'a>>> [later],
-        "ServiceNames" service_names: Vec<Text<'a>> [later],
-        "ServiceTags" service_tags: Vec<Text<'a>> [later],
+        "HealthFilterType" health_filter: i64 [rpc_omit_zero],
+        "NodeMetaFilters" node_meta: Option<Map<'a, Text<'a>>> [rpc_omit_zero],
+        "ServiceNames" service_names: Vec<Text<'a>> [rpc_omit_zero],
+        "ServiceTags" service_tags: Vec<Text<'a>> [rpc_omit_zero],
         flatten { options: QueryOptions<'a> }
     }
 }

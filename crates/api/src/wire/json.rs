@@ -47,9 +47,8 @@ pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
 /// Formats nanoseconds like `1m30s`, and omits zero.
 pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
     let nanoseconds = u64::try_from(*nanoseconds).ok().filter(|it| *it > 0)?;
-    Some(herald_types::duration::format(Duration::from_nanos(
-        nanoseconds,
-    )))
+    let duration = Duration::from_nanos(nanoseconds);
+    Some(herald_types::duration::format(duration))
 }
 
 /// Formats Unix milliseconds as an RFC 3339 time, and omits zero.
@@ -64,11 +63,8 @@ pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<Pr
         Some(Value::Object(fields)) => fields,
         _ => serde_json::Map::new(),
     };
-    let mut take = |name| {
-        others
-            .remove(name)
-            .unwrap_or_else(|| serde_json::Map::new().into())
-    };
+    let empty = || Value::Object(serde_json::Map::new());
+    let mut take = |name: &str| others.remove(name).unwrap_or_else(empty);
     Some(ProxyFields {
         mesh_gateway: take("MeshGateway"),
         expose: take("Expose"),
@@ -106,12 +102,9 @@ fn without_zeros(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(without_zeros).collect(),
         Value::Object(fields) => {
-            let fields = fields.into_iter().map(|(name, value)| {
-                let value = match &*name {
-                    "Config" => value,
-                    _ => without_zeros(value),
-                };
-                (name, value)
+            let fields = fields.into_iter().map(|(name, value)| match &*name {
+                "Config" => (name, value),
+                _ => (name, without_zeros(value)),
             });
             // Filter after recursing, so that an object with only zero fields is dropped too.
             fields.filter(|(_, value)| is_set(value)).collect()
@@ -217,7 +210,7 @@ mod tests {
             "text": "ä", "truth": [true, false],
         });
         let mut bytes = Vec::new();
-        write(&value, &mut Writer::old(&mut bytes));
+        write(&value, &mut Writer::old_dialect(&mut bytes));
         let mut reader = Reader::new(&bytes);
         assert_eq!(read(&mut reader), Ok(value));
         assert!(reader.remaining().is_empty());

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use herald_store::catalog::{CheckEntry, Instance, NodeEntry};
-use herald_types::{
-    Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service, Status,
-};
+use herald_types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, Service, Status};
 
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{Map, NodeService, Text, record};
@@ -22,9 +20,7 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
-}
 
-record! {
     /// A node with its services and checks.
     NodeInfo<'a> {
         "ID" id: Text<'a>,
@@ -35,9 +31,7 @@ record! {
         "Services" services: Option<Vec<NodeService<'a>>> => list,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
     }
-}
 
-record! {
     /// A check.
     HealthCheck<'a> {
         "Node" node: Text<'a>,
@@ -50,18 +44,16 @@ record! {
         "ServiceName" service_name: Text<'a>,
         "ServiceTags" service_tags: Option<Vec<Text<'a>>> => list,
         "Type" check_type: Text<'a>,
-        "Interval" interval: Text<'a> [later] => omit_zero,
-        "Timeout" timeout: Text<'a> [later] => omit_zero,
-        "ExposedPort" exposed_port: i64 [later] => omit_zero,
+        "Interval" interval: Text<'a> [rpc_omit_zero] => omit_zero,
+        "Timeout" timeout: Text<'a> [rpc_omit_zero] => omit_zero,
+        "ExposedPort" exposed_port: i64 [rpc_omit_zero] => omit_zero,
         // When a failing check entered its status. Sent only to herald agents that request it.
-        "Since" since: u64 [later] => hidden,
+        "Since" since: u64 [rpc_omit_zero] => hidden,
         "Definition" definition: HealthCheckDefinition<'a>,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
-}
 
-record! {
     /// A check's definition, if the catalog was given one. Durations are in nanoseconds.
     HealthCheckDefinition<'a> {
         "Interval" interval: i64 => duration,
@@ -82,14 +74,14 @@ record! {
         "ScriptArgs" script_args: Option<Vec<Text<'a>>> => hidden,
         "Shell" shell: Text<'a> => hidden,
         "TTL" ttl: i64 => hidden,
-        "DisableRedirects" disable_redirects: bool [later] => hidden,
-        "H2PING" h2ping: Text<'a> [later] => hidden,
-        "H2PingUseTLS" h2ping_use_tls: bool [later] => hidden,
-        "OSService" os_service: Text<'a> [later] => hidden,
-        "SessionName" session_name: Text<'a> [later] => hidden,
-        "TCPUseTLS" tcp_use_tls: bool [later] => hidden,
-        "TLSServerName" tls_server_name: Text<'a> [later] => hidden,
-        "UDP" udp: Text<'a> [later] => hidden,
+        "DisableRedirects" disable_redirects: bool [rpc_omit_zero] => hidden,
+        "H2PING" h2ping: Text<'a> [rpc_omit_zero] => hidden,
+        "H2PingUseTLS" h2ping_use_tls: bool [rpc_omit_zero] => hidden,
+        "OSService" os_service: Text<'a> [rpc_omit_zero] => hidden,
+        "SessionName" session_name: Text<'a> [rpc_omit_zero] => hidden,
+        "TCPUseTLS" tcp_use_tls: bool [rpc_omit_zero] => hidden,
+        "TLSServerName" tls_server_name: Text<'a> [rpc_omit_zero] => hidden,
+        "UDP" udp: Text<'a> [rpc_omit_zero] => hidden,
     }
 }
 
@@ -101,7 +93,7 @@ impl<'a> Node<'a> {
             address: node.address.to_string().into(),
             create_index: entry.create_index.0,
             datacenter: datacenter.as_str().into(),
-            id: id_to_wire(node.id),
+            id: text_or_empty(node.id),
             meta: meta_to_wire(&node.meta),
             modify_index: entry.modify_index.0,
             node: node.name.as_str().into(),
@@ -119,7 +111,7 @@ impl<'a> NodeInfo<'a> {
         Self {
             address: node.address.to_string().into(),
             checks: non_empty(entry.checks().map(|entry| check(entry)).collect()),
-            id: id_to_wire(node.id),
+            id: text_or_empty(node.id),
             meta: meta_to_wire(&node.meta),
             node: node.name.as_str().into(),
             services: non_empty(entry.instances().map(|it| NodeService::new(it)).collect()),
@@ -162,11 +154,10 @@ impl<'a> HealthCheck<'a> {
             let sent_empty = || ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
             non_empty(tags_to_wire(&service.tags)).or_else(sent_empty)
         });
+        let definition = check.definition.as_deref();
         Self {
             id: check.id.as_str().into(),
-            definition: passthrough
-                .definition
-                .with_model(check.definition.as_deref()),
+            definition: passthrough.definition.with_model(definition),
             exposed_port: passthrough.exposed_port,
             interval: passthrough.interval,
             name: (&*check.name).into(),
@@ -210,13 +201,11 @@ impl<'a> HealthCheckDefinition<'a> {
             let values = values.iter().map(|value| (&**value).into());
             ((&**name).into(), values.collect())
         });
-        let header: Vec<_> = header.collect();
+        let deregister_after = definition.deregister_critical_service_after;
         Self {
-            deregister_critical_service_after: nanoseconds(
-                definition.deregister_critical_service_after,
-            ),
+            deregister_critical_service_after: nanoseconds(deregister_after),
             http: (&*definition.http).into(),
-            header: non_empty(header).map(Map).or(self.header),
+            header: non_empty(header.collect()).map(Map).or(self.header),
             interval: nanoseconds(definition.interval),
             method: (&*definition.method).into(),
             tcp: (&*definition.tcp).into(),
@@ -227,24 +216,22 @@ impl<'a> HealthCheckDefinition<'a> {
     }
 }
 
-/// Formats a node ID for a row, or returns an empty string if there is none.
-pub(super) fn id_to_wire<'a>(id: Option<NodeId>) -> Text<'a> {
-    id.map(|id| id.to_string()).unwrap_or_default().into()
+/// Formats an optional value, such as an ID, for a row. `None` becomes the empty string.
+pub(crate) fn text_or_empty<'a>(value: Option<impl ToString>) -> Text<'a> {
+    value.map(|it| it.to_string()).unwrap_or_default().into()
 }
 
 /// Converts metadata for a row; nil if it is empty.
 pub(crate) fn meta_to_wire(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
     let pairs = meta.iter().map(|(key, value)| (key.into(), value.into()));
-    let pairs: Vec<_> = pairs.collect();
-    (!pairs.is_empty()).then_some(Map(pairs))
+    non_empty(pairs.collect()).map(Map)
 }
 
 /// Converts a node's tagged addresses for a row; nil if there are none.
 pub(super) fn tagged_addresses_to_wire(node: &Model) -> Option<Map<'_, Text<'_>>> {
     let pairs = node.tagged_addresses.iter();
     let pairs = pairs.map(|(name, address)| ((&**name).into(), address.to_string().into()));
-    let pairs: Vec<_> = pairs.collect();
-    (!pairs.is_empty()).then_some(Map(pairs))
+    non_empty(pairs.collect()).map(Map)
 }
 
 /// Borrows tags for a row, in their registered order.

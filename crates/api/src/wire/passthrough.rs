@@ -16,23 +16,21 @@ record! {
     /// The passthrough fields of a service. Tags and metadata appear here only if an agent sent
     /// them empty, because agents treat empty and nil as different values.
     ServicePassthrough<'a> {
-        "Connect" connect: ServiceConnect<'a> [later],
-        "Kind" kind: Text<'a> [later],
-        "Locality" locality: Option<Locality<'a>> [later],
-        "Meta" meta: Option<Map<'a, Text<'a>>> [later],
-        "Proxy" proxy: Proxy<'a> [later],
-        "SocketPath" socket_path: Text<'a> [later],
-        "Tags" tags: Option<Vec<Text<'a>>> [later],
+        "Connect" connect: ServiceConnect<'a> [rpc_omit_zero],
+        "Kind" kind: Text<'a> [rpc_omit_zero],
+        "Locality" locality: Option<Locality<'a>> [rpc_omit_zero],
+        "Meta" meta: Option<Map<'a, Text<'a>>> [rpc_omit_zero],
+        "Proxy" proxy: Proxy<'a> [rpc_omit_zero],
+        "SocketPath" socket_path: Text<'a> [rpc_omit_zero],
+        "Tags" tags: Option<Vec<Text<'a>>> [rpc_omit_zero],
     }
-}
 
-record! {
     /// The passthrough fields of a check.
     CheckPassthrough<'a> {
-        "Definition" definition: HealthCheckDefinition<'a> [later],
-        "ExposedPort" exposed_port: i64 [later],
-        "Interval" interval: Text<'a> [later],
-        "Timeout" timeout: Text<'a> [later],
+        "Definition" definition: HealthCheckDefinition<'a> [rpc_omit_zero],
+        "ExposedPort" exposed_port: i64 [rpc_omit_zero],
+        "Interval" interval: Text<'a> [rpc_omit_zero],
+        "Timeout" timeout: Text<'a> [rpc_omit_zero],
     }
 }
 
@@ -41,9 +39,8 @@ pub(super) trait PassthroughRecord<'a>: Decode<'a> + Encode + Default + PartialE
     /// Decodes a stored record. Corrupt bytes yield the default, and the agent then re-registers
     /// the entry.
     fn from_stored(stored: Option<&'a PassthroughFields>) -> Self {
-        stored
-            .and_then(|stored| decode(stored.as_bytes()).ok())
-            .unwrap_or_default()
+        let record = stored.and_then(|stored| decode(stored.as_bytes()).ok());
+        record.unwrap_or_default()
     }
 
     /// Encodes the record for storage, or returns `None` if all of its fields are zero.

@@ -16,11 +16,9 @@ record! {
         "StaleIfError" stale_if_error: i64,
         "Token" token: Text<'a>,
         "UseCache" use_cache: bool,
-        "PeerName" peer_name: Text<'a> [later],
+        "PeerName" peer_name: Text<'a> [rpc_omit_zero],
     }
-}
 
-record! {
     /// The caller's location. Results are sorted by their distance from this node.
     QuerySource<'a> {
         "Datacenter" datacenter: Text<'a>,
@@ -28,9 +26,7 @@ record! {
         "Node" node: Text<'a>,
         "Segment" segment: Text<'a>,
     }
-}
 
-record! {
     /// The metadata of a read's response.
     QueryMeta<'a> {
         "ConsistencyLevel" consistency_level: Text<'a>,

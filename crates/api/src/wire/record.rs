@@ -11,7 +11,7 @@ use super::value::{DecodeError, Encode, Fields};
 ///     Example<'a> {
 ///         "Port" port: i64,
 ///         "Kind" kind: Text<'a> => omit_zero,
-///         "Zone" zone: Text<'a> [later] => hidden,
+///         "Zone" zone: Text<'a> [rpc_omit_zero] => hidden,
 ///         flatten { options: QueryOptions<'a> }
 ///     }
 /// }
@@ -24,13 +24,13 @@ use super::value::{DecodeError, Encode, Fields};
 /// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON form.
 #[macro_export]
 macro_rules! record {
-    (
+    ($(
         $(#[$attribute:meta])*
         $name:ident $(<$life:lifetime>)? {
-            $($key:literal $field:ident: $kind:ty $([$later:ident])? $(=> $rule:ident)?,)*
+            $($key:literal $field:ident: $kind:ty $([$marker:ident])? $(=> $rule:ident)?,)*
             $(flatten { $part:ident: $part_kind:ty })?
         }
-    ) => {
+    )+) => {$(
         $(#[$attribute])*
         #[derive(Clone, Debug, Default, PartialEq)]
         #[allow(unreachable_pub, reason = "only some records are used by other crates")]
@@ -53,7 +53,7 @@ macro_rules! record {
                 }
 
                 fn collect_fields<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>) {
-                    $(if record!(@is_sent self.$field, $($later)?) {
+                    $(if record!(@is_sent self.$field, $($marker)?) {
                         fields.push(($key, &self.$field));
                     })*
                     $(self.$part.collect_fields(fields);)?
@@ -68,7 +68,7 @@ macro_rules! record {
 
             herald_base::if_test_support! {
                 impl $(<$life>)? $crate::wire::schema::Schema for $name $(<$life>)? {
-                    fn schema(named: &mut $crate::wire::schema::Named) -> serde_json::Value {
+                    fn schema(named: &mut $crate::wire::schema::NamedSchemas) -> serde_json::Value {
                         use $crate::wire::schema;
                         let fields: &[(_, _, schema::Describe)] =
                             &[$(($key, stringify!($($rule)?), <$kind>::schema)),*];
@@ -77,9 +77,9 @@ macro_rules! record {
                 }
             }
 
-            record!(@write [$($part)?] $name [$($life)?] $($key $field [$($later)?] [$($rule)?])*);
+            record!(@write [$($part)?] $name [$($life)?] $($key $field [$($marker)?] [$($rule)?])*);
         };
-    };
+    )+};
     (@write [$part:ident] $name:ident [$($life:lifetime)?] $($fields:tt)*) => {
         impl $(<$life>)? Encode for $name $(<$life>)? {
             fn write(&self, writer: &mut Writer<'_>) {
@@ -89,17 +89,17 @@ macro_rules! record {
     };
     (
         @write [] $name:ident [$($life:lifetime)?]
-        $($key:literal $field:ident [$($later:ident)?] [$($rule:ident)?])*
+        $($key:literal $field:ident [$($marker:ident)?] [$($rule:ident)?])*
     ) => {
         impl $(<$life>)? Encode for $name $(<$life>)? {
             fn write(&self, writer: &mut Writer<'_>) {
                 const KEYS: &[&str] = &[$($key),*];
-                $(let $field = record!(@is_sent self.$field, $($later)?);)*
+                $(let $field = record!(@is_sent self.$field, $($marker)?);)*
                 writer.map(0 $(+ usize::from($field))*);
                 // Key order is computed at compile time, because this is the hot path of large
                 // responses.
-                for place in 0..KEYS.len() {
-                    $(if place == const { record::rank(KEYS, $key) } && $field {
+                for position in 0..KEYS.len() {
+                    $(if position == const { record::rank(KEYS, $key) } && $field {
                         writer.raw(const { &record::key::<{ $key.len() + 1 }>($key) });
                         Encode::write(&self.$field, writer);
                     } else)* {}
@@ -119,7 +119,7 @@ macro_rules! record {
         }
     };
     (@is_sent $value:expr,) => { true };
-    (@is_sent $value:expr, later) => { !record::is_zero(&$value) };
+    (@is_sent $value:expr, rpc_omit_zero) => { !record::is_zero(&$value) };
     (@shown $value:expr,) => { Some(&$value) };
     (@shown $value:expr, $rule:ident) => { $crate::wire::json::$rule(&$value) };
 }

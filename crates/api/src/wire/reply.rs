@@ -1,4 +1,4 @@
-//! Read responses as a caller decodes them. Used only in tests.
+//! The responses of read methods, as a caller decodes them. Used only in tests.
 
 use super::{
     CheckServiceNode, HealthCheck, Map, Node, NodeInfo, NodeServiceList, NodeServices, QueryMeta,
@@ -7,7 +7,7 @@ use super::{
 use crate::methods::coordinate::LocationRecord;
 
 record! {
-    /// Nodes.
+    /// A response with a list of nodes.
     NodesReply<'a> {
         "Nodes" nodes: Option<Vec<Node<'a>>>,
         flatten { meta: QueryMeta<'a> }
@@ -47,7 +47,7 @@ record! {
 }
 
 record! {
-    /// Checks.
+    /// A response with a list of health checks.
     HealthChecksReply<'a> {
         "HealthChecks" health_checks: Option<Vec<HealthCheck<'a>>>,
         flatten { meta: QueryMeta<'a> }

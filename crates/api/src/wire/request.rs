@@ -10,9 +10,7 @@ record! {
         "Source" source: QuerySource<'a>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// A read of one service.
     ServiceRequest<'a> {
         "Connect" connect: bool,
@@ -27,22 +25,18 @@ record! {
         "TagFilter" tag_filter: bool,
         // Set by herald agents to also get the instances on unreachable nodes, which are usually
         // hidden from other callers.
-        "Doubted" include_unreachable: bool [later],
-        "HealthFilterType" health_filter: i64 [later],
+        "Doubted" include_unreachable: bool [rpc_omit_zero],
+        "HealthFilterType" health_filter: i64 [rpc_omit_zero],
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// A read of one node.
     NodeRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Node" node: Text<'a>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// A read of checks by their status.
     StateRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
@@ -51,9 +45,7 @@ record! {
         "State" state: Text<'a>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// Adds or replaces entries of one node.
     RegisterRequest<'a> {
         "Address" address: Text<'a>,
@@ -70,17 +62,13 @@ record! {
         "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
         "Token" token: Text<'a>,
     }
-}
 
-record! {
     /// A deregistration from a herald agent, which includes its node ID.
     AgentDeregisterRequest<'a> {
-        "NodeID" node_id: Text<'a> [later],
+        "NodeID" node_id: Text<'a> [rpc_omit_zero],
         flatten { request: DeregisterRequest<'a> }
     }
-}
 
-record! {
     /// Removes a node, a service or a check.
     DeregisterRequest<'a> {
         "CheckID" check_id: Text<'a>,

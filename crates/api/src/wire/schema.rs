@@ -1,4 +1,4 @@
-//! Describes the JSON of records in JSON Schema, for `docs/openapi.json`.
+//! Generates JSON Schemas for the types declared with `record!`, for `docs/openapi.json`.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,28 @@ use serde_json::{Value as Json, json};
 use super::value::{Blob, Map, Raw, RawStruct, Text};
 
 /// The schemas of records by name, for other schemas to refer to.
-pub type Named = BTreeMap<&'static str, Json>;
+pub type NamedSchemas = BTreeMap<&'static str, Json>;
 
 /// A pointer to the [`Schema::schema`] of some type.
-pub type Describe = fn(&mut Named) -> Json;
+pub type Describe = fn(&mut NamedSchemas) -> Json;
 
 /// A type that can be a field of a record.
 pub trait Schema {
     /// Returns the type's schema, and adds the records that it contains to `named`.
-    fn schema(named: &mut Named) -> Json;
+    fn schema(named: &mut NamedSchemas) -> Json;
 }
 
-/// Adds the schema of a record and returns a reference to it. Each field has a key and a rule from
-/// [`super::json`].
+/// Adds the schema of a record to `named` and returns a reference to it. Each entry of `fields` has
+/// the JSON key, the name of a serialization rule in [`super::json`], and the function that
+/// describes the field's type.
 ///
 /// # Panics
 /// If a field's rule has no schema.
-pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut Named) -> Json {
+pub fn record(
+    name: &'static str,
+    fields: &[(&str, &str, Describe)],
+    named: &mut NamedSchemas,
+) -> Json {
     let (mut properties, mut required) = (json!({}), Vec::new());
     for &(key, rule, describe) in fields {
         properties[key] = match rule {
@@ -35,7 +40,7 @@ pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut
             "proxy" | "filled_proxy" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),
         };
-        // Every other rule may omit the key.
+        // Only these rules always write the key. The others may omit it.
         if matches!(rule, "" | "list" | "proxy") {
             required.push(key);
         }
@@ -65,6 +70,7 @@ pub fn optional(value: &Json) -> Json {
     json!({"anyOf": [value, {"type": "null"}]})
 }
 
+/// Undoes `optional`. Returns any other schema unchanged.
 fn without_null(schema: Json) -> Json {
     schema.pointer("/anyOf/0").cloned().unwrap_or(schema)
 }
@@ -72,7 +78,7 @@ fn without_null(schema: Json) -> Json {
 macro_rules! scalars {
     ($($($kind:ty),* => $schema:tt;)*) => {$($(
         impl Schema for $kind {
-            fn schema(_: &mut Named) -> Json {
+            fn schema(_: &mut NamedSchemas) -> Json {
                 json!($schema)
             }
         }
@@ -89,25 +95,25 @@ scalars! {
 }
 
 impl<T: Schema> Schema for Option<T> {
-    fn schema(named: &mut Named) -> Json {
+    fn schema(named: &mut NamedSchemas) -> Json {
         optional(&T::schema(named))
     }
 }
 
 impl<T: Schema> Schema for Box<T> {
-    fn schema(named: &mut Named) -> Json {
+    fn schema(named: &mut NamedSchemas) -> Json {
         T::schema(named)
     }
 }
 
 impl<T: Schema> Schema for Vec<T> {
-    fn schema(named: &mut Named) -> Json {
+    fn schema(named: &mut NamedSchemas) -> Json {
         list(&T::schema(named))
     }
 }
 
 impl<T: Schema> Schema for Map<'_, T> {
-    fn schema(named: &mut Named) -> Json {
+    fn schema(named: &mut NamedSchemas) -> Json {
         map(&T::schema(named))
     }
 }

@@ -3,7 +3,7 @@
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_types::{Datacenter, Service, Status};
 
-use super::node::{id_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire};
+use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire, text_or_empty};
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
 use super::{HealthCheck, Map, Node, Raw, RawStruct, Text, record};
 
@@ -18,52 +18,42 @@ record! {
         "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
         "Meta" meta: Option<Map<'a, Text<'a>>>,
         "Port" port: i64,
-        "SocketPath" socket_path: Text<'a> [later] => omit_zero,
+        "SocketPath" socket_path: Text<'a> [rpc_omit_zero] => omit_zero,
         "Weights" weights: Option<Weights>,
         "EnableTagOverride" enable_tag_override: bool,
         "Proxy" proxy: Proxy<'a> => proxy,
         "Connect" connect: ServiceConnect<'a>,
-        "Locality" locality: Option<Locality<'a>> [later] => omit_zero,
+        "Locality" locality: Option<Locality<'a>> [rpc_omit_zero] => omit_zero,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
         "LocallyRegisteredAsSidecar" locally_registered_as_sidecar: bool => hidden,
     }
-}
 
-record! {
     /// A tagged address of a service.
     ServiceAddress<'a> {
         "Address" address: Text<'a>,
         "Port" port: i64,
     }
-}
 
-record! {
     /// The cloud region and zone in which an instance runs.
     Locality<'a> {
         "Region" region: Text<'a>,
         "Zone" zone: Text<'a>,
     }
-}
 
-record! {
     /// An instance's weights in DNS answers, by health status.
     Weights {
         "Passing" passing: i64,
         "Warning" warning: i64,
     }
-}
 
-record! {
     /// Whether a service joins the mesh natively.
     ServiceConnect<'a> {
         "Native" native: bool => omit_zero,
         "SidecarService" sidecar_service: Raw<'a> => hidden,
-        "PeerMeta" peer_meta: RawStruct<'a> [later] => hidden,
+        "PeerMeta" peer_meta: RawStruct<'a> [rpc_omit_zero] => hidden,
     }
-}
 
-record! {
     /// The configuration of a mesh proxy, passed through unchanged.
     Proxy<'a> {
         "Config" config: Raw<'a>,
@@ -74,31 +64,25 @@ record! {
         "LocalServicePort" local_service_port: i64,
         "MeshGateway" mesh_gateway: MeshGateway<'a>,
         "Upstreams" upstreams: Raw<'a>,
-        "AccessLogs" access_logs: RawStruct<'a> [later],
-        "EnvoyExtensions" envoy_extensions: Raw<'a> [later],
-        "LocalServiceSocketPath" local_service_socket_path: Text<'a> [later],
-        "Mode" mode: Text<'a> [later],
-        "MutualTLSMode" mutual_tls_mode: Text<'a> [later],
-        "TransparentProxy" transparent: RawStruct<'a> [later],
+        "AccessLogs" access_logs: RawStruct<'a> [rpc_omit_zero],
+        "EnvoyExtensions" envoy_extensions: Raw<'a> [rpc_omit_zero],
+        "LocalServiceSocketPath" local_service_socket_path: Text<'a> [rpc_omit_zero],
+        "Mode" mode: Text<'a> [rpc_omit_zero],
+        "MutualTLSMode" mutual_tls_mode: Text<'a> [rpc_omit_zero],
+        "TransparentProxy" transparent: RawStruct<'a> [rpc_omit_zero],
     }
-}
 
-record! {
     /// The paths that a proxy exposes.
     Expose<'a> {
         "Checks" checks: bool,
         "Paths" paths: Raw<'a>,
     }
-}
 
-record! {
     /// How a proxy reaches other datacenters.
     MeshGateway<'a> {
         "Mode" mode: Text<'a>,
     }
-}
 
-record! {
     /// A service joined with its node.
     ServiceNode<'a> {
         "ID" id: Text<'a>,
@@ -116,24 +100,22 @@ record! {
         "ServiceWeights" service_weights: Weights,
         "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
         "ServicePort" service_port: i64,
-        "ServiceSocketPath" service_socket_path: Text<'a> [later] => omit_zero,
+        "ServiceSocketPath" service_socket_path: Text<'a> [rpc_omit_zero] => omit_zero,
         "ServiceEnableTagOverride" service_enable_tag_override: bool,
         "ServiceProxy" service_proxy: Proxy<'a> => proxy,
         "ServiceConnect" service_connect: ServiceConnect<'a>,
-        "ServiceLocality" service_locality: Option<Locality<'a>> [later] => omit_zero,
+        "ServiceLocality" service_locality: Option<Locality<'a>> [rpc_omit_zero] => omit_zero,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
-}
 
-record! {
     /// A service with its node and the checks that determine its health.
     CheckServiceNode<'a> {
         "Node" node: Option<Node<'a>>,
         "Service" service: Option<NodeService<'a>>,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
         // Whether the node is marked unreachable. Sent only to herald agents that request it.
-        "Doubted" unreachable: bool [later] => hidden,
+        "Doubted" unreachable: bool [rpc_omit_zero] => hidden,
     }
 }
 
@@ -180,14 +162,9 @@ impl<'a> NodeService<'a> {
 
     /// Returns whether any service mesh field is set. Such fields are stored but have no effect.
     pub(crate) fn is_in_mesh(&self) -> bool {
-        let ServiceConnect {
-            native,
-            sidecar_service,
-            ..
-        } = &self.connect;
         !self.kind.is_empty()
-            || *native
-            || !sidecar_service.is_empty()
+            || self.connect.native
+            || !self.connect.sidecar_service.is_empty()
             || !self.proxy.destination_service_name.is_empty()
             || !self.proxy.upstreams.is_empty()
     }
@@ -206,7 +183,7 @@ impl<'a> ServiceNode<'a> {
             address: node.address.to_string().into(),
             create_index: instance.create_index.0,
             datacenter: datacenter.as_str().into(),
-            id: id_to_wire(node.id),
+            id: text_or_empty(node.id),
             modify_index: instance.modify_index.0,
             node: node.name.as_str().into(),
             node_meta: meta_to_wire(&node.meta),
@@ -217,7 +194,7 @@ impl<'a> ServiceNode<'a> {
             service_kind: passthrough.kind,
             service_locality: passthrough.locality,
             // Empty rather than nil, unlike all other metadata, because Consul copies this map.
-            service_meta: Some(meta_to_wire(&service.meta).unwrap_or_else(|| Map(Vec::new()))),
+            service_meta: Some(meta_to_wire(&service.meta).unwrap_or_default()),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),
             service_proxy: passthrough.proxy,
@@ -279,24 +256,18 @@ record! {
         "Node" node: Option<Node<'a>>,
         "Services" services: Option<Map<'a, NodeService<'a>>>,
     }
-}
 
-record! {
     /// A node and its services.
     NodeServiceList<'a> {
         "Node" node: Option<Node<'a>>,
         "Services" services: Option<Vec<NodeService<'a>>>,
     }
-}
 
-record! {
     /// A row that holds only a service's name.
-    Named<'a> {
+    NamedService<'a> {
         "Name" name: Text<'a>,
     }
-}
 
-record! {
     /// A service as its own agent reports it.
     AgentService<'a> {
         "Kind" kind: Text<'a> => omit_zero,

@@ -10,9 +10,7 @@ record! {
         "LastIndex" last_index: u64,
         "LastTerm" last_term: u64,
     }
-}
 
-record! {
     /// A request to save or restore a snapshot.
     SnapshotRequest<'a> {
         "AllowStale" allow_stale: bool,
@@ -20,17 +18,13 @@ record! {
         "Op" operation: i64,
         "Token" token: Text<'a>,
     }
-}
 
-record! {
     /// The response to a snapshot request. After a successful save, the snapshot follows.
     SnapshotReply<'a> {
         "Error" error: Text<'a>,
         flatten { meta: QueryMeta<'a> }
     }
-}
 
-record! {
     /// A heartbeat from a herald agent. `Wait` is in nanoseconds.
     HeartbeatRequest {
         "Index" index: u64,

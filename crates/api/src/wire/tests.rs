@@ -17,14 +17,14 @@ fn read<'a, T: Decode<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
 
 fn to_msgpack(value: &impl Encode) -> Vec<u8> {
     let mut out = Vec::new();
-    value.write(&mut Writer::old(&mut out));
+    value.write(&mut Writer::old_dialect(&mut out));
     out
 }
 
 /// Encodes a map with one field.
 fn field(name: &str, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut writer = Writer::old(&mut out);
+    let mut writer = Writer::old_dialect(&mut out);
     writer.map(1);
     writer.string(name);
     writer.raw(value);
@@ -34,7 +34,7 @@ fn field(name: &str, value: &[u8]) -> Vec<u8> {
 /// Encodes a list of `count` nils.
 fn nils(count: usize) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut writer = Writer::old(&mut out);
+    let mut writer = Writer::old_dialect(&mut out);
     writer.array(count);
     for _ in 0..count {
         writer.nil();
@@ -48,7 +48,7 @@ fn reencode<'a, T: Decode<'a> + Encode>(bytes: &'a [u8]) -> Option<Vec<u8>> {
     Some(to_msgpack(&read::<T>(bytes).ok()?))
 }
 
-macro_rules! settle_all {
+macro_rules! assert_stable_for_each {
     ($bytes:ident: $($record:ty),* $(,)?) => {
         $(
             if let Some(first) = reencode::<$record>($bytes) {
@@ -60,12 +60,12 @@ macro_rules! settle_all {
 
 /// Asserts that re-encoding is idempotent for every record of this module.
 fn assert_reencoding_is_stable(bytes: &[u8]) {
-    settle_all!(bytes:
+    assert_stable_for_each!(bytes:
         CheckServiceNode<'_>, CheckServiceNodesReply<'_>, CoordinateRecord, CoordinateUpdate<'_>,
         DatacenterRecord, DatacenterRequest<'_>, DeregisterRequest<'_>, EventFireRequest<'_>,
         HealthCheck<'_>, HealthCheckDefinition<'_>, HealthChecksReply<'_>, KeyringReply<'_>,
         KeyringRequest<'_>, KeyringResponse<'_>, LocationRecord, LocationsReply<'_>,
-        Named<'_>, Node<'_>, NodeDumpReply<'_>, NodeInfo<'_>, NodeRequest<'_>, NodeService<'_>,
+        NamedService<'_>, Node<'_>, NodeDumpReply<'_>, NodeInfo<'_>, NodeRequest<'_>, NodeService<'_>,
         NodeServiceList<'_>, NodeServiceListReply<'_>, NodeServices<'_>, NodeServicesReply<'_>,
         NodesReply<'_>, Proxy<'_>, QueryMeta<'_>, QueryOptions<'_>, QuerySource<'_>,
         RaftStats, RegisterRequest<'_>, ServiceAddress<'_>, ServiceConnect<'_>,
@@ -74,7 +74,7 @@ fn assert_reencoding_is_stable(bytes: &[u8]) {
     );
 }
 
-/// Field names of all types.
+/// Field names from all record types, for generating realistic maps.
 const NAMES: &[&str] = &[
     "Address",
     "AllowStale",
@@ -157,7 +157,7 @@ fn scalar() -> impl Strategy<Value = Vec<u8>> {
         any::<u64>().prop_map(|it| [&[0xcb][..], &it.to_be_bytes()].concat()),
         text.prop_map(|bytes| {
             let mut out = Vec::new();
-            Writer::old(&mut out).bytes(&bytes);
+            Writer::old_dialect(&mut out).bytes(&bytes);
             out
         }),
     ]
@@ -169,7 +169,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
         let pair = (0..NAMES.len(), inner.clone());
         let list = vec(inner, 0..4).prop_map(|items| {
             let mut out = Vec::new();
-            let mut writer = Writer::old(&mut out);
+            let mut writer = Writer::old_dialect(&mut out);
             writer.array(items.len());
             for item in &items {
                 writer.raw(item);
@@ -178,7 +178,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
         });
         let map = vec(pair, 0..7).prop_map(|pairs| {
             let mut out = Vec::new();
-            let mut writer = Writer::old(&mut out);
+            let mut writer = Writer::old_dialect(&mut out);
             writer.map(pairs.len());
             for (name, value) in pairs {
                 writer.string(NAMES[name]);
@@ -221,7 +221,7 @@ fn nil_decodes_as_the_default_record_or_field() {
         assert_eq!(request, RegisterRequest::default());
     }
     let mut bytes = Vec::new();
-    let mut writer = Writer::old(&mut bytes);
+    let mut writer = Writer::old_dialect(&mut bytes);
     writer.map(NAMES.len());
     for name in NAMES {
         writer.string(name);

@@ -36,11 +36,8 @@ pub enum DecodeErrorKind {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The list or map has too many entries.
-    #[error("{count} entries, at most {MAX_ENTRIES} are allowed")]
-    Entries {
-        /// The number of entries.
-        count: usize,
-    },
+    #[error("{0} entries, at most {MAX_ENTRIES} are allowed")]
+    Entries(usize),
     /// The response has too many rows.
     #[error(transparent)]
     Rows(#[from] FragmentError),
@@ -63,18 +60,14 @@ impl<E: Into<DecodeErrorKind>> From<E> for DecodeError {
 pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, DecodeErrorKind> {
     match &mut reader.entry_budget {
         // Without a budget this is a request, in which each list is limited separately.
-        None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries { count }),
+        None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries(count)),
         None => {}
         Some(remaining) => {
-            // A record weighs as much as a fragment entry, and a string as much as one of its tags.
-            let weight = if size_of::<T>() > size_of::<String>() {
-                ENTRY_WEIGHT
-            } else {
-                1
-            };
-            *remaining = remaining
-                .checked_sub(count.saturating_mul(weight))
-                .ok_or(FragmentError)?;
+            // The budget uses the weights of a catalog fragment: a record costs as much as an
+            // entry, and a string as much as one tag.
+            let is_record = size_of::<T>() > size_of::<String>();
+            let weight = count.saturating_mul(if is_record { ENTRY_WEIGHT } else { 1 });
+            *remaining = remaining.checked_sub(weight).ok_or(FragmentError)?;
         }
     }
     Ok(count)
@@ -91,7 +84,7 @@ pub(super) fn response_reader(response: &[u8]) -> Reader<'_> {
 /// Encodes one value.
 pub fn encode(value: &impl Encode) -> Vec<u8> {
     let mut out = Vec::new();
-    value.write(&mut Writer::old(&mut out));
+    value.write(&mut Writer::old_dialect(&mut out));
     out
 }
 
@@ -258,56 +251,28 @@ impl Encode for Encoded {
     }
 }
 
-macro_rules! unsigned {
-    ($($kind:ty),*) => {$(
+/// Implements both traits for types that `Reader` and `Writer` handle in methods of the same name.
+macro_rules! scalars {
+    ($($($kind:ty),* => $method:ident;)*) => {$($(
         impl Decode<'_> for $kind {
             fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-                Ok(reader.unsigned()?)
+                Ok(reader.$method()?)
             }
         }
+
         impl Encode for $kind {
             fn write(&self, writer: &mut Writer<'_>) {
-                writer.unsigned(*self);
+                writer.$method(*self);
             }
         }
-    )*};
-}
-unsigned!(u8, u16, u64);
-
-impl Decode<'_> for i64 {
-    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(reader.signed()?)
-    }
+    )*)*};
 }
 
-impl Encode for i64 {
-    fn write(&self, writer: &mut Writer<'_>) {
-        writer.signed(*self);
-    }
-}
-
-impl Decode<'_> for bool {
-    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(reader.boolean()?)
-    }
-}
-
-impl Encode for bool {
-    fn write(&self, writer: &mut Writer<'_>) {
-        writer.boolean(*self);
-    }
-}
-
-impl Decode<'_> for f64 {
-    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(reader.float()?)
-    }
-}
-
-impl Encode for f64 {
-    fn write(&self, writer: &mut Writer<'_>) {
-        writer.float(*self);
-    }
+scalars! {
+    u8, u16, u64 => unsigned;
+    i64 => signed;
+    bool => boolean;
+    f64 => float;
 }
 
 impl<'a, T: Decode<'a>> Decode<'a> for Option<T> {
@@ -342,9 +307,8 @@ impl<T: Encode> Encode for Box<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Vec<T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        (0..check_length::<T>(reader.array()?, reader)?)
-            .map(|_| T::read(reader))
-            .collect()
+        let count = check_length::<T>(reader.array()?, reader)?;
+        (0..count).map(|_| T::read(reader)).collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use herald_store::catalog::{Deregistration, Registration};
 use herald_types::Check;
 
-use super::node::{id_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire};
+use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, text_or_empty};
 use super::{DeregisterRequest, HealthCheck, NodeService, RegisterRequest};
 
 impl<'a> RegisterRequest<'a> {
@@ -23,7 +23,7 @@ impl<'a> RegisterRequest<'a> {
             address: node.address.to_string().into(),
             check: single,
             checks: non_empty(checks),
-            id: id_to_wire(node.id),
+            id: text_or_empty(node.id),
             node: node.name.as_str().into(),
             node_meta: meta_to_wire(&node.meta),
             service: service.map(NodeService::from_model),

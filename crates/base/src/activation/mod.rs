@@ -16,7 +16,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use listenfd::ListenFd;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Prefix of the name under which an agent puts its sockets into systemd's file descriptor store.
 const STORE_NAME_PREFIX: &str = "herald-stored-";
@@ -82,7 +82,7 @@ impl InheritedSockets {
         // Release outdated sockets first: systemd's copies would keep their ports bound.
         self.release_outdated();
 
-        self.lock().retain(|inherited| {
+        self.inherited.lock().retain(|inherited| {
             let is_wanted = match &inherited.socket {
                 Socket::Udp(address, _) => udp_addresses.contains(address),
                 Socket::Tcp(address, _) => tcp_addresses.contains(address),
@@ -132,6 +132,7 @@ impl InheritedSockets {
         };
         // Many sockets share one name, and each release waits for systemd, so deduplicate.
         let names: BTreeSet<String> = self
+            .inherited
             .lock()
             .extract_if(.., is_outdated)
             .map(|inherited| inherited.name)
@@ -142,15 +143,11 @@ impl InheritedSockets {
     }
 
     fn remove(&self, is_match: impl Fn(&InheritedSocket) -> bool) -> Option<Socket> {
-        let mut sockets = self.lock();
+        let mut sockets = self.inherited.lock();
         let index = sockets.iter().position(is_match)?;
         let inherited = sockets.remove(index);
         tracing::info!(target: "herald::agent", "listening on an inherited socket: {inherited}");
         Some(inherited.socket)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<InheritedSocket>> {
-        self.inherited.lock()
     }
 }
 
@@ -190,7 +187,7 @@ impl fmt::Display for InheritedSocket {
 
 impl fmt::Debug for InheritedSockets {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let sockets = self.lock();
+        let sockets = self.inherited.lock();
         let texts = sockets.iter().map(ToString::to_string);
         formatter.debug_list().entries(texts).finish()
     }

@@ -38,9 +38,7 @@ fn barrier() -> io::Result<()> {
     notify_with_fds(&[Custom("BARRIER=1")], &[writer.as_fd()])?;
     // Close this end, or the pipe would stay open after the manager closes its copy.
     drop(writer);
-    poll(
-        &mut [PollFd::new(reader.as_fd(), PollFlags::POLLIN)],
-        BARRIER_TIMEOUT_MS,
-    )?;
+    let mut pipe = [PollFd::new(reader.as_fd(), PollFlags::POLLIN)];
+    poll(&mut pipe, BARRIER_TIMEOUT_MS)?;
     Ok(())
 }

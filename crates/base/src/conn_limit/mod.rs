@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Counts and limits open connections by client address.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ impl ConnectionLimiter {
     pub fn try_acquire(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionPermit, LimitReached> {
         let ip = ip.to_canonical();
         // Check and increment under one lock, so that concurrent accepts cannot exceed a limit.
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         if counts.total >= self.max_total {
             return Err(LimitReached::All);
         }
@@ -102,16 +102,11 @@ impl ConnectionLimiter {
         let limiter = Arc::clone(self);
         Ok(ConnectionPermit { limiter, ip })
     }
-
-    /// Locks the counts, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, ConnectionCounts> {
-        self.counts.lock()
-    }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut counts = self.limiter.lock();
+        let mut counts = self.limiter.counts.lock();
         counts.total = counts.total.saturating_sub(1);
         if let Some(client_count) = counts.by_ip.get_mut(&self.ip) {
             *client_count -= 1;

@@ -193,11 +193,8 @@ impl Field<'_> {
     ) -> Option<Vec<(String, T)>> {
         let (pairs, path) = (self.pairs()?, self.path());
         let pairs = pairs.into_iter().filter_map(|(key, node)| {
-            let value = reader(&mut self.report.field(
-                &path,
-                PathSegment::Key((&key).into()),
-                node,
-            ))?;
+            let segment = PathSegment::Key((&key).into());
+            let value = reader(&mut self.report.field(&path, segment, node))?;
             Some((key, value))
         });
         Some(pairs.collect())
@@ -303,10 +300,8 @@ impl Fields<'_> {
         name: &'static str,
         reader: impl FnOnce(&mut Field<'_>) -> Option<T>,
     ) -> T {
-        self.take(name)
-            .as_mut()
-            .and_then(reader)
-            .unwrap_or_default()
+        let value = self.take(name).as_mut().and_then(reader);
+        value.unwrap_or_default()
     }
 
     /// Reads a field that holds an object.
@@ -365,11 +360,11 @@ impl Fields<'_> {
     }
 
     /// Accepts the key `alias` in place of `name`.
-    pub fn alias(&mut self, other: &'static str, name: &'static str) {
+    pub fn alias(&mut self, alias: &'static str, name: &'static str) {
         #[cfg(any(test, feature = "test-support"))]
-        super::shape::record_request(&self.remaining, other);
-        self.known.push(other);
-        self.aliases.push((name, other));
+        super::shape::record_request(&self.remaining, alias);
+        self.known.push(alias);
+        self.aliases.push((name, alias));
     }
 
     /// Opens the object at a path such as `tls.defaults`. Several readers may take fields from it.

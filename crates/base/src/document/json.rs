@@ -59,9 +59,8 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
     let lines = lines.inspect(|(number, _)| parser.line.set(*number));
     let bytes = ByteReader(lines.flat_map(|(_, line)| line.bytes()));
     let mut json = serde_json::Deserializer::from_reader(bytes);
-    let node = parser
-        .deserialize(&mut json)
-        .and_then(|node| json.end().map(|()| node));
+    let node = parser.deserialize(&mut json);
+    let node = node.and_then(|node| json.end().map(|()| node));
     node.map_err(|error| {
         // If a line feed cuts off a value, `serde_json` reports column 0 of the next line. Report
         // the value's own line instead.
@@ -69,10 +68,8 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
         let text = error.to_string();
         // Drop serde_json's position suffix, since the location already has the line.
         let (reason, _) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
-        Problem::at(
-            SourceLocation::new(source, Some(line)),
-            format!("not valid JSON: {reason}"),
-        )
+        let location = SourceLocation::new(source, Some(line));
+        Problem::at(location, format!("not valid JSON: {reason}"))
     })
 }
 

@@ -22,9 +22,9 @@ use herald_types::duration;
 /// ```text
 /// keys! {
 ///     pub struct Limits {
-///         /// Most services.
+///         /// Maximum number of services.
 ///         max_services: usize = 65_536,
-///         /// Most bytes of output.
+///         /// Maximum size of the output, in bytes.
 ///         max_output_bytes: usize = 4_096 => integer("output_max", 1..=9_999).reloads(),
 ///     }
 /// }

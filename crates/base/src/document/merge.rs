@@ -106,50 +106,41 @@ impl Node {
 
     /// Moves the nested key `object.key` to the top level under the name `alias`, so that the last
     /// file wins whichever spelling it uses.
-    pub fn rename_to_alias(&mut self, object: &str, key: &str, older: &str) {
+    pub fn rename_to_alias(&mut self, object: &str, key: &str, alias: &str) {
         let Value::Object(entries) = &mut self.value else {
             return;
         };
-        let is = |entry: &Entry, key: &str| entry.key.eq_ignore_ascii_case(key);
-        let mut found = entries.iter_mut();
-        let Some(Value::Object(members)) = found
-            .find(|entry| is(entry, object))
-            .map(|entry| &mut entry.node.value)
-        else {
+        let has_key = |entry: &Entry, key: &str| entry.key.eq_ignore_ascii_case(key);
+        let parent = entries.iter_mut().find(|entry| has_key(entry, object));
+        let Some(Value::Object(members)) = parent.map(|entry| &mut entry.node.value) else {
             return;
         };
-        let Some(position) = members.iter().position(|member| is(member, key)) else {
+        let Some(position) = members.iter().position(|member| has_key(member, key)) else {
             return;
         };
         let mut member = members.remove(position);
-        older.clone_into(&mut member.key);
+        alias.clone_into(&mut member.key);
         // If one file uses both spellings, the nested one wins.
-        entries.retain(|entry| !is(entry, older));
+        entries.retain(|entry| !has_key(entry, alias));
         entries.push(member);
     }
 
     /// Returns a warning for each key whose value is overridden by a duplicate in the same object.
     pub fn duplicate_key_warnings(&self) -> Vec<Problem> {
-        match &self.value {
-            Value::Object(entries) => entries
-                .iter()
-                .flat_map(|entry| {
-                    let own = entry.replaces.as_ref();
-                    let own = own.map(|first| duplicate_key(entry.location.clone(), first));
-                    let nested = entry.node.duplicate_key_warnings();
-                    let all = own.into_iter().chain(nested);
-                    all.map(|problem| problem.with_parent(&entry.key))
-                })
-                .collect(),
-            Value::List(items) => {
-                let numbered = (1..).zip(items).map(|(number, item)| {
-                    let found = item.duplicate_key_warnings().into_iter();
-                    found.map(move |problem| problem.with_parent(&format!("item {number}")))
-                });
-                numbered.flatten().collect()
-            }
-            _ => Vec::new(),
+        let mut warnings = Vec::new();
+        for entry in self.entries() {
+            let replaced = entry.replaces.iter();
+            let duplicates = replaced.map(|first| duplicate_key(entry.location.clone(), first));
+            let found = duplicates.chain(entry.node.duplicate_key_warnings());
+            warnings.extend(found.map(|problem| problem.with_parent(&entry.key)));
         }
+        if let Value::List(items) = &self.value {
+            for (number, item) in (1..).zip(items) {
+                let found = item.duplicate_key_warnings().into_iter();
+                warnings.extend(found.map(|it| it.with_parent(&format!("item {number}"))));
+            }
+        }
+        warnings
     }
 
     /// Like `Node::merge`, but in place. `free_keys` says that this is an object with user-defined,
@@ -171,7 +162,7 @@ impl Node {
             }
             // An explicit `null` overrides nothing.
             (_, Value::Null) => return,
-            (own, value) => *own = value,
+            (earlier, value) => *earlier = value,
         }
         self.location = later.location;
     }
@@ -185,7 +176,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
         entries.push(other);
         return;
     };
-    let nested = FREE_FORM_OBJECTS
+    let has_free_keys = FREE_FORM_OBJECTS
         .iter()
         .any(|key| key.eq_ignore_ascii_case(&other.key));
     // Wrap both sides in lists, so that two `service` objects are concatenated instead of merged.
@@ -193,7 +184,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
         entry.node.wrap_in_list();
         other.node.wrap_in_list();
     }
-    entry.node.merge_keyed(other.node, nested);
+    entry.node.merge_keyed(other.node, has_free_keys);
     entry.location = other.location;
 }
 
@@ -214,8 +205,6 @@ pub fn normalize_number(number: Number) -> Number {
 fn duplicate_key(location: SourceLocation, first: &SourceLocation) -> Problem {
     let first = first.line().map(|line| format!(", first in line {line}"));
     let first = first.unwrap_or_default();
-    Problem::at(
-        location,
-        format!("is given twice{first}: the last value is used"),
-    )
+    let message = format!("is given twice{first}: the last value is used");
+    Problem::at(location, message)
 }

@@ -19,8 +19,7 @@ mod values;
 
 pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read, snake_case};
 pub use keys::declare as keys;
-pub use problem::Problem;
-pub use problem::{closest_match, escape_truncated, quote_truncated};
+pub use problem::{Problem, closest_match, escape_truncated, quote_truncated};
 pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 pub use values::{
     domain, from_field, headers, name_servers, parse_domain, parse_name_server, parse_tsig_secret,

@@ -11,7 +11,8 @@ use itertools::Itertools as _;
 /// The environment variable that makes the tests regenerate the documentation.
 const WRITE_ENV_VAR: &str = "HERALD_WRITE_DOCS";
 
-/// Asserts that the documentation file `name` contains exactly `text`.
+/// Asserts that the documentation file `name` contains exactly `text`. If `HERALD_WRITE_DOCS` is
+/// set, writes the file first.
 pub fn assert_file(name: &str, text: &str) {
     if env::var_os(WRITE_ENV_VAR).is_some() {
         fs::write(path(name), text).unwrap();

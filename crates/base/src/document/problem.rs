@@ -47,12 +47,8 @@ impl Problem {
     pub(super) fn sort_key(&self) -> impl Ord + use<> {
         let is_known = matches!(self.kind, ProblemKind::Other(_));
         let position = self.location.0.as_ref().map(|origin| origin.position);
-        (
-            self.location.line(),
-            is_known,
-            self.path.contains('.'),
-            position,
-        )
+        let is_nested = self.path.contains('.');
+        (self.location.line(), is_known, is_nested, position)
     }
 
     /// Formats the problem as Consul does for a request body.
@@ -102,17 +98,13 @@ pub fn closest_match<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
     let word = word.to_ascii_lowercase();
     let length = word.chars().count();
     let limit = (length / 3).max(1);
+    let distance = |name: &str| strsim::osa_distance(&word, &name.to_ascii_lowercase());
     names
         .iter()
         // Compare the lengths first: a request can hold a very long word, and computing the
         // distance takes time proportional to the product of both lengths.
         .filter(|name| name.chars().count().abs_diff(length) <= limit)
-        .map(|name| {
-            (
-                strsim::osa_distance(&word, &name.to_ascii_lowercase()),
-                *name,
-            )
-        })
+        .map(|&name| (distance(name), name))
         .filter(|(edits, _)| *edits <= limit)
         .min_by_key(|(edits, _)| *edits)
         .map(|(_, name)| name)
@@ -126,11 +118,8 @@ pub fn quote_truncated(text: &str) -> String {
 /// Returns at most 64 characters of `text` with control characters escaped, for error messages.
 pub fn escape_truncated(text: &str) -> String {
     let mut characters = text.chars();
-    let mut escaped: String = characters
-        .by_ref()
-        .take(64)
-        .flat_map(char::escape_debug)
-        .collect();
+    let head = characters.by_ref().take(64);
+    let mut escaped: String = head.flat_map(char::escape_debug).collect();
     if characters.next().is_some() {
         escaped.push('…');
     }

@@ -1,8 +1,9 @@
-//! Infers which fields and values a document reader accepts, for the reference documentation.
+//! Infers which fields and values a document reader (a function that parses a configuration file or
+//! request body) accepts, for the reference documentation.
 //!
-//! A reader names the expected type when it rejects a value, and requests every field it knows from
-//! an object. Probing it with one wrong value at a time therefore reveals the whole shape, by
-//! recursion.
+//! A reader names the expected type when it rejects a value. It also looks up every field that it
+//! knows in each object. Passing it one wrong value at a time therefore reveals the whole shape, by
+//! recursion into lists and objects.
 
 use std::cell::RefCell;
 
@@ -16,7 +17,7 @@ use super::{Entry, Node, Problem};
 const MARK: &str = "?";
 
 thread_local! {
-    /// The names requested from the marked object.
+    /// The field names that the reader has looked up in the object marked with `MARK`.
     static REQUESTED: RefCell<Vec<&'static str>> = RefCell::default();
 }
 
@@ -37,7 +38,8 @@ pub enum Shape {
     Object(Vec<(&'static str, Self)>),
 }
 
-/// Reads a document with the given value at one position, and returns the error messages.
+/// A function that puts the given value at one fixed position in a document, runs the reader on
+/// that document, and returns the error messages.
 type Probe<'a> = &'a dyn Fn(Json) -> String;
 
 impl Shape {
@@ -51,7 +53,7 @@ impl Shape {
     }
 
     fn infer_value(probe: Probe<'_>) -> Self {
-        // No field accepts both a float and a boolean, unless it accepts everything.
+        // A field rejects at least one of these two values, unless it accepts any value.
         let errors = [json!(0.5), json!(true)].map(probe).join("\n");
         if errors.contains(UNSUPPORTED) {
             return Self::Unsupported;
@@ -62,7 +64,8 @@ impl Shape {
             Some(kind) if kind.starts_with("a list") => {
                 Self::List(Self::infer_value(&|item| probe(json!([item]))).into())
             }
-            // Only a duration that is too short produces an error that names the range.
+            // The allowed range appears only in the error for an out-of-range duration, so try
+            // zero.
             Some(kind) if kind.starts_with("a duration such as") => {
                 let error = probe(json!("0s"));
                 let range = after(&error, "it must be ").map(|range| format!(", {range}"));

@@ -1,10 +1,12 @@
-//! Tests of request body fields. Fields of files are tested in `config`.
+//! Tests of reading fields from request bodies. Configuration files are mostly tested in `config`.
 
 use std::time::Duration;
 
 use super::Dialect::{LenientBody, StrictBody};
 use super::*;
 
+/// Parses `text` as JSON and runs `reader` on it. Returns the value, or the message of the first
+/// problem.
 fn read<T>(
     text: &str,
     dialect: Dialect,
@@ -29,7 +31,7 @@ fn lists_are_bounded() {
 }
 
 #[test]
-fn file_values_record_their_first_line() {
+fn keys_and_values_in_a_file_record_the_line_they_start_on() {
     let text = "{\"a\": 1\n,\"b\"\n:\n[\ntrue],\n\"c\": {\n}}";
     let file = json::parse_file("f", text).unwrap();
     let lines = file
@@ -60,7 +62,7 @@ fn keys_ignore_case_and_the_later_one_wins() {
 }
 
 #[test]
-fn null_is_absent_but_only_for_a_known_field() {
+fn null_counts_as_absent_but_an_unknown_null_field_is_rejected() {
     let name = |text| {
         read(text, StrictBody, |fields| {
             fields.get::<Option<String>>("Name")
@@ -92,7 +94,7 @@ fn unknown_fields_are_found_at_every_level() {
 }
 
 #[test]
-fn numbers_outside_the_range_name_field_value_and_limit() {
+fn invalid_number_error_names_the_field_value_and_range() {
     for (value, shown) in [
         ("-1", "-1"),
         ("65536", "65536"),

@@ -54,10 +54,8 @@ impl Field<'_> {
             return number.try_into().ok();
         }
         let range = format!("{} to {}", range.start(), range.end());
-        self.reject_type(
-            &format!("a whole number from {range}"),
-            &format!("an integer of {range}"),
-        )
+        let in_file = format!("a whole number from {range}");
+        self.reject_type(&in_file, &format!("an integer of {range}"))
     }
 
     /// Deserializes the value with serde.
@@ -91,8 +89,7 @@ impl Field<'_> {
 
 /// Reads a DNS domain and returns it in lower case, without a trailing dot.
 pub fn domain(field: &mut Field<'_>) -> Option<String> {
-    let text = field.string("a domain as a string")?;
-    parse_domain(&text).map_or_else(|reason| field.reject(reason), Some)
+    field.parse("a domain as a string", parse_domain)
 }
 
 /// Validates a DNS domain and returns it in lower case, without a trailing dot.

@@ -59,7 +59,7 @@ pub struct LogFile {
     bytes_written: u64,
     created_at: Instant,
     /// Whether the last write failed, possibly leaving a partial line.
-    torn: bool,
+    has_partial_line: bool,
     last_error_report: Option<Instant>,
 }
 
@@ -77,7 +77,7 @@ impl LogFile {
             file,
             bytes_written: 0,
             created_at: clock::monotonic(),
-            torn: false,
+            has_partial_line: false,
             last_error_report: None,
         })
     }
@@ -102,29 +102,26 @@ impl LogFile {
     }
 
     fn needs_rotation(&self) -> bool {
-        let full = self
-            .config
-            .max_bytes
-            .is_some_and(|max| self.bytes_written >= max);
-        full || self.created_at.elapsed() >= self.config.max_age
+        let max_bytes = self.config.max_bytes;
+        let is_full = max_bytes.is_some_and(|max| self.bytes_written >= max);
+        is_full || self.created_at.elapsed() >= self.config.max_age
     }
 
     /// Switches to a new file. On failure the current file stays in use.
     fn rotate(&mut self) -> Result<(), FileError> {
         (self.path, self.file) = create_file(&self.config)?;
-        (self.bytes_written, self.created_at, self.torn) = (0, clock::monotonic(), false);
+        (self.bytes_written, self.created_at) = (0, clock::monotonic());
+        self.has_partial_line = false;
         prune_old_files(&self.config, &self.path);
         Ok(())
     }
 
     fn append(&mut self, line: &[u8]) -> Result<(), FileError> {
         // Terminate a partial line left by a failed write.
-        let end: &[u8] = if self.torn { b"\n" } else { b"" };
-        let written = self
-            .file
-            .write_all(end)
-            .and_then(|()| self.file.write_all(line));
-        self.torn = written.is_err();
+        let end: &[u8] = if self.has_partial_line { b"\n" } else { b"" };
+        let file = &mut self.file;
+        let written = file.write_all(end).and_then(|()| file.write_all(line));
+        self.has_partial_line = written.is_err();
         written.map_err(|source| FileError {
             path: self.path.clone(),
             source,
@@ -165,16 +162,12 @@ fn split_path(path: &Path) -> (PathBuf, String, String) {
 
 /// Creates a new log file. Fails if the path exists, so a symlink is never followed.
 fn create_file(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
-    let (directory, start, end) = split_path(&config.path);
+    let (directory, prefix, suffix) = split_path(&config.path);
     let time = clock::since_epoch().as_nanos();
-    let path = directory.join(format!("{start}{time}{end}"));
+    let path = directory.join(format!("{prefix}{time}{suffix}"));
     let mut options = OpenOptions::new();
-    match options
-        .append(true)
-        .create_new(true)
-        .mode(0o640)
-        .open(&path)
-    {
+    options.append(true).create_new(true).mode(0o640);
+    match options.open(&path) {
         Ok(file) => Ok((path, file)),
         Err(source) => Err(FileError { path, source }),
     }
@@ -186,11 +179,14 @@ fn prune_old_files(config: &FileConfig, current: &Path) {
     let Some(max_rotated) = config.max_rotated_files else {
         return;
     };
-    let (directory, start, end) = split_path(&config.path);
+    let (directory, prefix, suffix) = split_path(&config.path);
     // Only names of the form that `create_file` produces match, so other files are never deleted.
     let created_at = |path: &Path| -> Option<u128> {
         let name = path.file_name()?.to_str()?;
-        name.strip_prefix(&start)?.strip_suffix(&end)?.parse().ok()
+        name.strip_prefix(&prefix)?
+            .strip_suffix(&suffix)?
+            .parse()
+            .ok()
     };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut rotated_files: Vec<(u128, PathBuf)> = entries

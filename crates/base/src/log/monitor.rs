@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::Level;
 
 use super::{Event, Format};
@@ -103,7 +103,7 @@ impl Monitor {
     pub fn publish(&self, event: &Event<'_>) {
         // Format the event at most once per format.
         let (mut plain, mut json) = (None, None);
-        for queue in lock(&self.shared.listeners).iter() {
+        for queue in self.shared.listeners.lock().iter() {
             // In `tracing`, a more severe level compares as less.
             if event.level <= queue.level {
                 let line = match queue.format {
@@ -117,7 +117,7 @@ impl Monitor {
 
     /// Applies `change` to the listeners and recomputes the most verbose level.
     fn update_listeners<R>(&self, change: impl FnOnce(&mut Vec<Arc<Queue>>) -> R) -> R {
-        let mut listeners = lock(&self.shared.listeners);
+        let mut listeners = self.shared.listeners.lock();
         let result = change(&mut listeners);
         let ranks = listeners.iter().map(|queue| rank(queue.level));
         let max_rank = ranks.max().unwrap_or_default();
@@ -134,7 +134,7 @@ impl Monitor {
 
 impl Queue {
     fn push(&self, line: &str) {
-        let mut queued = lock(&self.pending);
+        let mut queued = self.pending.lock();
         if queued.dropped > 0 || queued.lines.len() + line.len() > MAX_QUEUED_BYTES {
             // After one drop, drop all later lines too, or they would appear before the notice of
             // the gap.
@@ -151,7 +151,7 @@ impl Queue {
 impl Listener {
     /// Polls for the lines queued since the last call. Never returns an empty string.
     pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<String> {
-        let mut queued = lock(&self.queue.pending);
+        let mut queued = self.queue.pending.lock();
         if queued.lines.is_empty() && queued.dropped == 0 {
             queued.waker = Some(context.waker().clone());
             return Poll::Pending;
@@ -169,9 +169,8 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let this_queue = Arc::clone(&self.queue);
         self.monitor.update_listeners(|listeners| {
-            listeners.retain(|queue| !Arc::ptr_eq(queue, &this_queue));
+            listeners.retain(|queue| !Arc::ptr_eq(queue, &self.queue));
         });
     }
 }
@@ -199,16 +198,9 @@ const LEVELS: [Level; 5] = [
 
 /// Returns 1 for the most severe level, up to 5 for the most verbose.
 fn rank(level: Level) -> u8 {
-    LEVELS
-        .into_iter()
-        .zip(1..)
-        .find(|(known, _)| *known == level)
-        .map_or(0, |(_, rank)| rank)
-}
-
-/// Locks `mutex`, ignoring poisoning.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
+    let mut ranks = LEVELS.into_iter().zip(1..);
+    let found = ranks.find(|(known, _)| *known == level);
+    found.map_or(0, |(_, rank)| rank)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
@@ -71,10 +71,7 @@ impl Metrics {
     /// Registers `metric` under `name` and returns it. The prefix (`herald_` by default) is added
     /// here, and so is the suffix `_total` of a counter. A metric that the filter excludes can
     /// still be updated, but is not exported.
-    pub fn register<M>(&self, name: &str, help: &str, metric: M) -> M
-    where
-        M: Metric + Clone,
-    {
+    pub fn register<M: Metric + Clone>(&self, name: &str, help: &str, metric: M) -> M {
         let name = self.shared.naming.full_name(name);
         self.add(name, help, metric.clone());
         metric
@@ -91,14 +88,11 @@ impl Metrics {
         T: Clone + Send + 'static,
     {
         // Hold the lock during `register`, so that concurrent callers cannot register a set twice.
-        let sets = self.shared.sets.lock();
-        let mut sets = sets;
-        let set = sets
-            .entry(TypeId::of::<T>())
-            .or_insert_with(|| Box::new(register(self)));
-        set.downcast_ref::<T>()
-            .expect("a set is stored under its own TypeId")
-            .clone()
+        let mut sets = self.shared.sets.lock();
+        let entry = sets.entry(TypeId::of::<T>());
+        let set = entry.or_insert_with(|| Box::new(register(self)));
+        let set = set.downcast_ref::<T>().cloned();
+        set.expect("a set is stored under its own TypeId")
     }
 
     /// Registers a gauge that `read` computes at scrape time. `read` must not call into this
@@ -130,11 +124,8 @@ impl Metrics {
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        self.add(
-            name.to_owned(),
-            help,
-            ComputedMetric(MetricType::Gauge, read),
-        );
+        let gauge = ComputedMetric(MetricType::Gauge, read);
+        self.add(name.to_owned(), help, gauge);
     }
 
     /// Registers a computed counter without the prefix. The suffix `_total` is added.
@@ -142,11 +133,8 @@ impl Metrics {
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        self.add(
-            name.to_owned(),
-            help,
-            ComputedMetric(MetricType::Counter, read),
-        );
+        let counter = ComputedMetric(MetricType::Counter, read);
+        self.add(name.to_owned(), help, counter);
     }
 
     /// Registers an info metric with constant labels, such as the build version.
@@ -168,7 +156,7 @@ impl Metrics {
     /// Encodes the current metrics as `OpenMetrics` 1.0 text.
     pub fn to_openmetrics(&self) -> String {
         let mut text = String::new();
-        let registry = self.lock();
+        let registry = self.shared.registry.lock();
         if prometheus_client::encoding::text::encode(&mut text, &registry).is_err() {
             tracing::error!("failed to encode metrics");
         }
@@ -200,14 +188,8 @@ impl Metrics {
             .lock()
             .push((name.clone(), metric.metric_type(), help.to_owned()));
         if self.shared.naming.allows(&name) {
-            self.lock().register(name, help, metric);
+            self.shared.registry.lock().register(name, help, metric);
         }
-    }
-
-    /// Locks the registry, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        let registry = &self.shared.registry;
-        registry.lock()
     }
 }
 

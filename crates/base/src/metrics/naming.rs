@@ -42,28 +42,19 @@ pub struct FilterRule {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NamingError {
     /// The rule starts with neither `+` nor `-`.
-    #[error("rule {text:?} must begin with '+' (show) or '-' (hide)")]
-    Sign {
-        /// The rule.
-        text: String,
-    },
+    #[error("rule {0:?} must begin with '+' (show) or '-' (hide)")]
+    Sign(String),
     /// The prefix is empty, or nothing follows the sign.
     #[error("a prefix must not be empty")]
     Empty,
-    /// The prefix is too long.
-    #[error("prefix has {bytes} bytes, at most {MAX_PREFIX_BYTES} are allowed")]
-    Length {
-        /// Its length.
-        bytes: usize,
-    },
+    /// The prefix is too long. Holds its length in bytes.
+    #[error("prefix has {0} bytes, at most {MAX_PREFIX_BYTES} are allowed")]
+    Length(usize),
     /// The prefix has characters that are invalid in a metric name.
     #[error(
-        "prefix {text:?} must consist of letters, digits, '_' and '.', and not begin with a digit"
+        "prefix {0:?} must consist of letters, digits, '_' and '.', and not begin with a digit"
     )]
-    Characters {
-        /// The prefix.
-        text: String,
-    },
+    Characters(String),
 }
 
 impl Naming {
@@ -74,13 +65,11 @@ impl Naming {
     pub fn validate_prefix(text: &str) -> Result<String, NamingError> {
         let first = text.chars().next().ok_or(NamingError::Empty)?;
         if text.len() > MAX_PREFIX_BYTES {
-            let bytes = text.len();
-            return Err(NamingError::Length { bytes });
+            return Err(NamingError::Length(text.len()));
         }
         let is_valid = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '.');
         if first.is_ascii_digit() || !text.chars().all(is_valid) {
-            let text = text.to_owned();
-            return Err(NamingError::Characters { text });
+            return Err(NamingError::Characters(text.to_owned()));
         }
         Ok(text.replace('.', "_"))
     }
@@ -92,10 +81,8 @@ impl Naming {
 
     /// Returns whether the filter exports the metric with this full name.
     pub(super) fn allows(&self, name: &str) -> bool {
-        let matching = self
-            .rules
-            .iter()
-            .filter(|rule| name.starts_with(&rule.prefix));
+        let rules = self.rules.iter();
+        let matching = rules.filter(|rule| name.starts_with(&rule.prefix));
         // The longest prefix wins. On a tie, `!allow` ranks the hiding rule higher.
         let winner = matching.max_by_key(|rule| (rule.prefix.len(), !rule.allow));
         winner.map_or(self.filter_default, |rule| rule.allow)
@@ -105,14 +92,10 @@ impl Naming {
 impl FromStr for FilterRule {
     type Err = NamingError;
     fn from_str(text: &str) -> Result<Self, NamingError> {
-        let (allow, prefix) = match (text.strip_prefix('+'), text.strip_prefix('-')) {
-            (Some(prefix), _) => (true, prefix),
-            (_, Some(prefix)) => (false, prefix),
-            _ => {
-                let text = text.to_owned();
-                return Err(NamingError::Sign { text });
-            }
+        let Some(prefix) = text.strip_prefix(['+', '-']) else {
+            return Err(NamingError::Sign(text.to_owned()));
         };
+        let allow = text.starts_with('+');
         let prefix = Naming::validate_prefix(prefix)?;
         Ok(Self { allow, prefix })
     }

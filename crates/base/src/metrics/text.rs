@@ -77,10 +77,10 @@ pub(super) fn to_prometheus(text: &str) -> String {
         } else if let Some((name, kind)) = parse_type_line(line) {
             let (suffix, kind) = (prometheus_suffix(kind), prometheus_type(kind));
             plain.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
-            // This also drops `# UNIT` and `# EOF`, which exist only in OpenMetrics.
         } else if !line.starts_with('#') {
-            plain.push_str(line);
-            plain.push('\n');
+            // Copy the samples. The remaining comments, `# UNIT` and `# EOF`, exist only in
+            // OpenMetrics and are dropped.
+            plain.extend([line, "\n"]);
         }
     }
     plain

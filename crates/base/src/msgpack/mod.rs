@@ -12,8 +12,7 @@ mod reader;
 mod scanner;
 mod writer;
 
-pub use reader::read_map;
-pub use reader::{ReadError, Reader};
+pub use reader::{ReadError, Reader, read_map};
 pub use scanner::Scanner;
 pub use writer::{Dialect, Writer};
 

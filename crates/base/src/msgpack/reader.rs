@@ -86,12 +86,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fewer bytes remain.
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
-        let (taken, rest) = self
-            .rest
-            .split_at_checked(count)
-            .ok_or(ReadError::Truncated)?;
-        self.rest = rest;
-        Ok(taken)
+        self.rest.split_off(..count).ok_or(ReadError::Truncated)
     }
 
     /// Reads a map header and returns the number of pairs. Nil is an empty map.
@@ -102,8 +97,8 @@ impl<'a> Reader<'a> {
         let count = match self.byte()? {
             0xc0 => 0,
             marker @ 0x80..=0x8f => usize::from(marker & 0x0f),
-            0xde => self.length::<2>()?,
-            0xdf => self.length::<4>()?,
+            0xde => self.length(2)?,
+            0xdf => self.length(4)?,
             marker => return Err(unexpected(marker, "a map")),
         };
         self.check_count(count, 2)
@@ -117,8 +112,8 @@ impl<'a> Reader<'a> {
         let count = match self.byte()? {
             0xc0 => 0,
             marker @ 0x90..=0x9f => usize::from(marker & 0x0f),
-            0xdc => self.length::<2>()?,
-            0xdd => self.length::<4>()?,
+            0xdc => self.length(2)?,
+            0xdd => self.length(4)?,
             marker => return Err(unexpected(marker, "an array")),
         };
         self.check_count(count, 1)
@@ -144,9 +139,9 @@ impl<'a> Reader<'a> {
         let count = match self.byte()? {
             0xc0 => 0,
             marker @ 0xa0..=0xbf => usize::from(marker & 0x1f),
-            0xd9 | 0xc4 => self.length::<1>()?,
-            0xda | 0xc5 => self.length::<2>()?,
-            0xdb | 0xc6 => self.length::<4>()?,
+            0xd9 | 0xc4 => self.length(1)?,
+            0xda | 0xc5 => self.length(2)?,
+            0xdb | 0xc6 => self.length(4)?,
             marker => return Err(unexpected(marker, "a string or binary value")),
         };
         self.take(count)
@@ -204,23 +199,16 @@ impl<'a> Reader<'a> {
                 self.byte()?;
                 Ok(f64::from_be_bytes(self.take_array()?))
             }
-            #[expect(
-                clippy::cast_precision_loss,
-                reason = "integers in float fields are expected to be small"
-            )]
+            #[expect(clippy::cast_precision_loss, reason = "such integers are small")]
             _ => Ok(self.integer()? as f64),
         }
     }
 
     /// Consumes the next value if it is nil, and returns whether it was.
     pub fn nil(&mut self) -> bool {
-        match self.rest.split_first() {
-            Some((0xc0, rest)) => {
-                self.rest = rest;
-                true
-            }
-            _ => false,
-        }
+        let after_nil = self.rest.strip_prefix(&[0xc0]);
+        self.rest = after_nil.unwrap_or(self.rest);
+        after_nil.is_some()
     }
 
     /// Skips the next value, whatever its type.
@@ -293,19 +281,15 @@ impl<'a> Reader<'a> {
     }
 
     fn take_array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
-        let (taken, rest) = self
-            .rest
-            .split_first_chunk::<N>()
-            .ok_or(ReadError::Truncated)?;
+        let split = self.rest.split_first_chunk::<N>();
+        let (taken, rest) = split.ok_or(ReadError::Truncated)?;
         self.rest = rest;
         Ok(*taken)
     }
 
-    fn length<const N: usize>(&mut self) -> Result<usize, ReadError> {
-        let bytes = self.take_array::<N>()?;
-        Ok(bytes
-            .iter()
-            .fold(0, |length, byte| length << 8 | usize::from(*byte)))
+    /// Reads a length field of `width` bytes.
+    fn length(&mut self, width: usize) -> Result<usize, ReadError> {
+        self.take(width).map(decode_length)
     }
 
     /// Rejects a count of items that the remaining input cannot hold, given that each item takes at
@@ -320,6 +304,12 @@ impl<'a> Reader<'a> {
 
 fn unexpected(marker: u8, expected: &'static str) -> ReadError {
     ReadError::Type { marker, expected }
+}
+
+/// Decodes a big-endian length field.
+fn decode_length(bytes: &[u8]) -> usize {
+    let append = |length: usize, byte: &u8| length << 8 | usize::from(*byte);
+    bytes.iter().fold(0, append)
 }
 
 /// Returns a value's size in bytes, excluding nested values, and the number of nested values.
@@ -355,9 +345,7 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
     let Some(length) = rest.get(..width) else {
         return Ok(None);
     };
-    let count = length
-        .iter()
-        .fold(0, |count: usize, byte| count << 8 | usize::from(*byte));
+    let count = decode_length(length);
     // For arrays and maps the length counts nested values; for the other types, payload bytes.
     Ok(Some(match marker {
         0xdc | 0xdd => (1 + width, count),

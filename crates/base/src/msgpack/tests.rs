@@ -1,10 +1,12 @@
+//! Tests of reading, writing and scanning msgpack, in both the old and the new dialect.
+
 use proptest::prelude::*;
 
 use super::*;
 
 fn encode_old(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut out = Vec::new();
-    write(&mut Writer::old(&mut out));
+    write(&mut Writer::old_dialect(&mut out));
     out
 }
 
@@ -40,6 +42,7 @@ fn encodings(number: i64) -> Vec<Vec<u8>> {
     forms
 }
 
+/// Integers at the boundaries between encoding widths.
 const NUMBERS: [i64; 22] = [
     0,
     1,
@@ -88,9 +91,9 @@ fn integers_encode_in_shortest_form() {
             assert_eq!(written, encode_old(|writer| writer.unsigned(number)));
         }
     }
-    let most = encode_old(|writer| writer.unsigned(u64::MAX));
-    assert_eq!(Reader::new(&most).unsigned(), Ok(u64::MAX));
-    assert_eq!(Reader::new(&most).signed::<i64>(), Err(ReadError::Range));
+    let largest = encode_old(|writer| writer.unsigned(u64::MAX));
+    assert_eq!(Reader::new(&largest).unsigned(), Ok(u64::MAX));
+    assert_eq!(Reader::new(&largest).signed::<i64>(), Err(ReadError::Range));
 }
 
 #[test]
@@ -179,9 +182,9 @@ fn lengths_of_every_width_round_trip() {
 #[test]
 fn length_beyond_input_is_rejected_immediately() {
     let truncated = Some(ReadError::Truncated);
-    let short =
+    let padded_array =
         |count, pad: usize| [encode_old(|writer| writer.array(count)), vec![0; pad]].concat();
-    assert_eq!(Reader::new(&short(3, 2)).array().err(), truncated);
+    assert_eq!(Reader::new(&padded_array(3, 2)).array().err(), truncated);
     assert_eq!(
         Reader::new(b"\xdd\xff\xff\xff\xff\x00").array().err(),
         truncated
@@ -255,6 +258,7 @@ fn deep_nesting_is_rejected() {
 fn scanner_rejects_declared_size_over_limit() {
     let limit = Err(ReadError::Limit { max_bytes: 100 });
     let scan = |input: &[u8]| Scanner::new(1, 100).advance(input);
+    // The three-byte header plus a string of 0x62 (98) bytes exceeds the limit by one.
     assert_eq!(scan(b"\xda\x00\x62"), limit);
     assert_eq!(scan(b"\xda\x00\x61"), Ok(None));
     assert_eq!(scan(b"\xdd\xff\xff\xff\xff"), limit);
@@ -268,7 +272,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
     let leaf = prop_oneof![
         any::<i64>().prop_map(|number| encode_old(|writer| writer.signed(number))),
         any::<u64>().prop_map(|number| encode_old(|writer| writer.unsigned(number))),
-        any::<bool>().prop_map(|truth| encode_old(|writer| writer.boolean(truth))),
+        any::<bool>().prop_map(|flag| encode_old(|writer| writer.boolean(flag))),
         any::<f64>().prop_map(|number| encode_old(|writer| writer.float(number))),
         Just(vec![0xc0]),
         ".{0,300}".prop_map(|text| encode_new(|writer| writer.string(&text))),
@@ -321,11 +325,11 @@ proptest! {
     #[test]
     fn scanner_and_reader_agree_on_value_end(
         bytes in prop_oneof![value(), prop::collection::vec(any::<u8>(), 0..200)],
-        piece in 1..50_usize,
+        chunk_bytes in 1..50_usize,
     ) {
         let mut scanner = Scanner::new(1, 1 << 30);
         let mut scanned = Ok(None);
-        for end in (piece..bytes.len() + piece).step_by(piece) {
+        for end in (chunk_bytes..bytes.len() + chunk_bytes).step_by(chunk_bytes) {
             scanned = scanner.advance(&bytes[..end.min(bytes.len())]);
             if scanned != Ok(None) {
                 break;
@@ -341,26 +345,26 @@ proptest! {
     #[test]
     fn scalars_round_trip(
         text in ".{0,400}", bytes in prop::collection::vec(any::<u8>(), 0..400),
-        number in any::<i64>(), fraction in any::<f64>(), truth in any::<bool>(),
+        number in any::<i64>(), fraction in any::<f64>(), flag in any::<bool>(),
     ) {
         for dialect in [Dialect::Old, Dialect::New] {
             let mut written = Vec::new();
             let mut writer = match dialect {
-                Dialect::Old => Writer::old(&mut written),
+                Dialect::Old => Writer::old_dialect(&mut written),
                 Dialect::New => Writer::new(&mut written),
             };
             writer.string(&text);
             writer.bytes(&bytes);
             writer.signed(number);
             writer.float(fraction);
-            writer.boolean(truth);
+            writer.boolean(flag);
             let mut reader = Reader::new(&written);
             prop_assert_eq!(reader.string(), Ok(text.as_str()));
             prop_assert_eq!(reader.bytes(), Ok(bytes.as_slice()));
             prop_assert_eq!(reader.signed(), Ok(number));
             let read = reader.float().unwrap();
             prop_assert_eq!(read.to_bits(), fraction.to_bits());
-            prop_assert_eq!(reader.boolean(), Ok(truth));
+            prop_assert_eq!(reader.boolean(), Ok(flag));
             prop_assert!(reader.remaining().is_empty());
         }
     }

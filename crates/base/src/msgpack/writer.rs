@@ -21,7 +21,7 @@ pub struct Writer<'b> {
 
 impl<'b> Writer<'b> {
     /// Creates a writer for the old dialect, which has one type for strings and binary data.
-    pub fn old(out: &'b mut Vec<u8>) -> Self {
+    pub fn old_dialect(out: &'b mut Vec<u8>) -> Self {
         Self {
             out,
             dialect: Dialect::Old,
@@ -68,14 +68,14 @@ impl<'b> Writer<'b> {
                 self.write_marked(0xd9, &[u8::try_from(bytes).unwrap_or(u8::MAX)]);
                 self.out.extend_from_slice(text.as_bytes());
             }
-            _ => self.old_raw(text.as_bytes()),
+            _ => self.write_raw_type(text.as_bytes()),
         }
     }
 
     /// Writes binary data.
     pub fn bytes(&mut self, bytes: &[u8]) {
         if self.dialect == Dialect::Old {
-            return self.old_raw(bytes);
+            return self.write_raw_type(bytes);
         }
         match (u8::try_from(bytes.len()), u16::try_from(bytes.len())) {
             (Ok(count), _) => self.write_marked(0xc4, &[count]),
@@ -111,36 +111,28 @@ impl<'b> Writer<'b> {
 
     /// Writes an unsigned integer in its shortest form.
     pub fn unsigned(&mut self, number: impl Into<u64>) {
-        let number = number.into();
-        match (
-            u8::try_from(number),
-            u16::try_from(number),
-            u32::try_from(number),
-        ) {
-            (Ok(number @ 0..=0x7f), ..) => self.out.push(number),
-            (Ok(number), ..) => self.write_marked(0xcc, &[number]),
-            (_, Ok(number), _) => self.write_marked(0xcd, &number.to_be_bytes()),
-            (.., Ok(number)) => self.write_marked(0xce, &number.to_be_bytes()),
-            _ => self.write_marked(0xcf, &number.to_be_bytes()),
+        let number: u64 = number.into();
+        let bytes = number.to_be_bytes();
+        match number {
+            0..=0x7f => self.out.push(bytes[7]),
+            0x80..=0xff => self.write_marked(0xcc, &bytes[7..]),
+            0x100..=0xffff => self.write_marked(0xcd, &bytes[6..]),
+            0x1_0000..=0xffff_ffff => self.write_marked(0xce, &bytes[4..]),
+            _ => self.write_marked(0xcf, &bytes),
         }
     }
 
     /// Writes an integer in its shortest form. A non-negative one is written as unsigned.
     pub fn signed(&mut self, number: i64) {
-        if let Ok(number) = u64::try_from(number) {
-            return self.unsigned(number);
-        }
-        match (
-            i8::try_from(number),
-            i16::try_from(number),
-            i32::try_from(number),
-        ) {
+        let bytes = number.to_be_bytes();
+        match number {
+            0.. => self.unsigned(number.unsigned_abs()),
             // From -32 to -1, the value is its own marker (negative fixint).
-            (Ok(number @ -32..), ..) => self.out.extend_from_slice(&number.to_be_bytes()),
-            (Ok(number), ..) => self.write_marked(0xd0, &number.to_be_bytes()),
-            (_, Ok(number), _) => self.write_marked(0xd1, &number.to_be_bytes()),
-            (.., Ok(number)) => self.write_marked(0xd2, &number.to_be_bytes()),
-            _ => self.write_marked(0xd3, &number.to_be_bytes()),
+            -0x20..=-1 => self.out.push(bytes[7]),
+            -0x80..=-0x21 => self.write_marked(0xd0, &bytes[7..]),
+            -0x8000..=-0x81 => self.write_marked(0xd1, &bytes[6..]),
+            -0x8000_0000..=-0x8001 => self.write_marked(0xd2, &bytes[4..]),
+            _ => self.write_marked(0xd3, &bytes),
         }
     }
 
@@ -166,7 +158,7 @@ impl<'b> Writer<'b> {
     }
 
     /// Writes the old dialect's single type for strings and binary data.
-    fn old_raw(&mut self, bytes: &[u8]) {
+    fn write_raw_type(&mut self, bytes: &[u8]) {
         match u16::try_from(bytes.len()) {
             Ok(count @ 0..=31) => self.out.push(0xa0 | low_byte(count)),
             Ok(count) => self.write_marked(0xda, &count.to_be_bytes()),

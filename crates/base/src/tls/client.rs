@@ -53,13 +53,10 @@ impl TlsClient {
             Trust::Named(Arc::new(load_roots(settings)?))
         };
         let config = trust.client_config(load_identity(settings)?)?;
+        let server_name = settings.server_name.as_deref();
         Ok(Self {
             connector: TlsConnector::from(Arc::new(config)),
-            server_name: settings
-                .server_name
-                .as_deref()
-                .map(parse_server_name)
-                .transpose()?,
+            server_name: server_name.map(parse_server_name).transpose()?,
         })
     }
 

@@ -133,13 +133,11 @@ fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
         }
     }
     files.sort();
-    match files.as_slice() {
-        [] => Err(CredentialsError::Empty {
-            kind: "files",
-            path: directory.to_owned(),
-        }),
-        _ => Ok(files),
+    if files.is_empty() {
+        let (kind, path) = ("files", directory.to_owned());
+        return Err(CredentialsError::Empty { kind, path });
     }
+    Ok(files)
 }
 
 fn read_certificates(
@@ -147,10 +145,8 @@ fn read_certificates(
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let to_error = |error| read_error(kind, path, error);
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
-        .map_err(to_error)?
-        .collect();
-    let certificates = certificates.map_err(to_error)?;
+    let sections = CertificateDer::pem_file_iter(path).map_err(to_error)?;
+    let certificates = sections.collect::<Result<Vec<_>, _>>().map_err(to_error)?;
     // A file without PEM sections parses without an error, so check for that here.
     if certificates.is_empty() {
         let path = path.to_owned();

@@ -13,7 +13,6 @@ mod trust;
 pub use self::client::{TlsClient, TlsSettings};
 pub use self::cluster::{Tls, TlsConfig};
 pub use self::credentials::CredentialsError;
-pub use self::error::TlsError;
-pub use self::error::explain_handshake_error;
+pub use self::error::{TlsError, explain_handshake_error};
 pub use self::settings::configured_key;
 pub use self::trust::{Trust, system_roots};

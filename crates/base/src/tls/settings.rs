@@ -62,7 +62,10 @@ pub fn configured_key(tree: &Node, name: &str) -> String {
 }
 
 /// Presents a path, or an empty string if it is unset.
-#[expect(clippy::ref_option, reason = "a presenter takes its field")]
+#[expect(
+    clippy::ref_option,
+    reason = "`shown_as` passes a reference to the field"
+)]
 pub(super) fn path(path: &Option<PathBuf>) -> serde_json::Value {
     path.clone().unwrap_or_default().to_string_lossy().into()
 }

@@ -4,7 +4,7 @@
 use super::Exchange;
 use crate::answer::state::{PendingAlias, WorkerState};
 use crate::config::settings::ZoneMatch;
-use crate::handler::Reply;
+use crate::handler::Action;
 use crate::wire::encode::{Rcode, rtype};
 
 /// The RD flag, in the third byte of a message.
@@ -16,8 +16,8 @@ const RCODE: u8 = 0x0f;
 
 /// Clears RA in the answer to a client that may not use the recursors.
 #[cold]
-pub(super) fn deny_recursion(buffer: &mut [u8], reply: Reply) {
-    if let (Reply::Send(_), Some(flags)) = (reply, buffer.get_mut(3)) {
+pub(super) fn deny_recursion(buffer: &mut [u8], action: Action) {
+    if let (Action::Send(_), Some(flags)) = (action, buffer.get_mut(3)) {
         *flags &= !RECURSION_AVAILABLE;
     }
 }
@@ -26,21 +26,12 @@ impl Exchange<'_> {
     /// Returns whether this server is the primary for the queried zone. Until a leader has
     /// published the zone, SOA queries are answered as on any other agent.
     #[cold]
-    pub(super) fn is_for_primary(
-        &self,
-        worker_state: &WorkerState,
-        zone_match: ZoneMatch<'_>,
-    ) -> bool {
-        let zone = self.settings.primary();
-        let is_published = || {
-            worker_state
-                .catalog
-                .peek(|state| state.zone.version().is_some())
-        };
+    pub(super) fn is_for_primary(&self, state: &WorkerState, zone_match: ZoneMatch<'_>) -> bool {
+        let is_published = || state.catalog.peek(|it| it.zone.version().is_some());
         self.settings.transfer_settings().is_some()
             && matches!(zone_match, ZoneMatch::Catalog(_))
-            && self.name.suffix(0) == &*zone.wire
-            && worker_state.catalog.is_complete()
+            && self.name.suffix(0) == &*self.settings.primary().wire
+            && state.catalog.is_complete()
             && (self.query.qtype != rtype::SOA || is_published())
     }
 
@@ -52,9 +43,9 @@ impl Exchange<'_> {
 
     /// Forwards an external name to the recursors, or answers REFUSED if the client may not use
     /// them.
-    pub(super) fn forward(&self, buffer: &mut [u8]) -> Reply {
+    pub(super) fn forward(&self, buffer: &mut [u8]) -> Action {
         if self.may_recurse() {
-            return Reply::Forward;
+            return Action::Forward;
         }
         self.reject(buffer, Rcode::Refused)
     }
@@ -64,28 +55,25 @@ impl Exchange<'_> {
     pub(super) fn dispatch_alias(
         &self,
         buffer: &[u8],
-        reply: Reply,
+        action: Action,
         target: PendingAlias,
-    ) -> Reply {
-        let (Reply::Send(length), [_, _, flags, code, ..]) = (reply, buffer) else {
-            return reply;
+    ) -> Action {
+        let (Action::Send(length), [_, _, flags, code, ..]) = (action, buffer) else {
+            return action;
         };
         // An external target needs the recursors, which the client must both request (RD) and be
         // allowed to use.
         let is_resolvable = target == PendingAlias::Internal
             || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
+        // SERVFAIL may have replaced the answer since the alias was written.
+        let is_noerror = code & RCODE == Rcode::NoError as u8;
         match (length.try_into(), self.max_bytes.try_into()) {
-            // SERVFAIL may have replaced the answer since the alias was written.
-            (Ok(length), Ok(max_bytes))
-                if is_resolvable && code & RCODE == Rcode::NoError as u8 =>
-            {
-                Reply::Alias {
-                    length,
-                    max_bytes,
-                    has_edns: self.edns.is_some(),
-                }
-            }
-            _ => reply,
+            (Ok(length), Ok(max_bytes)) if is_resolvable && is_noerror => Action::Alias {
+                length,
+                max_bytes,
+                has_edns: self.edns.is_some(),
+            },
+            _ => action,
         }
     }
 }

@@ -36,7 +36,7 @@ use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
 use self::staleness::Staleness;
 use self::state::{ClientKind, Context, Outcome, WhenEmpty, WorkerState};
-use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
+use super::handler::{self, Action, Handler, ReceivedQuery, Transport};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::freshness::Freshness;
 use crate::upstream::remote_dc::{Datacenters, RemoteStates};
@@ -118,7 +118,7 @@ impl Responder {
         received: &ReceivedQuery,
         buffer: &mut [u8],
         results: Option<&UpstreamResults>,
-    ) -> Reply {
+    ) -> Action {
         if !Arc::ptr_eq(self.latest_settings.load(), &self.settings) {
             // The caches hold TTLs from the old settings, so drop them.
             self.settings = Arc::clone(self.latest_settings.load());
@@ -133,16 +133,15 @@ impl Responder {
         self.state.start_query(query, results);
         let packet = decode(buffer, received.length, &mut self.question);
         let edns = self.question.edns.as_ref();
-        let max_bytes = received
-            .max_answer_bytes(edns.map(|it| it.size), settings)
-            .into();
+        let edns_size = edns.map(|it| it.size);
+        let max_bytes = received.max_answer_bytes(edns_size, settings).into();
         // A rejected packet has no usable question to echo, so its reply ends after the header.
         let header_only = |buffer: &mut [u8], rcode| {
             let mut message = Message::new(buffer, settings, zone, HEADER_BYTES, max_bytes, edns);
-            Reply::Send(message.finish(error_header(rcode), edns, &[]))
+            Action::Send(message.finish(error_header(rcode), edns, &[]))
         };
         match packet {
-            Packet::Ignored => Reply::Drop,
+            Packet::Ignored => Action::Drop,
             Packet::Malformed => header_only(buffer, Rcode::FormErr),
             Packet::OtherOpcode => header_only(buffer, Rcode::NotImp),
             Packet::Empty => header_only(buffer, Rcode::Refused),
@@ -158,19 +157,19 @@ impl Responder {
                     max_bytes,
                     results,
                 };
-                let reply = exchange.reply(&mut self.state, &mut self.remotes, buffer);
-                let reply = exchange.check_misses(&mut self.state, buffer, reply);
+                let action = exchange.reply(&mut self.state, &mut self.remotes, buffer);
+                let action = exchange.check_misses(&mut self.state, buffer, action);
                 self.summary.stale = self.state.query.stale;
                 self.summary.partial = self.state.query.is_partial;
                 self.summary.failed_over = self.state.query.failed_over.is_some();
                 // Answers have RA (recursion available) set whenever recursors are configured.
                 // Clear it for a client that may not use them.
                 if settings.has_recursors() && !exchange.may_recurse() {
-                    dispatch::deny_recursion(buffer, reply);
+                    dispatch::deny_recursion(buffer, action);
                 }
                 match self.state.query.pending_alias {
-                    None => reply,
-                    Some(target) => exchange.dispatch_alias(buffer, reply, target),
+                    None => action,
+                    Some(target) => exchange.dispatch_alias(buffer, action, target),
                 }
             }
         }
@@ -178,7 +177,7 @@ impl Responder {
 }
 
 impl Handler for Responder {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         self.respond(received, buffer, None)
     }
 
@@ -187,7 +186,7 @@ impl Handler for Responder {
         received: &ReceivedQuery,
         buffer: &mut [u8],
         results: &UpstreamResults,
-    ) -> Reply {
+    ) -> Action {
         self.respond(received, buffer, Some(results))
     }
 
@@ -228,7 +227,7 @@ impl Exchange<'_> {
         state: &mut WorkerState,
         remotes: &mut RemoteStates,
         buffer: &mut [u8],
-    ) -> Reply {
+    ) -> Action {
         // RFC 6891 §6.1.3: "If a responder does not implement the VERSION level of the request,
         // then it MUST respond with RCODE=BADVERS."
         if self.edns.is_some_and(|edns| edns.version > 0) {
@@ -242,7 +241,7 @@ impl Exchange<'_> {
                 if matches!(self.query.qtype, rtype::SOA | rtype::AXFR | rtype::IXFR)
                     && self.is_for_primary(state, zone_match) =>
             {
-                Reply::Transfer
+                Action::Transfer
             }
             // Only the primary serves transfers, and only of its own zone.
             _ if matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) => {
@@ -250,7 +249,7 @@ impl Exchange<'_> {
             }
             ZoneMatch::External => self.forward(buffer),
             // Static zones are answered on the slow path.
-            ZoneMatch::Static => Reply::Slow,
+            ZoneMatch::Static => Action::SlowPath,
             ZoneMatch::Catalog(zone) => self.answer_catalog(state, remotes, buffer, zone),
             ZoneMatch::Reverse(zone) => self.answer_reverse(state, buffer, zone),
         }
@@ -258,11 +257,11 @@ impl Exchange<'_> {
 
     /// Returns `action`, unless the answer was built while a name that it depends on was missing
     /// from memory. Such an answer is discarded: the query goes to the slow path or gets SERVFAIL.
-    fn check_misses(&self, state: &mut WorkerState, buffer: &mut [u8], reply: Reply) -> Reply {
+    fn check_misses(&self, state: &mut WorkerState, buffer: &mut [u8], action: Action) -> Action {
         let is_name_missing = matches!(state.query.miss, Some(LookupMiss::Name { .. }));
         // Answers given before the catalog is loaded do not depend on it.
         if !self.freshness.is_loaded() || !(is_name_missing || state.query.lost_confirmed_name) {
-            return reply;
+            return action;
         }
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
         let query = buffer.iter_mut().zip(&state.saved_query);
@@ -271,18 +270,29 @@ impl Exchange<'_> {
         // then evicted.
         let is_final = self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
         if !is_final {
-            return Reply::Slow;
+            return Action::SlowPath;
         }
         // Whether the name exists is still unknown, so answer SERVFAIL, never NXDOMAIN.
         (state.query.miss, state.query.stale) = (None, false);
-        let mut message = self.message(buffer, self.settings.primary());
-        let outcome = Outcome::failed(EdeCode::NotReady);
-        self.finish(state, &mut message, outcome, Duration::ZERO)
+        self.fail(state, buffer, self.settings.primary(), EdeCode::NotReady)
     }
 
-    fn reject(&self, buffer: &mut [u8], rcode: Rcode) -> Reply {
+    /// Answers SERVFAIL. Whether the name exists is unknown, and resolvers would cache a false
+    /// NXDOMAIN.
+    fn fail(
+        &self,
+        state: &mut WorkerState,
+        buffer: &mut [u8],
+        zone: &Zone,
+        code: EdeCode,
+    ) -> Action {
+        let mut message = self.message(buffer, zone);
+        self.finish(state, &mut message, Outcome::failed(code), Duration::ZERO)
+    }
+
+    fn reject(&self, buffer: &mut [u8], rcode: Rcode) -> Action {
         let mut message = self.message(buffer, self.settings.primary());
-        Reply::Send(message.finish(error_header(rcode), self.edns, &[]))
+        Action::Send(message.finish(error_header(rcode), self.edns, &[]))
     }
 
     /// Answers a name in a catalog zone, from the datacenter that the name refers to or fails over
@@ -293,12 +303,9 @@ impl Exchange<'_> {
         remotes: &mut RemoteStates,
         buffer: &mut [u8],
         zone: &Zone,
-    ) -> Reply {
-        let (query_name, target) = QueryName::parse(
-            self.name,
-            self.name.label_count() - zone.label_count,
-            self.settings,
-        );
+    ) -> Action {
+        let zone_start = self.name.label_count() - zone.label_count;
+        let (query_name, target) = QueryName::parse(self.name, zone_start, self.settings);
         state.query.when_empty = match (target, query_name) {
             (DatacenterMatch::Remote, _) => {
                 return self.answer_remote(state, remotes, buffer, zone, query_name);
@@ -311,13 +318,14 @@ impl Exchange<'_> {
             (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
             (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
-        let reply = self.answer_local(state, buffer, zone, query_name);
-        match std::mem::take(&mut state.query.when_empty) {
-            WhenEmpty::Deferred(Some(failover)) => {
-                self.fail_over(state, remotes, buffer, (zone, query_name), &failover)
-            }
-            _ => reply,
+        let action = self.answer_local(state, buffer, zone, query_name);
+        // `take` resets `when_empty` to `Deny`, so that the query fails over only once.
+        if action == Action::FailOver
+            && let WhenEmpty::Deferred(Some(failover)) = std::mem::take(&mut state.query.when_empty)
+        {
+            return self.fail_over(state, remotes, buffer, (zone, query_name), &failover);
         }
+        action
     }
 
     /// Answers from the catalog in `state`. Returns [`Action::FailOver`] only if
@@ -328,40 +336,35 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
         query_name: QueryName,
-    ) -> Reply {
-        let zone_label = self.name.label_count() - zone.label_count;
-        // An `addr` name carries its own answer, so staleness does not affect it.
-        let is_static = matches!(query_name, QueryName::Address(_));
-        let mut age = Duration::ZERO;
-        let outcome = match self.staleness(state, is_static) {
-            // The slow path waits for the initial state.
-            Staleness::NotReady if query_name.needs_catalog() && self.results.is_none() => {
-                return Reply::Slow;
-            }
-            Staleness::NotReady if query_name.needs_catalog() => Outcome::failed(EdeCode::NotReady),
-            Staleness::NeedsLeader if !is_static => return Reply::Slow,
-            Staleness::Unusable(outcome) if !is_static => outcome,
-            staleness => {
-                // A name that does not depend on the catalog keeps age zero, so it is never marked
-                // stale.
-                if let (Staleness::Usable(catalog_age), false) = (staleness, is_static) {
-                    age = catalog_age;
-                }
-                let mut message = self.message(buffer, zone);
-                message.reuse_question(self.name, zone_label);
-                return match self.answer_name(state, &mut message, query_name) {
-                    Some(outcome) if matches!(query_name, QueryName::PreparedQuery { .. }) => {
-                        // The result may depend on the client's subnet, so scope the answer to it.
-                        let edns = self.edns.copied().map(Edns::scoped);
-                        let edns = edns.as_ref();
-                        Exchange { edns, ..*self }.finish(state, &mut message, outcome, age)
-                    }
-                    Some(outcome) => self.finish(state, &mut message, outcome, age),
-                    None => Reply::Slow,
-                };
-            }
+    ) -> Action {
+        let zone_start = self.name.label_count() - zone.label_count;
+        let staleness = match query_name {
+            // An `addr` name contains its own answer, so it is never stale.
+            QueryName::Address(_) => Staleness::Usable(Duration::ZERO),
+            _ => self.staleness(state),
         };
-        self.finish(state, &mut self.message(buffer, zone), outcome, age)
+        let age = match staleness {
+            Staleness::Usable(age) => age,
+            Staleness::NotReady if !query_name.needs_catalog() => Duration::ZERO,
+            // The slow path waits for the initial state.
+            Staleness::NotReady if self.results.is_none() => return Action::SlowPath,
+            Staleness::NotReady => return self.fail(state, buffer, zone, EdeCode::NotReady),
+            Staleness::NeedsLeader => return Action::SlowPath,
+            Staleness::Unusable(code) => return self.fail(state, buffer, zone, code),
+        };
+        let mut message = self.message(buffer, zone);
+        message.reuse_question(self.name, zone_start);
+        match self.answer_name(state, &mut message, query_name) {
+            Some(outcome) if matches!(query_name, QueryName::PreparedQuery { .. }) => {
+                // The result may depend on the client's subnet, so scope the answer to it.
+                let edns = self.edns.copied().map(Edns::scoped);
+                let edns = edns.as_ref();
+                Exchange { edns, ..*self }.finish(state, &mut message, outcome, age)
+            }
+            Some(outcome) => self.finish(state, &mut message, outcome, age),
+            None if matches!(state.query.when_empty, WhenEmpty::Deferred(_)) => Action::FailOver,
+            None => Action::SlowPath,
+        }
     }
 
     /// Writes the records for `query_name`. Returns `None`, having written nothing, if the slow
@@ -401,32 +404,22 @@ impl Exchange<'_> {
         Some(outcome)
     }
 
-    fn answer_reverse(&self, state: &mut WorkerState, buffer: &mut [u8], zone: &Zone) -> Reply {
+    fn answer_reverse(&self, state: &mut WorkerState, buffer: &mut [u8], zone: &Zone) -> Action {
         let may_recurse = self.may_recurse();
         if may_recurse && reverse::is_for_recursors(self.name, zone, self.query.qtype) {
-            return Reply::Forward;
+            return Action::Forward;
         }
-        let (outcome, age) = match self.staleness(state, false) {
-            Staleness::NotReady if self.results.is_none() => return Reply::Slow,
-            Staleness::NotReady => (Some(Outcome::failed(EdeCode::NotReady)), Duration::ZERO),
-            Staleness::NeedsLeader => return Reply::Slow,
-            Staleness::Unusable(outcome) => (Some(outcome), Duration::ZERO),
-            Staleness::Usable(age) => (None, age),
-        };
         // Generated names go under the primary zone, since the query name is not in a catalog zone.
-        let mut message = self.message(buffer, self.settings.primary());
-        let outcome = match outcome {
-            Some(outcome) => Some(outcome),
-            None => reverse::answer(
-                &self.context(),
-                state,
-                &mut message,
-                self.name,
-                zone,
-                may_recurse,
-            ),
+        let primary = self.settings.primary();
+        let age = match self.staleness(state) {
+            Staleness::Usable(age) => age,
+            Staleness::NotReady if self.results.is_none() => return Action::SlowPath,
+            Staleness::NotReady => return self.fail(state, buffer, primary, EdeCode::NotReady),
+            Staleness::NeedsLeader => return Action::SlowPath,
+            Staleness::Unusable(code) => return self.fail(state, buffer, primary, code),
         };
-        match outcome {
+        let (context, mut message) = (self.context(), self.message(buffer, primary));
+        match reverse::answer(&context, state, &mut message, self.name, zone, may_recurse) {
             Some(outcome) => self.finish(state, &mut message, outcome, age),
             // The catalog does not own this address, but a recursor may know it.
             None => self.forward(buffer),
@@ -468,7 +461,7 @@ impl Exchange<'_> {
         message: &mut Message<'_>,
         outcome: Outcome,
         age: Duration,
-    ) -> Reply {
+    ) -> Action {
         state.query.stale |= age > STALE_AFTER;
         let stale_code = state.query.stale.then_some(match outcome.rcode {
             Rcode::NxDomain => EdeCode::StaleNxdomain,
@@ -494,6 +487,6 @@ impl Exchange<'_> {
             let text = |code| (code == EdeCode::Other).then(detail);
             message.finish(header, edns, &errors.map(|code| Some((code?, text(code?)))))
         };
-        Reply::Send(length)
+        Action::Send(length)
     }
 }

@@ -84,9 +84,6 @@ fn log_partial_answer(
     let line = format!("{client} see {coverage} of {service}: {setting}");
     // Log from another thread: the log may be a full pipe, and a worker must never block.
     let write = move || tracing::info!("{line}");
-    drop(
-        std::thread::Builder::new()
-            .name("dns-log".to_owned())
-            .spawn(write),
-    );
+    let thread = std::thread::Builder::new().name("dns-log".to_owned());
+    drop(thread.spawn(write));
 }

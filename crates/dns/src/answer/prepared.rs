@@ -38,24 +38,15 @@ pub(crate) fn answer(
     message: &mut Message<'_>,
     question: &PreparedQuestion<'_>,
 ) -> Option<Outcome> {
-    let PreparedQuestion {
-        name,
-        labels,
-        client,
-        results,
-    } = *question;
+    let (name, labels, results) = (question.name, question.labels, question.results);
     if !results.has_run_query
         && let Some(name) = prepared_query_name(name, labels)
     {
         // Stale reads are not allowed here, so the query must run on the leader's state.
         let fresh = state.catalog_mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
-        state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(PreparedQueryCall::new(
-            name,
-            client,
-            context.settings,
-            fresh,
-        ))));
+        let call = PreparedQueryCall::new(name, question.client, context.settings, fresh);
+        state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(call)));
         return None;
     }
     // A query without instances is answered like one that does not exist.
@@ -68,21 +59,15 @@ pub(crate) fn answer(
         } else {
             Rcode::NxDomain
         };
-        return Some(zone::write_negative(
-            message,
-            rcode,
-            NameParts::question_suffix(name, labels),
-        ));
+        let owner = NameParts::question_suffix(name, labels);
+        return Some(zone::write_negative(message, rcode, owner));
     };
     // A view sorts its instances by address, so the query's order is a list of positions.
     let view = ServiceView::untagged(service, selected.views.clone());
     let sorted = view.all.eligible(false).instances().iter();
     let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
-    let order = selected
-        .views
-        .iter()
-        .filter_map(|it| positions.get(&Arc::as_ptr(it)).copied());
-    let order: Vec<_> = order.collect();
+    let position = |instance| positions.get(&Arc::as_ptr(instance)).copied();
+    let order: Vec<_> = selected.views.iter().filter_map(position).collect();
     let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
     let truncated = service::write_records(context, state, message, &found, false);
     Some(zone::finish_answer(

@@ -70,40 +70,27 @@ impl QueryName {
     /// label. Also returns the datacenter to look in.
     pub(crate) fn parse(
         name: &Name,
-        zone_label: usize,
+        zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        let (datacenter_start, query_name) = match last_keyword(name, zone_label) {
-            None => return without_keyword(name, zone_label, settings),
+        let service = |labels, implied| Self::Service { labels, implied };
+        let (datacenter_start, query_name) = match last_keyword(name, zone_start) {
+            None => return without_keyword(name, zone_start, settings),
             Some((label @ 1.., Keyword::Address)) => {
-                return (
-                    parse_address_name(name, label, zone_label, settings),
-                    DatacenterMatch::Unspecified,
-                );
+                let query_name = parse_address_name(name, label, zone_start, settings);
+                return (query_name, DatacenterMatch::Unspecified);
             }
             Some((_, Keyword::Unsupported)) => {
                 return (Self::Missing, DatacenterMatch::Unspecified);
             }
-            Some((label, Keyword::Implied)) => (
-                label + 1,
-                Self::Service {
-                    labels: label + 1,
-                    implied: true,
-                },
-            ),
+            Some((label, Keyword::Implied)) => (label + 1, service(label + 1, true)),
             // A keyword with nothing before it, as in `service.consul`, is only a parent of names.
             Some((0, _)) => (1, Self::EmptyNonTerminal),
             Some((labels, Keyword::Node)) => (labels + 1, Self::Node { labels }),
             Some((labels, Keyword::Query)) => (labels + 1, Self::PreparedQuery { labels }),
-            Some((labels, Keyword::Service)) => (
-                labels + 1,
-                Self::Service {
-                    labels,
-                    implied: false,
-                },
-            ),
+            Some((labels, Keyword::Service)) => (labels + 1, service(labels, false)),
         };
-        query_name.with_datacenter(name, datacenter_start, zone_label, settings)
+        query_name.with_datacenter(name, datacenter_start, zone_start, settings)
     }
 
     /// Parses the labels between `datacenter_start` and the zone: none, `<datacenter>` or `<datacenter>.dc`.
@@ -112,10 +99,10 @@ impl QueryName {
         self,
         name: &Name,
         datacenter_start: usize,
-        zone_label: usize,
+        zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        match zone_label - datacenter_start {
+        match zone_start - datacenter_start {
             0 => return (self, DatacenterMatch::Unspecified),
             1 => {}
             2 if name.label(datacenter_start + 1) == DATACENTER_LABEL => {}
@@ -128,8 +115,13 @@ impl QueryName {
         }
     }
 
-    /// Returns whether the answer comes from the catalog. That of the apex does not, since its SOA
-    /// is always known.
+    /// Returns whether the answer comes from the view of a node or service.
+    pub(crate) fn needs_views(&self) -> bool {
+        matches!(self, Self::Node { .. } | Self::Service { .. })
+    }
+
+    /// Returns whether the answer requires a loaded catalog. The apex does not, because its SOA
+    /// record is always known.
     pub(crate) fn needs_catalog(&self) -> bool {
         match self {
             Self::NameServer
@@ -158,16 +150,16 @@ pub(crate) enum QueryNameError {
 
 impl QueryNameError {
     /// Determines why `name` is [`QueryName::Missing`] or has an unknown datacenter.
-    pub(crate) fn diagnose(name: &Name, zone_label: usize, settings: &Settings) -> Self {
-        let Some((label, keyword)) = last_keyword(name, zone_label) else {
-            return if settings.repeats_zone(name, zone_label) {
+    pub(crate) fn diagnose(name: &Name, zone_start: usize, settings: &Settings) -> Self {
+        let Some((label, keyword)) = last_keyword(name, zone_start) else {
+            return if settings.repeats_zone(name, zone_start) {
                 Self::RepeatedZone
             } else {
                 Self::NoKeyword
             };
         };
         let datacenter_start = label + 1;
-        if datacenter_start < zone_label && settings.repeats_zone(name, zone_label) {
+        if datacenter_start < zone_start && settings.repeats_zone(name, zone_start) {
             return Self::RepeatedZone;
         }
         match keyword {
@@ -179,9 +171,9 @@ impl QueryNameError {
 }
 
 /// Returns the datacenter label of a name that is [`DatacenterMatch::Remote`].
-pub(crate) fn datacenter_label(name: &Name, zone_label: usize) -> &[u8] {
-    let last = name.label(zone_label.saturating_sub(1));
-    match zone_label.checked_sub(2).map(|label| name.label(label)) {
+pub(crate) fn datacenter_label(name: &Name, zone_start: usize) -> &[u8] {
+    let last = name.label(zone_start.saturating_sub(1));
+    match zone_start.checked_sub(2).map(|label| name.label(label)) {
         // Directly after a keyword, `dc` is the name of a datacenter.
         Some(before) if last == DATACENTER_LABEL && keyword(before).is_none() => before,
         _ => last,
@@ -189,8 +181,8 @@ pub(crate) fn datacenter_label(name: &Name, zone_label: usize) -> &[u8] {
 }
 
 /// Finds the last keyword before the zone, and returns it with the index of its label.
-fn last_keyword(name: &Name, zone_label: usize) -> Option<(usize, Keyword)> {
-    let mut labels = (0..zone_label).rev();
+fn last_keyword(name: &Name, zone_start: usize) -> Option<(usize, Keyword)> {
+    let mut labels = (0..zone_start).rev();
     labels.find_map(|label| Some((label, keyword(name.label(label))?)))
 }
 
@@ -211,17 +203,17 @@ fn keyword(label: &[u8]) -> Option<Keyword> {
 /// like `web.consul`, and musl stops searching when it gets an empty NOERROR.
 fn without_keyword(
     name: &Name,
-    zone_label: usize,
+    zone_start: usize,
     settings: &Settings,
 ) -> (QueryName, DatacenterMatch) {
-    let query_name = match zone_label {
+    let query_name = match zone_start {
         0 => QueryName::Apex,
         1 if name.label(0) == b"ns" => QueryName::NameServer,
         1 if name.label(0) == DATACENTER_LABEL => QueryName::EmptyNonTerminal,
         _ if settings.is_above_zone(name) => QueryName::EmptyNonTerminal,
-        _ if settings.repeats_zone(name, zone_label) => QueryName::Missing,
+        _ if settings.repeats_zone(name, zone_start) => QueryName::Missing,
         // What remains can only be `<datacenter>` or `<datacenter>.dc`.
-        _ => return QueryName::EmptyNonTerminal.with_datacenter(name, 0, zone_label, settings),
+        _ => return QueryName::EmptyNonTerminal.with_datacenter(name, 0, zone_start, settings),
     };
     (query_name, DatacenterMatch::Unspecified)
 }
@@ -230,11 +222,11 @@ fn without_keyword(
 fn parse_address_name(
     name: &Name,
     labels: usize,
-    zone_label: usize,
+    zone_start: usize,
     settings: &Settings,
 ) -> QueryName {
     // A repeated zone comes from a resolver's search list, and must stay NXDOMAIN.
-    if labels + 1 < zone_label && settings.repeats_zone(name, zone_label) {
+    if labels + 1 < zone_start && settings.repeats_zone(name, zone_start) {
         return QueryName::Missing;
     }
     match labels {
@@ -251,12 +243,8 @@ pub(crate) fn parse_hex_address(label: &[u8]) -> Option<IpAddr> {
         return None;
     }
     match text.len() {
-        8 => u32::from_str_radix(text, 16)
-            .ok()
-            .map(|bits| Ipv4Addr::from_bits(bits).into()),
-        32 => u128::from_str_radix(text, 16)
-            .ok()
-            .map(|bits| Ipv6Addr::from_bits(bits).into()),
+        8 => Some(Ipv4Addr::from_bits(u32::from_str_radix(text, 16).ok()?).into()),
+        32 => Some(Ipv6Addr::from_bits(u128::from_str_radix(text, 16).ok()?).into()),
         _ => None,
     }
 }
@@ -288,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn last_keyword_decides() {
+    fn last_keyword_determines_the_kind_of_name() {
         assert_eq!(parse_local("web.service.consul"), service(1, false));
         assert_eq!(
             parse_local("v1.0.WEB.Service.DC1.consul"),

@@ -3,23 +3,21 @@
 //!
 //! The code for local names does the work, using that datacenter's views and settings.
 
-use std::time::Duration;
-
 use herald_types::{Datacenter, Failover};
 
 use super::{Exchange, STALE_AFTER};
 use crate::answer::query_name::{QueryName, datacenter_label};
-use crate::answer::state::{Outcome, WhenEmpty, WorkerState};
+use crate::answer::state::{WhenEmpty, WorkerState};
 use crate::config::settings::Zone;
-use crate::handler::Reply;
+use crate::handler::Action;
 use crate::upstream::remote_dc::{RemoteLookup, RemoteState, RemoteStates};
 use crate::upstream::{LeaderSync, LookupMiss, RemoteName, UpstreamResults};
 use crate::wire::edns::EdeCode;
 
 /// The result of trying one datacenter's views.
 enum Attempt {
-    /// The answer, or [`Reply::Slow`] if the slow path must continue.
-    Reply(Reply),
+    /// The query was answered, or the slow path must continue ([`Action::SlowPath`]).
+    Done(Action),
     /// The service has no eligible instance in that datacenter.
     Empty,
     /// The name is not in the views, and the datacenter does not respond.
@@ -35,17 +33,14 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
         query_name: QueryName,
-    ) -> Reply {
-        let zone_label = self.name.label_count() - zone.label_count;
-        let label = datacenter_label(self.name, zone_label);
-        let needs_views = matches!(
-            query_name,
-            QueryName::Node { .. } | QueryName::Service { .. }
-        );
+    ) -> Action {
+        let zone_start = self.name.label_count() - zone.label_count;
+        let label = datacenter_label(self.name, zone_start);
+        let needs_views = query_name.needs_views();
         // Only the slow path may start watching a datacenter, and only for a name that needs its
         // views.
-        let remote = match remotes.find(label, self.settings, needs_views && self.results.is_some())
-        {
+        let may_start = needs_views && self.results.is_some();
+        let remote = match remotes.find(label, self.settings, may_start) {
             RemoteLookup::Found(remote) => Some(remote),
             RemoteLookup::Unwatched => None,
             // A name like `web.consul` most likely comes from a resolver's search list. SERVFAIL
@@ -69,11 +64,11 @@ impl Exchange<'_> {
             // Parents of names, and other forms without catalog data, are the same in every
             // datacenter.
             _ if !needs_views => self.answer_local(state, buffer, zone, query_name),
-            (_, None) if self.results.is_none() => Reply::Slow,
+            (_, None) if self.results.is_none() => Action::SlowPath,
             (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
             (_, Some(remote)) => {
                 match self.try_datacenter(state, remote, buffer, (zone, query_name), false) {
-                    Attempt::Reply(reply) => reply,
+                    Attempt::Done(action) => action,
                     _ => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
                 }
             }
@@ -88,7 +83,7 @@ impl Exchange<'_> {
         state: &mut WorkerState,
         buffer: &mut [u8],
         zone: &Zone,
-    ) -> Reply {
+    ) -> Action {
         // A client agent must fetch the list from a server; a server knows it once its state is
         // loaded.
         let is_list_current = if state.datacenters.is_partial() {
@@ -96,12 +91,10 @@ impl Exchange<'_> {
         } else {
             self.freshness.is_loaded()
         };
-        // A repeated zone comes from a search list and names no datacenter, so it needs no list.
-        if is_list_current
-            || self
-                .settings
-                .repeats_zone(self.name, self.name.label_count() - zone.label_count)
-        {
+        // A name that repeats the zone comes from a resolver's search list. It names no
+        // datacenter, so the list of datacenters is not needed.
+        let zone_start = self.name.label_count() - zone.label_count;
+        if is_list_current || self.settings.repeats_zone(self.name, zone_start) {
             return self.answer_local(state, buffer, zone, QueryName::Missing);
         }
         if state.datacenters.is_partial() {
@@ -109,7 +102,7 @@ impl Exchange<'_> {
         } else if self.results.is_some() {
             return self.fail(state, buffer, zone, EdeCode::NotReady);
         }
-        Reply::Slow
+        Action::SlowPath
     }
 
     /// Answers a prepared query of this datacenter or of `named_datacenter`. Generated names use
@@ -122,27 +115,21 @@ impl Exchange<'_> {
         zone: &Zone,
         query_name: QueryName,
         named_datacenter: Option<&Datacenter>,
-    ) -> Reply {
+    ) -> Action {
         let Some(results) = self.results else {
-            return Reply::Slow;
+            return Action::SlowPath;
         };
         // A query that failed over has its instances in another datacenter than the named one.
         let answering = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
-        let Some(datacenter) = answering
-            .or(named_datacenter)
-            .filter(|it| **it != self.settings.datacenter)
-        else {
+        let datacenter = answering.or(named_datacenter);
+        let Some(datacenter) = datacenter.filter(|it| **it != self.settings.datacenter) else {
             return self.answer_local(state, buffer, zone, query_name);
         };
         let Some(settings) = &self.settings.for_datacenter(datacenter) else {
             return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
         };
-        Exchange { settings, ..*self }.answer_local(
-            state,
-            buffer,
-            settings.matching_zone(zone),
-            query_name,
-        )
+        let zone = settings.matching_zone(zone);
+        Exchange { settings, ..*self }.answer_local(state, buffer, zone, query_name)
     }
 
     /// Tries the failover datacenters in order. A first pass skips the datacenters whose views are
@@ -155,7 +142,7 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         (zone, query_name): (&Zone, QueryName),
         failover: &Failover,
-    ) -> Reply {
+    ) -> Action {
         let (mut has_unreachable, mut has_stale) = (false, false);
         let rounds = [false, true].into_iter();
         for (allows_stale, datacenter) in
@@ -176,16 +163,18 @@ impl Exchange<'_> {
                 RemoteLookup::Unknown => continue,
                 RemoteLookup::NotListed => {
                     state.query.miss = Some(LookupMiss::Datacenters);
-                    return Reply::Slow;
+                    return Action::SlowPath;
                 }
-                RemoteLookup::Unwatched if self.results.is_none() => return Reply::Slow,
+                RemoteLookup::Unwatched if self.results.is_none() => return Action::SlowPath,
                 RemoteLookup::Unwatched => Attempt::Unreachable,
             };
             match attempt {
-                Attempt::Reply(reply) => {
-                    // `Slow` is not an answer yet, so it must not count as a failover.
-                    state.query.failed_over = (reply != Reply::Slow).then(|| datacenter.clone());
-                    return reply;
+                Attempt::Done(action) => {
+                    // A query that goes to the slow path has no answer yet, so it must not
+                    // count as a failover.
+                    let is_answered = action != Action::SlowPath;
+                    state.query.failed_over = is_answered.then(|| datacenter.clone());
+                    return action;
                 }
                 Attempt::Empty => {}
                 Attempt::Unreachable => has_unreachable = true,
@@ -210,25 +199,19 @@ impl Exchange<'_> {
         (zone, query_name): (&Zone, QueryName),
         is_failover: bool,
     ) -> Attempt {
-        let RemoteState {
-            watched,
-            settings,
-            state: remote_state,
-        } = remote;
-        let results = self
-            .results
-            .map(|results| results.for_datacenter(&watched.datacenter));
-        // Its views are unusable without its leader, and their SERVFAIL would end the failover.
+        let (watched, settings) = (&remote.watched, &remote.settings);
+        let (datacenter, remote_state) = (&watched.datacenter, &mut remote.state);
+        let results = self.results.map(|it| it.for_datacenter(datacenter));
+        // Without `allow_stale`, the views of a datacenter whose leader is unreachable would
+        // yield SERVFAIL, which would end the failover. Skip that datacenter instead.
         if is_failover
             && !settings.allow_stale
             && results.is_some_and(|it| it.leader == LeaderSync::Unreachable)
         {
             return Attempt::Unreachable;
         }
-        remote_state.start_query(
-            buffer.get(..self.received.length).unwrap_or_default(),
-            results,
-        );
+        let query = buffer.get(..self.received.length).unwrap_or_default();
+        remote_state.start_query(query, results);
         remote_state.query.when_empty = if is_failover {
             WhenEmpty::Defer
         } else {
@@ -240,18 +223,17 @@ impl Exchange<'_> {
             results,
             ..*self
         };
-        let reply = exchange.answer_local(
-            remote_state,
-            buffer,
-            settings.matching_zone(zone),
-            query_name,
-        );
-        let reply = exchange.check_misses(remote_state, buffer, reply);
-        if reply != Reply::Slow {
-            (state.query.stale, state.query.is_partial) =
-                (remote_state.query.stale, remote_state.query.is_partial);
-            state.query.pending_alias = remote_state.query.pending_alias;
-            return Attempt::Reply(reply);
+        let zone = settings.matching_zone(zone);
+        let action = exchange.answer_local(remote_state, buffer, zone, query_name);
+        match exchange.check_misses(remote_state, buffer, action) {
+            Action::FailOver => return Attempt::Empty,
+            Action::SlowPath => {}
+            action => {
+                state.query.stale = remote_state.query.stale;
+                state.query.is_partial = remote_state.query.is_partial;
+                state.query.pending_alias = remote_state.query.pending_alias;
+                return Attempt::Done(action);
+            }
         }
         let has_failed = results.is_some_and(UpstreamResults::is_unreachable);
         match remote_state.query.miss.take() {
@@ -261,34 +243,14 @@ impl Exchange<'_> {
             }
             Some(LookupMiss::Name { key, fresh }) => {
                 state.query.miss = Some(LookupMiss::Remote(RemoteName {
-                    datacenter: watched.datacenter.clone(),
+                    datacenter: datacenter.clone(),
                     key,
                     fresh,
                     is_failover,
                 }));
-                Attempt::Reply(reply)
+                Attempt::Done(Action::SlowPath)
             }
-            None if matches!(remote_state.query.when_empty, WhenEmpty::Deferred(_)) => {
-                Attempt::Empty
-            }
-            _ => Attempt::Reply(reply),
+            _ => Attempt::Done(Action::SlowPath),
         }
-    }
-
-    /// Answers SERVFAIL. Whether the name exists is unknown, and resolvers would cache a false
-    /// NXDOMAIN.
-    fn fail(
-        &self,
-        state: &mut WorkerState,
-        buffer: &mut [u8],
-        zone: &Zone,
-        code: EdeCode,
-    ) -> Reply {
-        self.finish(
-            state,
-            &mut self.message(buffer, zone),
-            Outcome::failed(code),
-            Duration::ZERO,
-        )
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Exchange;
-use super::state::{CatalogMode, Outcome, WorkerState};
+use super::state::{CatalogMode, WorkerState};
 use crate::upstream::{LeaderSync, LookupMiss};
 use crate::wire::edns::EdeCode;
 
@@ -15,15 +15,15 @@ pub(super) enum Staleness {
     Usable(Duration),
     /// The slow path must catch up with the leader first.
     NeedsLeader,
-    /// Memory is too stale, and the query fails with this outcome.
-    Unusable(Outcome),
+    /// Memory is too stale. The query gets SERVFAIL with this extended error.
+    Unusable(EdeCode),
 }
 
 impl Exchange<'_> {
     /// Decides whether memory is fresh enough to answer from. On a client agent with stale data, it
     /// restricts `state` to the names that a server has confirmed for this query.
     #[inline]
-    pub(super) fn staleness(&self, state: &mut WorkerState, is_static: bool) -> Staleness {
+    pub(super) fn staleness(&self, state: &mut WorkerState) -> Staleness {
         if !self.freshness.is_loaded() {
             return Staleness::NotReady;
         }
@@ -32,7 +32,7 @@ impl Exchange<'_> {
         }
         let age = self.freshness.age();
         let allowed = self.settings.allow_stale;
-        if is_static || (allowed && age <= self.settings.max_stale) {
+        if allowed && age <= self.settings.max_stale {
             return Staleness::Usable(age);
         }
         match self.results.map(|results| results.leader) {
@@ -50,9 +50,7 @@ impl Exchange<'_> {
             }
             // With `allow_stale`, an answer older than `max_stale` is still better than none.
             Some(LeaderSync::Unreachable) if allowed => Staleness::Usable(age),
-            Some(LeaderSync::Unreachable) => {
-                Staleness::Unusable(Outcome::failed(EdeCode::NoReachableAuthority))
-            }
+            Some(LeaderSync::Unreachable) => Staleness::Unusable(EdeCode::NoReachableAuthority),
         }
     }
 }

@@ -271,26 +271,26 @@ impl WorkerState {
     /// Looks up the node named by the labels in `wire`. If there is no such node, returns the RCODE
     /// of the negative answer: NOERROR if the name is a suffix of a node name (RFC 8020), or else
     /// NXDOMAIN.
-    pub(crate) fn node_by_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, bool> {
+    pub(crate) fn node_by_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, Rcode> {
         let dns = self.catalog.dns();
-        let folded = self.dotted.join(wire).ok_or(false)?;
+        let folded = self.dotted.join(wire).ok_or(Rcode::NxDomain)?;
         let usable = self.catalog_mode != CatalogMode::Outdated
             || is_known(&self.resolved_names, |key| is_node(key, folded));
         // An outdated view must not be served, so treat it as a miss.
-        let found = if usable {
-            self.nodes.view(folded, || Some((dns.node(folded)?, 0)))
-        } else {
-            None
-        };
-        if let Some((view, _)) = found {
+        let find = || Some((dns.node(folded)?, 0));
+        if usable && let Some((view, _)) = self.nodes.view(folded, find) {
             return Ok(view);
         }
-        let is_suffix = dns.is_node_suffix(folded);
+        let rcode = if dns.is_node_suffix(folded) {
+            Rcode::NoError
+        } else {
+            Rcode::NxDomain
+        };
         if self.catalog_mode != CatalogMode::Complete {
             let key = parse(folded).map(ViewKey::Node);
             self.record_miss(key);
         }
-        Err(is_suffix)
+        Err(rcode)
     }
 
     /// Returns the node or service that owns an address.
@@ -320,10 +320,8 @@ impl WorkerState {
         let Some(key) = key else { return };
         // An outdated catalog cannot trust its negative cache either.
         if self.catalog_mode == CatalogMode::Partial
-            && self
-                .negative_cache
-                .as_ref()
-                .is_some_and(|it| it.contains(&key))
+            && let Some(absent) = &self.negative_cache
+            && absent.contains(&key)
         {
             return;
         }
@@ -334,9 +332,8 @@ impl WorkerState {
             Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
             None => {
                 let fresh = self.catalog_mode == CatalogMode::Outdated;
-                self.query
-                    .miss
-                    .get_or_insert(LookupMiss::Name { key, fresh });
+                let miss = LookupMiss::Name { key, fresh };
+                self.query.miss.get_or_insert(miss);
             }
         }
     }
@@ -359,8 +356,8 @@ impl WorkerState {
         true
     }
 
-    /// Resets the per-query state. `known` holds the upstream results for the new query.
-    pub(crate) fn start_query(&mut self, query: &[u8], known: Option<&UpstreamResults>) {
+    /// Resets the per-query state. `results` is what the slow path has fetched for the new query.
+    pub(crate) fn start_query(&mut self, query: &[u8], results: Option<&UpstreamResults>) {
         self.query = QueryState::default();
         // With a partial catalog, a miss may be detected after the answer has overwritten the
         // query, so the query is saved. Servers have the complete catalog and skip the copy.
@@ -369,7 +366,7 @@ impl WorkerState {
             self.saved_query.clear();
             self.saved_query.extend_from_slice(query);
             self.resolved_names.clear();
-            let names = known.into_iter().flat_map(|known| &known.names);
+            let names = results.into_iter().flat_map(|results| &results.names);
             self.resolved_names.extend(names.cloned());
         }
     }

@@ -12,11 +12,10 @@ use herald_base::clock;
 use herald_client::dig;
 use herald_types::Datacenter;
 
-use super::super::answer::{Responder, Sources};
-use super::super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::{ClientAnswer, Question, Records};
+use crate::answer::{Responder, Sources};
 use crate::config::settings::Settings;
-use crate::handler::MAX_MESSAGE_BYTES;
+use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::server::handler_pool::HandlerPool;
 use crate::server::slow_path::SlowPathSources;
 use crate::upstream::UpstreamResults;
@@ -82,7 +81,7 @@ pub(super) async fn query_all(
 async fn query_as(
     responder: &mut Responder,
     targets: &HandlerPool<Responder>,
-    slow_sources: &SlowPathSources,
+    sources: &SlowPathSources,
     question: &Question,
     client: &ClientProfile,
 ) -> Vec<u8> {
@@ -94,41 +93,33 @@ async fn query_as(
     };
     let mut buffer = query.clone();
     buffer.resize(MAX_MESSAGE_BYTES, 0);
-    let settings = slow_sources.settings.load_full();
-    let (step, message) = match responder.handle(&received, &mut buffer) {
+    let settings = sources.settings.load_full();
+    let (action, message) = match responder.handle(&received, &mut buffer) {
         // Same order as the slow path: static zones first, then memory with the upstream.
-        Reply::Slow => {
-            if let Some(next) = slow_sources.zones.answer(&query, &received, &settings) {
+        Action::SlowPath => {
+            if let Some(next) = sources.zones.answer(&query, &received, &settings) {
                 next
             } else {
-                let attempt = |results: &UpstreamResults| {
-                    responder.try_answer(&received, &mut buffer, results)
-                };
-                let resolved = slow_sources.upstream.resolve(
-                    &slow_sources.datacenters,
-                    clock::now() + UPSTREAM_TIMEOUT,
-                    attempt,
-                );
-                resolved.await.unwrap_or((Reply::Drop, Vec::new()))
+                let attempt =
+                    |it: &UpstreamResults| responder.try_answer(&received, &mut buffer, it);
+                let (upstream, deadline) = (&sources.upstream, clock::now() + UPSTREAM_TIMEOUT);
+                let resolved = upstream.resolve(&sources.datacenters, deadline, attempt);
+                resolved.await.unwrap_or((Action::Drop, Vec::new()))
             }
         }
-        step => (step, step.message(&received, &buffer).to_vec()),
+        action => (action, action.message(&received, &buffer).to_vec()),
     };
-    match step {
-        Reply::Forward | Reply::Alias { .. } => {
-            let answer = slow_sources
-                .complete(targets, step, &message, &received)
-                .await;
-            answer.unwrap_or_default()
+    match action {
+        Action::Forward | Action::Alias { .. } => {
+            let answer = sources.complete(targets, action, &message, &received);
+            answer.await.unwrap_or_default()
         }
         // Show only the SOA record, because an explanation must not leak the zone.
-        Reply::Transfer if question.qtype() == rtype::SOA => slow_sources
-            .transfer(&message, &received)
-            .await
-            .recv()
-            .await
-            .unwrap_or_default(),
-        Reply::Transfer => Vec::new(),
+        Action::Transfer if question.qtype() == rtype::SOA => {
+            let mut messages = sources.transfer(&message, &received).await;
+            messages.recv().await.unwrap_or_default()
+        }
+        Action::Transfer => Vec::new(),
         _ => message,
     }
 }
@@ -213,11 +204,9 @@ fn describe_limit(
     } else if is_plain && written == settings.udp_answer_limit {
         format!("dns_config.udp_answer_limit is {written}")
     } else {
-        let size = match (client.transport, client.edns) {
-            (Transport::Tcp, _) => usize::from(u16::MAX),
-            (Transport::Udp, edns_size) => settings
-                .max_datagram_bytes(CLIENT_ADDRESS.ip(), edns_size)
-                .into(),
+        let size = match client.transport {
+            Transport::Tcp => u16::MAX,
+            Transport::Udp => settings.max_datagram_bytes(CLIENT_ADDRESS.ip(), client.edns),
         };
         format!("the message is limited to {size} bytes")
     };

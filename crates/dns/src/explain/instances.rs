@@ -127,14 +127,12 @@ impl Candidate<'_> {
         } else {
             &service.address
         };
-        let check = self
-            .node
-            .worst_check_of(self.instance)
-            .map(|entry| CheckReport {
-                id: entry.check.id.to_string(),
-                output: truncate(entry.check.reason().to_owned()),
-                since: Utc::from_timestamp(entry.since).map(|time| time.to_string()),
-            });
+        let worst = self.node.worst_check_of(self.instance);
+        let check = worst.map(|entry| CheckReport {
+            id: entry.check.id.to_string(),
+            output: truncate(entry.check.reason().to_owned()),
+            since: Utc::from_timestamp(entry.since).map(|time| time.to_string()),
+        });
         InstanceReport {
             check,
             node: self.node.node.name.to_string(),
@@ -183,10 +181,8 @@ impl ServiceQuestion<'_> {
         let view = eligibility(node, instance).map_err(|exclusion| match exclusion {
             Exclusion::Maintenance => describe_maintenance(node, instance),
             Exclusion::Critical => {
-                format!(
-                    "critical: {}",
-                    describe_checks(node, instance, Status::Critical)
-                )
+                let checks = describe_checks(node, instance, Status::Critical);
+                format!("critical: {checks}")
             }
             Exclusion::Unencodable => {
                 format!("not encodable: {}", describe_unencodable(node, instance))
@@ -244,10 +240,8 @@ fn service_record(view: &InstanceView) -> Record {
         Target::Node => format!("node {}", view.node.name),
         Target::Host(host) => dotted(host),
     };
-    Record::Service {
-        target,
-        port: view.port,
-    }
+    let port = view.port;
+    Record::Service { target, port }
 }
 
 /// Lists the checks that have this status, node checks first.
@@ -273,10 +267,8 @@ fn describe_checks(node: &NodeEntry, instance: &Instance, status: Status) -> Str
 /// Describes whether the node or the instance is in maintenance, and why.
 fn describe_maintenance(node: &NodeEntry, instance: &Instance) -> String {
     let checks = node.node_checks().chain(&instance.checks);
-    let mut entries = checks
-        .map(|entry| &entry.check)
-        .filter(|check| check.is_maintenance() && check.status == Status::Critical);
-    let Some(check) = entries.next() else {
+    let mut checks = checks.map(|entry| &entry.check);
+    let Some(check) = checks.find(|it| it.is_maintenance() && it.status == Status::Critical) else {
         return "in maintenance".to_owned();
     };
     let of_node = check.id.as_str() == NODE_MAINTENANCE;

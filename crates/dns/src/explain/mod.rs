@@ -75,11 +75,14 @@ pub enum QuestionError {
     Type(String),
 }
 
+/// Describes a TTL. `source` names the setting that it comes from.
+fn describe_ttl(seconds: u32, source: impl Into<String>) -> Ttl {
+    let source = source.into();
+    Ttl { seconds, source }
+}
+
 fn negative_ttl(settings: &Settings) -> Ttl {
-    Ttl {
-        seconds: settings.soa_ttl,
-        source: "dns_config.soa.min_ttl".to_owned(),
-    }
+    describe_ttl(settings.soa_ttl, "dns_config.soa.min_ttl")
 }
 
 impl Question {
@@ -108,11 +111,6 @@ impl Question {
     fn qtype(&self) -> u16 {
         self.record_type.into()
     }
-
-    /// Returns the name in dotted form.
-    fn dotted_name(&self) -> String {
-        dotted(&self.wire) + "."
-    }
 }
 
 /// Parses a type mnemonic in any case, or the generic form `TYPE65` (RFC 3597 §5).
@@ -127,10 +125,9 @@ fn parse_type(text: &str) -> Option<RecordType> {
 impl Explainer {
     /// Creates an explainer for the answers that come from these sources.
     pub fn new(sources: Sources, slow_sources: impl Into<SlowPathSources>) -> Self {
-        let slow_sources = slow_sources.into();
         Self {
             sources,
-            slow_sources,
+            slow_sources: slow_sources.into(),
         }
     }
 
@@ -193,7 +190,7 @@ impl Explainer {
         notes.extend(staleness_note(&sources, &settings));
         notes.extend(origin_note(&sources, &settings));
         Explanation {
-            name: question.dotted_name(),
+            name: dotted(&question.wire) + ".",
             record_type: question.record_type.to_string(),
             rule: rule.keyword.to_owned(),
             meaning: rule.meaning,
@@ -232,9 +229,9 @@ fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
 /// Returns a note if the data comes from another datacenter or from a partial catalog.
 fn origin_note(sources: &Sources, settings: &Settings) -> Option<String> {
     if settings.is_remote {
+        let remote = &settings.datacenter;
         return Some(format!(
-            "all of this was reported by the servers of {}",
-            settings.datacenter
+            "all of this was reported by the servers of {remote}"
         ));
     }
     (!sources.catalog.is_complete()).then(|| PARTIAL_CATALOG_NOTE.to_owned())

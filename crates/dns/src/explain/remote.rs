@@ -23,13 +23,10 @@ fn parse_name<'n>(
     let ZoneMatch::Catalog(zone) = settings.match_zone(name) else {
         return None;
     };
-    let zone_label = name.label_count() - zone.label_count;
-    let (query_name, datacenter_match) = QueryName::parse(name, zone_label, &settings);
-    Some((
-        query_name,
-        datacenter_match,
-        datacenter_label(name, zone_label),
-    ))
+    let zone_start = name.label_count() - zone.label_count;
+    let (query_name, datacenter_match) = QueryName::parse(name, zone_start, &settings);
+    let label = datacenter_label(name, zone_start);
+    Some((query_name, datacenter_match, label))
 }
 
 /// Returns the sources of the remote datacenter that `replies` came from, or `None` if they are
@@ -41,18 +38,13 @@ pub(super) fn remote_sources(
     failed_over: Option<Datacenter>,
 ) -> Option<Sources> {
     let (query_name, datacenter_match, label) = parse_name(sources, name)?;
-    let is_answered = |reply: &Vec<u8>| {
-        reply
-            .get(3)
-            .is_some_and(|it| it & 0xf != Rcode::ServFail as u8)
-    };
+    let mut rcodes = replies.iter().filter_map(|it| Some(*it.get(3)? & 0xf));
+    let is_answered = rcodes.any(|rcode| rcode != Rcode::ServFail as u8);
     let is_named =
         datacenter_match == DatacenterMatch::Remote && sources.datacenters.contains(label);
     // If the named datacenter only produced SERVFAIL, there are no views to explain from.
     let datacenter = match failed_over {
-        None if is_named && replies.iter().any(is_answered) => {
-            str::from_utf8(label).ok()?.parse().ok()?
-        }
+        None if is_named && is_answered => str::from_utf8(label).ok()?.parse().ok()?,
         other => other?,
     };
     let settings = sources.settings.load().for_datacenter(&datacenter)?;
@@ -61,15 +53,11 @@ pub(super) fn remote_sources(
         ..sources.clone()
     };
     // Only node and service names are answered from that datacenter's views.
-    if matches!(
-        query_name,
-        QueryName::Node { .. } | QueryName::Service { .. }
-    ) {
-        let watched = sources
-            .datacenters
-            .watched(datacenter.as_str().as_bytes())?;
-        (sources.catalog, sources.freshness) =
-            (watched.catalog.clone(), Arc::clone(&watched.freshness));
+    if query_name.needs_views() {
+        let label = datacenter.as_str().as_bytes();
+        let watched = sources.datacenters.watched(label)?;
+        sources.catalog = watched.catalog.clone();
+        sources.freshness = Arc::clone(&watched.freshness);
     }
     Some(sources)
 }
@@ -86,9 +74,8 @@ pub(super) fn failover_note(
     else {
         return None;
     };
-    let failover = sources
-        .datacenters
-        .failover(lookup::split_service_name(name, labels).0)?;
+    let (service, _) = lookup::split_service_name(name, labels);
+    let failover = sources.datacenters.failover(service)?;
     let describe = |it: &Datacenter| {
         if sources.datacenters.contains(it.as_str().as_bytes()) {
             it.to_string()
@@ -96,11 +83,8 @@ pub(super) fn failover_note(
             format!("{it} (no other datacenter of this name is known)")
         }
     };
-    let rule = format!(
-        "meta {}: {}",
-        Failover::KEY,
-        failover.iter().map(describe).join(", ")
-    );
+    let datacenters = failover.iter().map(describe).join(", ");
+    let rule = format!("meta {}: {datacenters}", Failover::KEY);
     let local = &sources.settings.load().datacenter;
     Some(match answering {
         Some(other) => format!(

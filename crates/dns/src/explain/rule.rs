@@ -8,7 +8,7 @@ use herald_store::catalog::state::AddressOwner;
 use herald_types::NodeName;
 
 use super::answers::{CLIENT_ADDRESS, UPSTREAM_TIMEOUT};
-use super::{Ttl, truncate};
+use super::{Ttl, describe_ttl, truncate};
 use crate::answer::instances::lookup::{self, NoMatch};
 use crate::answer::prepared;
 use crate::answer::query_name::{DatacenterMatch, QueryName, QueryNameError, datacenter_label};
@@ -16,7 +16,7 @@ use crate::answer::records::reverse::{self, ReverseName};
 use crate::answer::state::{Context, WorkerState};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::{PreparedQueryCall, Upstream};
-use crate::wire::encode::rtype;
+use crate::wire::encode::{Rcode, rtype};
 use crate::wire::name::{DottedName, Name};
 
 /// The meaning reported for a name that needs the catalog, while none is loaded.
@@ -56,10 +56,7 @@ impl Rule {
     }
 
     fn with_node_ttl(mut self, settings: &Settings) -> Self {
-        self.ttl = Some(Ttl {
-            seconds: settings.node_ttl,
-            source: "dns_config.node_ttl".to_owned(),
-        });
+        self.ttl = Some(describe_ttl(settings.node_ttl, "dns_config.node_ttl"));
         self
     }
 
@@ -114,21 +111,14 @@ fn catalog_name(
     zone: &Zone,
 ) -> Rule {
     let settings = context.settings;
-    let zone_label = name.label_count() - zone.label_count;
-    let query_name = match QueryName::parse(name, zone_label, settings) {
-        (_, DatacenterMatch::Remote)
-            if !worker_state
-                .datacenters
-                .contains(datacenter_label(name, zone_label)) =>
-        {
-            QueryName::Missing
-        }
-        // Had the datacenter answered, the settings would be its own and the name would count as
-        // local.
-        (
-            QueryName::Node { .. } | QueryName::Service { .. } | QueryName::PreparedQuery { .. },
-            DatacenterMatch::Remote,
-        ) => {
+    let zone_start = name.label_count() - zone.label_count;
+    let datacenter = datacenter_label(name, zone_start);
+    let is_known = worker_state.datacenters.contains(datacenter);
+    let query_name = match QueryName::parse(name, zone_start, settings) {
+        (_, DatacenterMatch::Remote) if !is_known => QueryName::Missing,
+        // If the remote datacenter had answered, `settings` would be that datacenter's settings,
+        // and the name would have been parsed as local.
+        (query_name, DatacenterMatch::Remote) if query_name.needs_catalog() => {
             let meaning = "that datacenter cannot be queried, and NXDOMAIN might be wrong";
             return Rule::new("unreachable datacenter", meaning);
         }
@@ -142,18 +132,16 @@ fn catalog_name(
                 _ => rule.with_negative_ttl(settings),
             }
         }
-        (QueryName::NameServer, Some(_)) => Rule::new(
-            "name server",
-            "the addresses of up to three servers, which the SOA names",
-        )
-        .with_node_ttl(settings),
-        (QueryName::EmptyNonTerminal, _) => Rule::new(
-            "empty non-terminal",
-            "no records, but names below it have some (RFC 8020)",
-        )
-        .with_negative_ttl(settings),
+        (QueryName::NameServer, Some(_)) => {
+            let meaning = "the addresses of up to three servers, which the SOA names";
+            Rule::new("name server", meaning).with_node_ttl(settings)
+        }
+        (QueryName::EmptyNonTerminal, _) => {
+            let meaning = "no records, but names below it have some (RFC 8020)";
+            Rule::new("empty non-terminal", meaning).with_negative_ttl(settings)
+        }
         (QueryName::Missing, _) => {
-            let error = QueryNameError::diagnose(name, zone_label, settings);
+            let error = QueryNameError::diagnose(name, zone_start, settings);
             let keyword = match error {
                 QueryNameError::UnknownDatacenter => "unknown datacenter",
                 _ => "no form",
@@ -188,29 +176,20 @@ pub(super) async fn run_prepared_query(rule: &mut Rule, settings: &Settings, ups
         return;
     };
     let call = PreparedQueryCall::new(name.clone(), CLIENT_ADDRESS.ip(), settings, false);
-    rule.meaning = match upstream
-        .execute_prepared(&call, clock::now() + UPSTREAM_TIMEOUT)
-        .await
-    {
+    let deadline = clock::now() + UPSTREAM_TIMEOUT;
+    rule.meaning = match upstream.execute_prepared(&call, deadline).await {
         Err(_) => format!("no server could execute the prepared query {name:?}"),
         Ok(None) => format!("no prepared query or template has the name {name:?}"),
         Ok(Some(selected)) => {
             let service = selected.service.as_ref().map_or("", |name| name.as_str());
             rule.ttl = Some(match selected.ttl {
-                Some(_) => Ttl {
-                    seconds: prepared::ttl(settings, &selected),
-                    source: "DNS.TTL of the query".to_owned(),
-                },
+                Some(_) => describe_ttl(prepared::ttl(settings, &selected), "DNS.TTL of the query"),
                 None => service_ttl(settings, service.to_ascii_lowercase().as_bytes()),
             });
-            rule.notes.push(format!(
-                "/v1/query/{name}/explain shows the conditions of the query"
-            ));
-            let count = selected.views.len();
-            format!(
-                "{} that the query {name:?} selects: {count}",
-                describe_instances(service, &[])
-            )
+            let note = format!("/v1/query/{name}/explain shows the conditions of the query");
+            rule.notes.push(note);
+            let (instances, count) = (describe_instances(service, &[]), selected.views.len());
+            format!("{instances} that the query {name:?} selects: {count}")
         }
     };
 }
@@ -250,7 +229,7 @@ fn node_name(
     let found = found.and_then(|name| state.node(&name));
     let Some(entry) = found else {
         let (keyword, meaning) = match worker_state.node_by_labels(wire) {
-            Err(true) => (
+            Err(Rcode::NoError) => (
                 "empty non-terminal",
                 format!("no node is named {queried:?}, but names of nodes end in it (RFC 8020)"),
             ),
@@ -316,11 +295,10 @@ fn service_name(
             });
             rule
         }
-        Err(NoMatch::EmptyNonTerminal) => Rule::new(
-            "empty non-terminal",
-            "no instances, but longer names match some (RFC 8020)",
-        )
-        .with_negative_ttl(settings),
+        Err(NoMatch::EmptyNonTerminal) => {
+            let meaning = "no instances, but longer names match some (RFC 8020)";
+            Rule::new("empty non-terminal", meaning).with_negative_ttl(settings)
+        }
         Err(NoMatch::Address(ip)) => {
             let meaning = format!("the address {ip}, as the target of an SRV record of a service");
             Rule::new("addr", meaning).with_node_ttl(settings)
@@ -367,20 +345,12 @@ fn describe_instances(service: &str, tags: &[String]) -> String {
 }
 
 fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
-    match settings.service_ttls.entry(folded) {
-        Some(entry) => {
-            let star = if entry.is_prefix { "*" } else { "" };
-            let key = lossy_string(entry.key) + star;
-            Ttl {
-                seconds: entry.ttl,
-                source: format!("dns_config.service_ttl[{key:?}]"),
-            }
-        }
-        None => Ttl {
-            seconds: settings.service_ttls.get(folded),
-            source: "default, dns_config.service_ttl has no key for it".to_owned(),
-        },
-    }
+    let Some(entry) = settings.service_ttls.entry(folded) else {
+        return describe_ttl(0, "default, dns_config.service_ttl has no key for it");
+    };
+    let star = if entry.is_prefix { "*" } else { "" };
+    let key = lossy_string(entry.key) + star;
+    describe_ttl(entry.ttl, format!("dns_config.service_ttl[{key:?}]"))
 }
 
 fn reverse_name(
@@ -426,7 +396,5 @@ fn lossy_string(bytes: &[u8]) -> String {
 /// Converts a name in wire format to dotted form, with the final dot.
 fn dotted_name(wire: &[u8]) -> String {
     let labels = crate::wire::name::labels(wire);
-    labels.fold(String::new(), |text, label| {
-        text + &lossy_string(label) + "."
-    })
+    labels.map(|label| lossy_string(label) + ".").collect()
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -56,7 +56,7 @@ impl Cache {
     pub(super) fn get(&self, request: &Request) -> Option<Message> {
         let key = request.cache_key();
         let entry = {
-            let mut generations = self.generations();
+            let mut generations = self.generations.lock();
             // Promote a hit, so that it survives the next eviction.
             if let Some(entry) = generations.old.remove(&key) {
                 generations.insert(key.clone(), entry, self.generation_entries);
@@ -96,17 +96,13 @@ impl Cache {
                 stored_at: clock::now(),
                 ttl_seconds,
             };
-            self.generations()
-                .insert(request.cache_key(), entry, self.generation_entries);
+            let mut generations = self.generations.lock();
+            generations.insert(request.cache_key(), entry, self.generation_entries);
         }
     }
 
     pub(super) fn clear(&self) {
-        *self.generations() = Generations::default();
-    }
-
-    fn generations(&self) -> MutexGuard<'_, Generations> {
-        self.generations.lock()
+        *self.generations.lock() = Generations::default();
     }
 }
 
@@ -171,7 +167,7 @@ mod tests {
             assert!(cache.get(&used).is_some());
         }
         assert!(cache.get(&unused).is_none());
-        let generations = cache.generations();
+        let generations = cache.generations.lock();
         assert!(generations.young.len() + generations.old.len() <= 8);
     }
 }

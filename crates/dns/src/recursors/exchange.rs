@@ -115,17 +115,11 @@ pub(super) async fn send_query(
         deadline: clock::now() + limit,
     };
     let first = exchange.run(request).await;
+    let is_rejection = |code| matches!(code, ResponseCode::FormErr | ResponseCode::NotImp);
     let rejects_edns = match &first {
-        Ok(it)
-            if matches!(
-                it.response_code,
-                ResponseCode::FormErr | ResponseCode::NotImp
-            ) =>
-        {
-            true
-        }
-        // An unsigned answer would be cached, so a transient error must not cost a validating
-        // client its signatures.
+        Ok(it) if is_rejection(it.response_code) => true,
+        // After any other error, do not retry without EDNS if the client wants DNSSEC: the error
+        // may be transient, and the unsigned answer would be cached.
         _ if request.dnssec_ok => false,
         // RFC 6891 §7 requires FORMERR, but servers without EDNS also send other errors, or
         // garbage.

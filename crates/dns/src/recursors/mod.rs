@@ -11,7 +11,7 @@ mod server;
 use std::sync::Arc;
 
 use hickory_proto::op::Message;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use herald_base::metrics::Metrics;
@@ -48,7 +48,7 @@ impl Recursors {
 
     /// Clears the cache.
     pub fn flush(&self) {
-        if let Some(resolver) = &*self.current() {
+        if let Some(resolver) = &*self.resolver.lock() {
             resolver.cache.clear();
         }
     }
@@ -69,15 +69,11 @@ impl Recursors {
     }
 
     fn resolver(&self, options: &RecursorOptions) -> Arc<Resolver> {
-        let mut current = self.current();
+        let mut current = self.resolver.lock();
         // The cached answers and the health state belong to the old recursors, so a change of the
         // options replaces the whole resolver.
         current.take_if(|resolver| resolver.options != *options);
         let new = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
         Arc::clone(current.get_or_insert_with(new))
-    }
-
-    fn current(&self) -> MutexGuard<'_, Option<Arc<Resolver>>> {
-        self.resolver.lock()
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt as _, Shared};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -39,7 +39,7 @@ metrics! {
     /// The metrics of the recursors.
     pub(super) struct RecursorMetrics {
         lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of external names, by outcome";
-        timeouts: Counter = "dns_recursor_timeouts", "Questions that a recursor did not answer";
+        timeouts: Counter = "dns_recursor_timeouts", "Queries to a recursor that timed out";
     }
 }
 
@@ -110,7 +110,7 @@ impl Resolver {
         transport: Transport,
         permit: OwnedSemaphorePermit,
     ) -> (Lookup, Option<OwnedSemaphorePermit>) {
-        let mut lookups = self.lookups();
+        let mut lookups = self.lookups.lock();
         // Many identical queries in flight would make it easier to forge a response (RFC 5452 §5).
         if let Some(lookup) = lookups.get(&request) {
             return (lookup.clone(), Some(permit));
@@ -123,7 +123,7 @@ impl Resolver {
             let found = resolver.query_in_order(&request, transport).await;
             // A cacheable result is already in the cache, so a client that arrives too late to join
             // this lookup finds it there.
-            resolver.lookups().remove(&request);
+            resolver.lookups.lock().remove(&request);
             // All clients may have given up, so a failed send is not an error.
             drop((sender.send(found), permit));
         });
@@ -179,12 +179,10 @@ impl Resolver {
         }
         let is_negative = cache::is_negative(request, found);
         // The SOA in the authority section decides how long a negative answer is cached.
+        let authority_limit = if is_negative { negative } else { positive };
         let sections = [
             (&mut found.answers, positive),
-            (
-                &mut found.authorities,
-                if is_negative { negative } else { positive },
-            ),
+            (&mut found.authorities, authority_limit),
             (&mut found.additionals, positive),
         ];
         for (records, limit) in sections {
@@ -198,9 +196,5 @@ impl Resolver {
                 }
             }
         }
-    }
-
-    fn lookups(&self) -> MutexGuard<'_, HashMap<Request, Lookup>> {
-        self.lookups.lock()
     }
 }

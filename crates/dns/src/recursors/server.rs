@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt as _, select_ok};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -58,7 +58,7 @@ impl Server {
     }
 
     pub(super) fn is_unresponsive(&self) -> bool {
-        self.health().is_unresponsive
+        self.health.lock().is_unresponsive
     }
 
     /// Queries this recursor, and updates its health from the outcome.
@@ -71,12 +71,8 @@ impl Server {
         transport: Transport,
     ) -> io::Result<Message> {
         let sent = clock::now();
-        let mut response = pin!(exchange::send_query(
-            self.address,
-            request,
-            transport,
-            self.timeout
-        ));
+        let query = exchange::send_query(self.address, request, transport, self.timeout);
+        let mut response = pin!(query);
         // Wait for one retransmission interval only, so that probing starts before the query times
         // out.
         let early = tokio::time::timeout(self.timeout / UDP_ATTEMPTS, &mut response).await;
@@ -88,7 +84,7 @@ impl Server {
         };
         match &result {
             Ok(_) => {
-                self.health().answered = Some(request.question.clone());
+                self.health.lock().answered = Some(request.question.clone());
                 self.record_response();
             }
             Err(error) if is_recursor_failure(error) => {
@@ -102,7 +98,7 @@ impl Server {
     }
 
     fn record_response(&self) {
-        let mut health = self.health();
+        let mut health = self.health.lock();
         health.responded_at = Some(clock::now());
         if std::mem::take(&mut health.is_unresponsive) {
             tracing::info!("recursor {} responds again", self.address);
@@ -110,7 +106,7 @@ impl Server {
     }
 
     fn record_no_response(&self, since: Instant, error: &io::Error) {
-        let mut health = self.health();
+        let mut health = self.health.lock();
         // A response to any query since this one was sent proves that the recursor is alive.
         if health.responded_at < Some(since) && !health.is_unresponsive {
             health.is_unresponsive = true;
@@ -120,7 +116,7 @@ impl Server {
     }
 
     fn start_probing(self: &Arc<Self>, since: Instant, unanswered: &Query) {
-        let mut health = self.health();
+        let mut health = self.health.lock();
         if health.responded_at < Some(since) && !health.is_probed {
             health.is_probed = true;
             // Prefer a question that is known to work, since the unanswered name may itself be the
@@ -129,10 +125,6 @@ impl Server {
             self.tasks
                 .spawn(probe(Arc::downgrade(self), since, question));
         }
-    }
-
-    fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock()
     }
 }
 
@@ -155,7 +147,7 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
             server.record_response();
         }
         {
-            let mut health = server.health();
+            let mut health = server.health.lock();
             // Check and clear under one lock, so that a new failure either sees this probe running
             // or starts another.
             if health.responded_at >= Some(since) && !health.is_unresponsive {

@@ -19,13 +19,10 @@ use hickory_proto::rr::{Name, Record, RecordType};
 use herald_base::clock;
 
 use super::handler_pool::InMemoryResolver;
+use super::slow_path::SlowPathSources;
 use crate::config::settings::{Settings, ZoneMatch};
-use crate::handler::{ReceivedQuery, Reply};
-use crate::recursors::Recursors;
-use crate::static_zones::StaticZones;
-use crate::upstream::freshness::Freshness;
-use crate::upstream::remote_dc::Datacenters;
-use crate::upstream::{Upstream, UpstreamResults};
+use crate::handler::{Action, ReceivedQuery};
+use crate::upstream::UpstreamResults;
 use crate::wire::edns::EdeCode;
 use crate::wire::response::{self, alias_target, has_type};
 
@@ -40,11 +37,7 @@ const MAX_ALIASES: usize = 32;
 /// Resolves the alias chain of one query, using every source of answers.
 pub(crate) struct AliasResolver<'a> {
     pub(crate) memory: &'a dyn InMemoryResolver,
-    pub(crate) freshness: &'a Freshness,
-    pub(crate) upstream: &'a Upstream,
-    pub(crate) datacenters: &'a Datacenters,
-    pub(crate) zones: &'a StaticZones,
-    pub(crate) recursors: &'a Recursors,
+    pub(crate) sources: &'a SlowPathSources,
     pub(crate) settings: &'a Settings,
     pub(crate) received: &'a ReceivedQuery,
 }
@@ -68,20 +61,16 @@ impl AliasResolver<'_> {
     /// Performs `action` and returns the complete answer. `message` is the query for
     /// [`Action::Forward`], and the answer so far for [`Action::Alias`]. Returns `None` if a
     /// message cannot be decoded or encoded.
-    pub(crate) async fn complete(&self, step: Reply, message: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn complete(&self, action: Action, message: &[u8]) -> Option<Vec<u8>> {
         let (settings, client) = (self.settings, self.received.source.ip());
         let message = Message::from_vec(message).ok()?;
         let question = message.queries.first()?.clone();
-        let (first, source, max_bytes) = if let Reply::Alias {
-            max_bytes: alias_max_bytes,
-            ..
-        } = step
-        {
+        let (first, source, max_bytes) = if let Action::Alias { max_bytes, .. } = action {
             let source = match response::match_zone(&question.name, settings) {
                 ZoneMatch::Static => Source::StaticZone,
                 _ => Source::Catalog,
             };
-            (message, source, alias_max_bytes)
+            (message, source, max_bytes)
         } else {
             let edns_size = message.edns.as_ref().map(Edns::max_payload);
             let max_bytes = self.received.max_answer_bytes(edns_size, settings);
@@ -142,9 +131,8 @@ impl AliasResolver<'_> {
             if !has_advanced || chain.ends_in(&found) {
                 // From a recursor only the SOA is retained, which a negative answer needs.
                 if source == Source::Recursors {
-                    found
-                        .authorities
-                        .retain(|it| it.record_type() == RecordType::SOA);
+                    let is_soa = |it: &Record| it.record_type() == RecordType::SOA;
+                    found.authorities.retain(is_soa);
                     found.additionals.clear();
                 }
                 return found;
@@ -168,7 +156,7 @@ impl AliasResolver<'_> {
         match response::match_zone(&question.name, self.settings) {
             ZoneMatch::External => {}
             ZoneMatch::Static => {
-                let found = self.zones.lookup(question)?;
+                let found = self.sources.zones.lookup(question)?;
                 // A referral is of no use to a stub resolver, so it falls through to the recursors.
                 if !(may_recurse && response::is_referral(&found)) {
                     return Some((Source::StaticZone, found));
@@ -176,8 +164,8 @@ impl AliasResolver<'_> {
             }
             ZoneMatch::Catalog(_) | ZoneMatch::Reverse(_) => match self.query_memory(query).await {
                 // A reverse name that the catalog does not own falls through to the recursors.
-                Ok((Reply::Forward, _)) => {}
-                Ok((Reply::Send(_) | Reply::Alias { .. }, bytes)) => {
+                Ok((Action::Forward, _)) => {}
+                Ok((Action::Send(_) | Action::Alias { .. }, bytes)) => {
                     let found = Message::from_vec(&bytes);
                     let found = found.unwrap_or_else(|_| response::servfail(EdeCode::Other));
                     return Some((Source::Catalog, found));
@@ -192,25 +180,24 @@ impl AliasResolver<'_> {
         Some((Source::Recursors, self.query_recursors(query).await))
     }
 
-    async fn query_memory(&self, query: &Message) -> Result<(Reply, Vec<u8>), EdeCode> {
+    async fn query_memory(&self, query: &Message) -> Result<(Action, Vec<u8>), EdeCode> {
         let query = query.to_vec().map_err(|_| EdeCode::Other)?;
         let received = ReceivedQuery {
             length: query.len(),
             ..*self.received
         };
         let deadline = clock::now() + UPSTREAM_TIMEOUT;
-        self.freshness.wait_until_loaded(deadline).await;
+        let (upstream, datacenters) = (&self.sources.upstream, &self.sources.datacenters);
+        self.sources.freshness.wait_until_loaded(deadline).await;
         let attempt = |results: &UpstreamResults| self.memory.answer(&query, &received, results);
-        let (step, bytes, _) = self
-            .upstream
-            .resolve(self.datacenters, deadline, attempt)
-            .await?;
-        Ok((step, bytes))
+        let (action, bytes, _) = upstream.resolve(datacenters, deadline, attempt).await?;
+        Ok((action, bytes))
     }
 
     async fn query_recursors(&self, query: &Message) -> Message {
-        let (transport, options) = (self.received.transport, &self.settings.recursors);
-        self.recursors.resolve(query, transport, options).await
+        let (recursors, options) = (&self.sources.recursors, &self.settings.recursors);
+        let transport = self.received.transport;
+        recursors.resolve(query, transport, options).await
     }
 
     fn is_authoritative_for(&self, name: &Name) -> bool {
@@ -289,10 +276,8 @@ fn merge_options(answer: &mut Message, step: &Message) {
             options.options.push(error);
         }
     }
-    let subnet = step
-        .edns
-        .as_ref()
-        .and_then(|it| it.option(EdnsCode::Subnet));
+    let edns = step.edns.as_ref();
+    let subnet = edns.and_then(|it| it.option(EdnsCode::Subnet));
     // A non-zero scope means that the answer depends on the client's subnet (RFC 7871).
     if let Some(option @ EdnsOption::Subnet(subnet)) = subnet
         && subnet.scope_prefix() > 0

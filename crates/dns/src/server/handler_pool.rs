@@ -1,7 +1,8 @@
 //! A pool of handlers and buffers, for queries that are answered outside the worker threads.
 
-use crate::handler::MAX_MESSAGE_BYTES;
-use crate::handler::{Handler, HandlerFactory, QuerySummary, ReceivedQuery, Reply};
+use crate::handler::{
+    Action, Handler, HandlerFactory, MAX_MESSAGE_BYTES, QuerySummary, ReceivedQuery,
+};
 use crate::upstream::{LookupMiss, UpstreamResults};
 use parking_lot::Mutex;
 
@@ -33,27 +34,17 @@ impl<H: Handler> HandlerPool<H> {
         query: &[u8],
         work: impl FnOnce(&mut H, &mut [u8]) -> R,
     ) -> R {
-        let mut pooled = self.acquire();
+        // The lock is released at the end of this statement, before a new handler is built.
+        let free = self.free.lock().pop();
+        let mut pooled = free.unwrap_or_else(|| PooledHandler {
+            handler: (self.factory)(),
+            buffer: vec![0; MAX_MESSAGE_BYTES],
+        });
         let pairs = pooled.buffer.iter_mut().zip(query);
         pairs.for_each(|(target, byte)| *target = *byte);
         let result = work(&mut pooled.handler, &mut pooled.buffer);
-        self.release(pooled);
+        self.free.lock().push(pooled);
         result
-    }
-
-    fn acquire(&self) -> PooledHandler<H> {
-        let free = self.free.lock();
-        // Moving the guard into the block releases the lock before a new handler is built.
-        let pooled = { free }.pop();
-        pooled.unwrap_or_else(|| PooledHandler {
-            handler: (self.factory)(),
-            buffer: vec![0; MAX_MESSAGE_BYTES],
-        })
-    }
-
-    fn release(&self, pooled: PooledHandler<H>) {
-        let mut free = self.free.lock();
-        free.push(pooled);
     }
 }
 
@@ -69,7 +60,7 @@ pub trait InMemoryResolver: Send + Sync {
         query: &[u8],
         received: &ReceivedQuery,
         results: &UpstreamResults,
-    ) -> Result<Option<(Reply, Vec<u8>, QuerySummary)>, LookupMiss>;
+    ) -> Result<Option<(Action, Vec<u8>, QuerySummary)>, LookupMiss>;
 }
 
 impl<H: Handler> InMemoryResolver for HandlerPool<H> {
@@ -78,10 +69,10 @@ impl<H: Handler> InMemoryResolver for HandlerPool<H> {
         query: &[u8],
         received: &ReceivedQuery,
         results: &UpstreamResults,
-    ) -> Result<Option<(Reply, Vec<u8>, QuerySummary)>, LookupMiss> {
+    ) -> Result<Option<(Action, Vec<u8>, QuerySummary)>, LookupMiss> {
         self.with_handler(query, |handler, buffer| {
             let answer = handler.try_answer(received, buffer, results)?;
-            Ok(answer.map(|(reply, message)| (reply, message, handler.summary())))
+            Ok(answer.map(|(action, message)| (action, message, handler.summary())))
         })
     }
 }

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
@@ -14,7 +14,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_base::metrics::Metrics;
+use herald_base::metrics::{Metrics, metrics};
 
 use super::socket::{self, DnsSocket};
 use crate::handler::{QuerySummary, Transport};
@@ -68,6 +68,21 @@ pub(crate) struct MetricsRow {
     nanoseconds: RowCounter,
 }
 
+metrics! {
+    /// The metrics that are not on the hot path, and therefore need no rows.
+    pub(crate) struct EngineMetrics {
+        pub(crate) connections: Gauge = "dns_tcp_connections", "Open TCP connections";
+        pub(crate) tcp_rejected: Counter
+            = "dns_tcp_rejected", "TCP connections rejected because too many were open";
+        pub(crate) accept_errors: Counter
+            = "dns_tcp_accept_errors", "Failed attempts to accept a TCP connection";
+        pub(crate) slow_path_rejected: Counter
+            = "dns_slow_path_rejected", "Queries rejected because the slow path was full";
+        pub(crate) slow_path_timeouts: Counter
+            = "dns_slow_path_timeouts", "Queries that timed out on the slow path";
+    }
+}
+
 /// All metrics of one engine.
 #[derive(Debug)]
 pub(crate) struct DnsMetrics {
@@ -76,16 +91,7 @@ pub(crate) struct DnsMetrics {
     pub(crate) slow: MetricsRow,
     /// Queries over TCP, including those that the slow path answers.
     pub(crate) tcp: MetricsRow,
-    /// Currently open connections.
-    pub(crate) connections: Gauge<i64, AtomicI64>,
-    /// Connections closed immediately because a limit was reached.
-    pub(crate) tcp_rejected: Counter,
-    /// Accepts that failed.
-    pub(crate) accept_errors: Counter,
-    /// Queries rejected because the slow path was full.
-    pub(crate) slow_path_rejected: Counter,
-    /// Queries that timed out on the slow path.
-    pub(crate) slow_path_timeouts: Counter,
+    pub(crate) engine: EngineMetrics,
     sockets: Vec<Arc<DnsSocket>>,
 }
 
@@ -205,28 +211,11 @@ impl DnsMetrics {
         sockets: Vec<Arc<DnsSocket>>,
         metrics: &Metrics,
     ) -> Arc<Self> {
-        let register = |name, help| metrics.register(name, help, Counter::default());
         let dns_metrics = Arc::new(Self {
-            workers: std::iter::repeat_with(MetricsRow::default)
-                .take(workers)
-                .collect(),
+            workers: (0..workers).map(|_| MetricsRow::default()).collect(),
             slow: MetricsRow::default(),
             tcp: MetricsRow::default(),
-            connections: metrics.register(
-                "dns_tcp_connections",
-                "Open TCP connections",
-                Gauge::default(),
-            ),
-            tcp_rejected: register("dns_tcp_rejected", "Connections over the limit"),
-            accept_errors: register("dns_tcp_accept_errors", "Accepts that failed"),
-            slow_path_rejected: register(
-                "dns_slow_path_rejected",
-                "Queries rejected because the slow path was full",
-            ),
-            slow_path_timeouts: register(
-                "dns_slow_path_timeouts",
-                "Queries that timed out on the slow path",
-            ),
+            engine: EngineMetrics::new(metrics),
             sockets,
         });
         dns_metrics.register_sums(metrics);
@@ -234,52 +223,36 @@ impl DnsMetrics {
     }
 
     fn register_sums(self: &Arc<Self>, metrics: &Metrics) {
-        let register_sum = |name, help, kind| {
+        let register = |name, help, kind| {
             let counters = Arc::clone(self);
             metrics.register(name, help, SumMetric { counters, kind });
         };
-        let help = "Messages received";
-        register_sum("dns_queries", help, MetricKind::Sum(|row| &row.received));
-        let help = "Questions, by type";
-        register_sum("dns_questions", help, MetricKind::Questions);
-        let help = "Answers sent, by RCODE";
-        register_sum("dns_answers", help, MetricKind::Answers);
+        let register_sum = |name, help, pick: fn(&MetricsRow) -> &RowCounter| {
+            register(name, help, MetricKind::Sum(pick));
+        };
+        register_sum("dns_queries", "Messages received", |row| &row.received);
+        register("dns_questions", "Questions, by type", MetricKind::Questions);
+        register("dns_answers", "Answers sent, by RCODE", MetricKind::Answers);
         let help = "Answers that may be older than the leader's state";
-        register_sum("dns_stale_answers", help, MetricKind::Sum(|row| &row.stale));
+        register_sum("dns_stale_answers", help, |row| &row.stale);
         let help = "Answers that omit instances";
-        register_sum(
-            "dns_partial_answers",
-            help,
-            MetricKind::Sum(|row| &row.partial),
-        );
+        register_sum("dns_partial_answers", help, |row| &row.partial);
         let help = "Answers from another datacenter, for a name with dns-failover";
-        register_sum(
-            "dns_failover_answers",
-            help,
-            MetricKind::Sum(|row| &row.failed_over),
-        );
+        register_sum("dns_failover_answers", help, |row| &row.failed_over);
         let help = "Queries shed because they had waited too long";
-        register_sum("dns_shed", help, MetricKind::Sum(|row| &row.shed));
+        register_sum("dns_shed", help, |row| &row.shed);
         let help = "Messages dropped because they are not queries";
-        register_sum("dns_dropped", help, MetricKind::Sum(|row| &row.dropped));
+        register_sum("dns_dropped", help, |row| &row.dropped);
         let help = "Answers that the kernel failed to send";
-        register_sum(
-            "dns_send_errors",
-            help,
-            MetricKind::Sum(|row| &row.send_errors),
-        );
+        register_sum("dns_send_errors", help, |row| &row.send_errors);
         let help = "Queries handed to the slow path";
-        register_sum(
-            "dns_slow_path_queries",
-            help,
-            MetricKind::Sum(|row| &row.slow),
-        );
-        let help = "Queries dropped because answering them panicked: a bug";
-        register_sum("dns_panics", help, MetricKind::Sum(|row| &row.panics));
-        let help = "Datagrams the kernel dropped";
-        register_sum("dns_kernel_drops", help, MetricKind::KernelDrops);
-        let help = "Time from receive to send";
-        register_sum("dns_query_seconds", help, MetricKind::Latency);
+        register_sum("dns_slow_path_queries", help, |row| &row.slow);
+        let help = "Queries dropped because answering them panicked, which indicates a bug";
+        register_sum("dns_panics", help, |row| &row.panics);
+        let help = "Datagrams that the kernel dropped before the agent could read them";
+        register("dns_kernel_drops", help, MetricKind::KernelDrops);
+        let help = "Time from receiving a query to sending its answer";
+        register("dns_query_seconds", help, MetricKind::Latency);
     }
 
     /// Returns the row of one worker.
@@ -398,12 +371,9 @@ impl EncodeMetric for SumMetric {
                 let name = |index: usize| TYPES.get(index).copied().unwrap_or_default().to_owned();
                 self.encode_labeled(encoder, "type", name, |row| &row.questions)
             }
-            MetricKind::Answers => self.encode_labeled(
-                encoder,
-                "rcode",
-                |index| index.to_string(),
-                |row| &row.answers,
-            ),
+            MetricKind::Answers => {
+                self.encode_labeled(encoder, "rcode", |it| it.to_string(), |row| &row.answers)
+            }
             MetricKind::Sum(pick) => self.encode_sum(encoder, pick),
             MetricKind::Latency => self.encode_latency(encoder),
             MetricKind::KernelDrops => {

@@ -21,6 +21,7 @@ use tokio::net::TcpListener;
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
+use tokio_util::sync::CancellationToken;
 
 use self::config::Config;
 use self::handler_pool::HandlerPool;
@@ -93,23 +94,14 @@ pub fn start<H: Handler>(
     let workers = config.worker_count();
     let bound = socket::bind(config, workers)?;
     let addresses = bound.iter().map(|bound| bound.address).collect();
-    let udp_sockets = bound
-        .iter()
-        .flat_map(|bound| bound.udp_sockets.iter().cloned())
-        .collect();
-    let dns_metrics = DnsMetrics::new(workers, udp_sockets, metrics);
+    let udp_sockets = bound.iter().flat_map(|bound| &bound.udp_sockets);
+    let dns_metrics = DnsMetrics::new(workers, udp_sockets.cloned().collect(), metrics);
     let handlers: HandlerFactory<H> = Arc::new(handlers);
     let handler_pool = Arc::new(HandlerPool::new(Arc::clone(&handlers)));
     let memory_source = Arc::clone(&handler_pool);
     let sources: SlowPathSources = sources.into();
     let freshness = Arc::clone(&sources.freshness);
-    let slow_path = SlowPath::start(
-        &config.slow,
-        sources,
-        memory_source,
-        Arc::clone(&dns_metrics),
-        tasks,
-    );
+    let slow_path = SlowPath::start(&config.slow, sources, memory_source, &dns_metrics, tasks);
     // Workers block in system calls on their own threads, so they poll a flag instead of awaiting
     // the token.
     let stop = stop_flag(tasks);
@@ -124,19 +116,13 @@ pub fn start<H: Handler>(
             stop: Arc::clone(&stop),
         };
         let (config, runtime) = (config.clone(), runtime.clone());
-        let initial_state = wait_for_initial_state(Arc::clone(&freshness), tasks);
+        let initial_state = wait_for_initial_state(Arc::clone(&freshness), tasks.stopping());
         tasks.spawn_thread(&format!("dns-{index}"), move || {
             runtime.block_on(initial_state);
             worker.run(&config);
         })?;
     }
-    let server = tcp::Server::new(
-        config.tcp.clone(),
-        handler_pool,
-        slow_path,
-        Arc::clone(&dns_metrics),
-        tasks,
-    );
+    let server = tcp::Server::new(&config.tcp, handler_pool, slow_path, &dns_metrics, tasks);
     for bound in bound {
         let listener = TcpListener::from_std(bound.listener)?;
         tasks.spawn(Arc::clone(&server).accept(listener, tasks.clone()));
@@ -150,26 +136,14 @@ pub fn start<H: Handler>(
 
 /// Waits for the initial state, for at most [`INITIAL_STATE_TIMEOUT`] or until the agent stops.
 /// Meanwhile queries queue in the kernel, which can hold more of them than the slow path.
-fn wait_for_initial_state(
-    freshness: Arc<Freshness>,
-    tasks: &Tasks,
-) -> impl Future<Output = ()> + use<> {
-    let stopping = tasks.stopping();
-    async move {
-        tokio::select! {
-            biased;
-            () = stopping.cancelled() => {}
-            () = freshness.wait_until_loaded(clock::now() + INITIAL_STATE_TIMEOUT) => {}
-        }
-    }
+async fn wait_for_initial_state(freshness: Arc<Freshness>, stopping: CancellationToken) {
+    let loaded = freshness.wait_until_loaded(clock::now() + INITIAL_STATE_TIMEOUT);
+    stopping.run_until_cancelled(loaded).await;
 }
 
 fn worker_sockets(bound: &[BoundSockets], worker: usize) -> Vec<Arc<DnsSocket>> {
-    bound
-        .iter()
-        .filter_map(|bound| bound.udp_sockets.get(worker))
-        .cloned()
-        .collect()
+    let sockets = bound.iter().filter_map(|it| it.udp_sockets.get(worker));
+    sockets.cloned().collect()
 }
 
 /// Returns a flag that is set when the tasks are stopped or their runtime is dropped. Workers check

@@ -33,7 +33,7 @@ use super::metrics::{DnsMetrics, RowCounter};
 use super::socket::{DnsSocket, LocalAddress};
 use crate::config::options::Options;
 use crate::config::settings::Settings;
-use crate::handler::{ReceivedQuery, Reply, Transport};
+use crate::handler::{Action, ReceivedQuery, Transport};
 use crate::recursors::Recursors;
 use crate::static_zones::StaticZones;
 use crate::transfer::Primary;
@@ -43,29 +43,10 @@ use crate::upstream::{Upstream, UpstreamResults, WAN_EXTRA_TIME};
 use crate::wire::edns::EdeCode;
 
 /// A handle to the slow path. Clones share the same pool.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct SlowPath {
     jobs: mpsc::Sender<(Job, ReplyTarget)>,
-    capacity: SlowPathLimits,
-    pub(crate) sources: Arc<SlowPathSources>,
-    metrics: Arc<DnsMetrics>,
-}
-
-/// Permits for the queries that are queued or in progress.
-#[derive(Clone, Debug)]
-struct SlowPathLimits {
-    internal: Arc<Semaphore>,
-    recursors: Arc<Semaphore>,
-}
-
-impl SlowPathLimits {
-    fn try_acquire(&self, step: Reply) -> Option<OwnedSemaphorePermit> {
-        let semaphore = match step {
-            Reply::Forward | Reply::Alias { .. } => &self.recursors,
-            _ => &self.internal,
-        };
-        Arc::clone(semaphore).try_acquire_owned().ok()
-    }
+    pool: Arc<Pool>,
 }
 
 /// Where to send an answer.
@@ -80,7 +61,7 @@ pub(crate) enum ReplyTarget {
 /// A query in the slow path.
 #[derive(Debug)]
 struct Job {
-    step: Reply,
+    action: Action,
     /// The query, or the answer so far.
     message: Vec<u8>,
     received: ReceivedQuery,
@@ -113,23 +94,19 @@ impl SlowPathSources {
     pub async fn complete(
         &self,
         memory: &dyn InMemoryResolver,
-        step: Reply,
+        action: Action,
         message: &[u8],
         received: &ReceivedQuery,
     ) -> Option<Vec<u8>> {
         let settings = self.settings.load_full();
         let resolver = AliasResolver {
             memory,
-            freshness: &self.freshness,
-            upstream: &self.upstream,
-            datacenters: &self.datacenters,
-            zones: &self.zones,
-            recursors: &self.recursors,
+            sources: self,
             settings: &settings,
             received,
         };
         // Boxed, so that the tasks of other queries stay small.
-        Box::pin(resolver.complete(step, message)).await
+        Box::pin(resolver.complete(action, message)).await
     }
 
     /// Passes a secondary's request to the primary, and returns the stream of response messages.
@@ -138,9 +115,8 @@ impl SlowPathSources {
         query: &[u8],
         received: &ReceivedQuery,
     ) -> mpsc::Receiver<Vec<u8>> {
-        self.primary
-            .answer(query, received, self.settings.load_full())
-            .await
+        let settings = self.settings.load_full();
+        self.primary.answer(query, received, settings).await
     }
 }
 
@@ -151,13 +127,10 @@ impl From<StaticZones> for SlowPathSources {
         let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
         options.static_zones = zones.origins().to_vec();
         let settings = Settings::new(options).expect("the defaults are valid");
+        let max_forwarded = SlowPathConfig::default().max_forwarded;
         Self {
             zones,
-            recursors: Recursors::new(
-                SlowPathConfig::default().max_forwarded,
-                &Metrics::new(),
-                &Tasks::new(),
-            ),
+            recursors: Recursors::new(max_forwarded, &Metrics::new(), &Tasks::new()),
             primary: Primary::new(store::open_server().1, &Metrics::new()),
             upstream: Upstream::Absent,
             datacenters: Datacenters::default(),
@@ -169,9 +142,13 @@ impl From<StaticZones> for SlowPathSources {
 
 /// The state shared by the pool's tasks.
 struct Pool {
-    sources: Arc<SlowPathSources>,
+    sources: SlowPathSources,
     memory: Arc<dyn InMemoryResolver>,
-    capacity: SlowPathLimits,
+    /// Permits for the queued or running queries that herald can answer by itself.
+    internal_permits: Arc<Semaphore>,
+    /// Permits for the queued or running queries that may wait for a recursor.
+    recursor_permits: Arc<Semaphore>,
+    /// Limits how many queries are being answered at the same time.
     concurrency: Semaphore,
     deadline: Duration,
     stopping: CancellationToken,
@@ -184,33 +161,28 @@ impl SlowPath {
         limits: &SlowPathConfig,
         sources: SlowPathSources,
         memory: Arc<dyn InMemoryResolver>,
-        metrics: Arc<DnsMetrics>,
+        metrics: &Arc<DnsMetrics>,
         tasks: &Tasks,
     ) -> Self {
         // Large enough for a job from every permit of both semaphores.
         let (jobs, received) = mpsc::channel(2 * limits.max_queries.max(1));
-        let semaphore = || Arc::new(Semaphore::new(limits.max_queries));
-        let capacity = SlowPathLimits {
-            internal: semaphore(),
-            recursors: semaphore(),
-        };
-        let sources = Arc::new(sources);
         let pool = Arc::new(Pool {
-            sources: Arc::clone(&sources),
+            sources,
             memory,
-            capacity: capacity.clone(),
+            internal_permits: Arc::new(Semaphore::new(limits.max_queries)),
+            recursor_permits: Arc::new(Semaphore::new(limits.max_queries)),
             concurrency: Semaphore::new(limits.max_concurrent),
             deadline: limits.deadline,
             stopping: tasks.stopping(),
-            metrics: Arc::clone(&metrics),
+            metrics: Arc::clone(metrics),
         });
-        tasks.spawn(dispatch(received, pool, tasks.clone()));
-        Self {
-            jobs,
-            capacity,
-            sources,
-            metrics,
-        }
+        tasks.spawn(dispatch(received, Arc::clone(&pool), tasks.clone()));
+        Self { jobs, pool }
+    }
+
+    /// Returns the sources that the slow path answers from.
+    pub(crate) fn sources(&self) -> &SlowPathSources {
+        &self.pool.sources
     }
 
     /// Queues the message in `buffer` for `action`. Returns the number of bytes of `buffer` that
@@ -220,14 +192,14 @@ impl SlowPath {
     /// initial state is loaded it returns 0 instead, so that the client gets no reply and retries.
     pub(crate) fn submit(
         &self,
-        step: Reply,
+        action: Action,
         received: &ReceivedQuery,
         buffer: &mut [u8],
         reply_to: impl FnOnce() -> ReplyTarget,
     ) -> usize {
-        let message = step.message(received, buffer);
-        let job = self.capacity.try_acquire(step).map(|permit| Job {
-            step,
+        let message = action.message(received, buffer);
+        let job = self.pool.try_acquire(action).map(|permit| Job {
+            action,
             message: message.to_vec(),
             received: *received,
             started: clock::now(),
@@ -237,11 +209,12 @@ impl SlowPath {
         if job.is_some_and(|job| self.jobs.try_send((job, reply_to())).is_ok()) {
             return 0;
         }
-        self.metrics.slow_path_rejected.inc();
-        match step {
-            Reply::Slow if !self.sources.freshness.is_loaded() => 0,
-            _ => write_servfail(buffer, received.length, step, EdeCode::NoReachableAuthority),
+        self.pool.metrics.engine.slow_path_rejected.inc();
+        if action == Action::SlowPath && !self.sources().freshness.is_loaded() {
+            return 0;
         }
+        let code = EdeCode::NoReachableAuthority;
+        write_servfail(buffer, received.length, action, code)
     }
 }
 
@@ -253,41 +226,48 @@ async fn dispatch(mut jobs: mpsc::Receiver<(Job, ReplyTarget)>, pool: Arc<Pool>,
 }
 
 impl Pool {
+    /// Takes a permit for a query that needs `action`. Returns `None` if the slow path is full.
+    fn try_acquire(&self, action: Action) -> Option<OwnedSemaphorePermit> {
+        let permits = match action {
+            Action::Forward | Action::Alias { .. } => &self.recursor_permits,
+            _ => &self.internal_permits,
+        };
+        Arc::clone(permits).try_acquire_owned().ok()
+    }
+
     async fn run_job(self: Arc<Self>, mut job: Job, reply_to: ReplyTarget) {
-        if job.step == Reply::Slow {
+        if job.action == Action::SlowPath {
             // The query may turn out to need another datacenter, which gets extra time.
             let deadline = job.started + self.deadline + WAN_EXTRA_TIME;
             let outcome = tokio::time::timeout_at(deadline, self.answer(&job)).await;
             match outcome.unwrap_or(Err(EdeCode::NoReachableAuthority)) {
-                Ok((step, message)) => (job.step, job.message) = (step, message),
+                Ok(next) => (job.action, job.message) = next,
                 Err(code) => {
-                    self.metrics.slow_path_timeouts.inc();
+                    self.metrics.engine.slow_path_timeouts.inc();
                     return self.send(&job, servfail(&job, code), reply_to);
                 }
             }
-            if let Reply::Send(_) = job.step {
+            if let Action::Send(_) = job.action {
                 let answer = std::mem::take(&mut job.message);
                 return self.send(&job, answer, reply_to);
             }
-            // The remaining step may wait for the recursors, so swap to one of their permits.
-            job.permit = self.capacity.try_acquire(job.step);
+            // The next action may wait for the recursors, so exchange the permit for a new one
+            // from the matching semaphore.
+            job.permit = self.try_acquire(job.action);
         }
-        // Only UDP gets here, which has space for a single message; TCP streams its transfers
-        // itself.
-        if job.step == Reply::Transfer {
-            let answer = self
-                .sources
-                .transfer(&job.message, &job.received)
-                .await
-                .recv()
-                .await;
+
+        // Only UDP transfers get here, and a datagram holds a single message. A TCP connection
+        // streams its transfers itself.
+        if job.action == Action::Transfer {
+            let mut messages = self.sources.transfer(&job.message, &job.received).await;
+            let answer = messages.recv().await;
             let answer = answer.unwrap_or_else(|| servfail(&job, EdeCode::Other));
             return self.send(&job, answer, reply_to);
         }
-        let completed = self
-            .sources
-            .complete(&*self.memory, job.step, &job.message, &job.received);
-        // Without a permit the step is skipped, and the client gets SERVFAIL.
+
+        let (sources, memory) = (&self.sources, &*self.memory);
+        let completed = sources.complete(memory, job.action, &job.message, &job.received);
+        // Without a permit the action is skipped, and the client gets SERVFAIL.
         let completed = OptionFuture::from(job.permit.as_ref().map(|_| completed));
         // A recursor can take seconds, which must not delay shutdown.
         let answer = self.stopping.run_until_cancelled(completed).await;
@@ -301,13 +281,9 @@ impl Pool {
             // A closed connection needs no answer.
             ReplyTarget::Connection(sender) => drop(sender.send(answer)),
             ReplyTarget::Datagram(socket, local) => {
-                let row = &self.metrics.slow;
+                let (row, add) = (&self.metrics.slow, RowCounter::add_shared);
                 match socket.send(&answer, job.received.source, local) {
-                    Ok(_) => row.record_answer(
-                        &answer,
-                        clock::now() - job.started,
-                        RowCounter::add_shared,
-                    ),
+                    Ok(_) => row.record_answer(&answer, clock::now() - job.started, add),
                     Err(_) => row.send_errors.add_shared(1),
                 }
             }
@@ -316,16 +292,12 @@ impl Pool {
 
     /// Answers from the static zones or from memory. Returns the next action with its message, or
     /// the extended error for a SERVFAIL.
-    async fn answer(&self, job: &Job) -> Result<(Reply, Vec<u8>), EdeCode> {
+    async fn answer(&self, job: &Job) -> Result<(Action, Vec<u8>), EdeCode> {
+        let sources = &self.sources;
         let from_zones = async {
-            let (_active, settings) = (
-                self.acquire_concurrency().await?,
-                self.sources.settings.load_full(),
-            );
-            Ok(self
-                .sources
-                .zones
-                .answer(&job.message, &job.received, &settings))
+            let _active = self.acquire_concurrency().await?;
+            let settings = sources.settings.load_full();
+            Ok::<_, EdeCode>(sources.zones.answer(&job.message, &job.received, &settings))
         };
         let from_zones = tokio::time::timeout_at(job.started + self.deadline, from_zones).await;
         if let Some(next) = from_zones.map_err(|_| EdeCode::NoReachableAuthority)?? {
@@ -334,10 +306,7 @@ impl Pool {
         // Reserve a tenth of the time to answer from memory if the upstream times out.
         let upstream_deadline = job.started + self.deadline * 9 / 10;
         // Wait without a concurrency permit, so that static zones are answered in the meantime.
-        self.sources
-            .freshness
-            .wait_until_loaded(upstream_deadline)
-            .await;
+        sources.freshness.wait_until_loaded(upstream_deadline).await;
         let mut active = Some(self.acquire_concurrency().await?);
         let attempt = |results: &UpstreamResults| {
             let answer = self.memory.answer(&job.message, &job.received, results);
@@ -345,19 +314,18 @@ impl Pool {
             active = None;
             answer
         };
-        let (step, message, outcome) = self
-            .sources
-            .upstream
-            .resolve(&self.sources.datacenters, upstream_deadline, attempt)
-            .await?;
-        // The first attempt already counted the query; only these flags are new.
+        let upstream = &sources.upstream;
+        let resolved = upstream.resolve(&sources.datacenters, upstream_deadline, attempt);
+        let (action, message, summary) = resolved.await?;
+        // The worker or TCP connection has already counted the query, so only these flags are
+        // added here.
         let row = match job.received.transport {
             Transport::Udp => &self.metrics.slow,
             Transport::Tcp => &self.metrics.tcp,
         };
-        row.stale.add_shared(u64::from(outcome.stale));
-        row.failed_over.add_shared(u64::from(outcome.failed_over));
-        Ok((step, message))
+        row.stale.add_shared(u64::from(summary.stale));
+        row.failed_over.add_shared(u64::from(summary.failed_over));
+        Ok((action, message))
     }
 
     async fn acquire_concurrency(&self) -> Result<SemaphorePermit<'_>, EdeCode> {
@@ -372,18 +340,18 @@ fn servfail(job: &Job, code: EdeCode) -> Vec<u8> {
     let mut answer = query.clone();
     // Make space for the OPT record, which is longer than the shortest one in a query.
     answer.resize(query.len() + 32, 0);
-    let size = write_servfail(&mut answer, query.len(), job.step, code);
+    let size = write_servfail(&mut answer, query.len(), job.action, code);
     answer.truncate(size);
     answer
 }
 
 /// Overwrites the query or unfinished answer in `buffer[..length]` with SERVFAIL and an extended
 /// error, and returns the new length.
-fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) -> usize {
+fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCode) -> usize {
     let query = buffer.get(..length).unwrap_or_default();
     let question = question_end(query);
-    let edns = match step {
-        Reply::Alias { has_edns, .. } => has_edns,
+    let edns = match action {
+        Action::Alias { has_edns, .. } => has_edns,
         _ => question.is_some_and(|end| has_opt(query, end)),
     };
     // Without a valid question, only the 12-byte header is sent.
@@ -395,21 +363,18 @@ fn write_servfail(buffer: &mut [u8], length: usize, step: Reply, code: EdeCode) 
     *flags = (*flags & 0x79) | 0x80;
     // A forwarded query implies that the client may recurse; an unfinished answer already has the
     // right RA bit.
-    let recursion_available = match step {
-        Reply::Forward => 0x80,
-        Reply::Alias { .. } => *rcode & 0x80,
+    let recursion_available = match action {
+        Action::Forward => 0x80,
+        Action::Alias { .. } => *rcode & 0x80,
         _ => 0,
     };
     // Echo CD, and set the RCODE to 2 (SERVFAIL).
     *rcode = recursion_available | (*rcode & 0x10) | 2;
-    let opt: [u8; 17] = {
-        let [high, low] = (code as u16).to_be_bytes();
-        // Root, type 41, 1,232 bytes, no flags, one option of two bytes (RFC 6891 §6.1.2,
-        // RFC 8914 §2).
-        [
-            0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
-        ]
-    };
+    let [high, low] = (code as u16).to_be_bytes();
+    // Root, type 41, 1,232 bytes, no flags, one option of two bytes (RFC 6891 §6.1.2, RFC 8914 §2).
+    let opt: [u8; 17] = [
+        0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
+    ];
     let questions = u8::from(question.is_some());
     let header = [0, questions, 0, 0, 0, 0, 0, u8::from(edns)];
     for (byte, value) in counts.iter_mut().zip(header) {

@@ -24,8 +24,8 @@ use super::config::Config;
 /// Maximum time a worker blocks in the kernel before it checks the stop signal.
 pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Number of attempts when the system picks the port and it turns out to be taken for UDP.
-const MAX_PORT_ATTEMPTS: usize = 16;
+/// Number of retries if the system picks a port that turns out to be in use.
+const MAX_RETRIES: usize = 15;
 
 /// Number of connections that the kernel queues before they are accepted.
 const BACKLOG: i32 = 1_024;
@@ -80,18 +80,14 @@ pub(crate) struct BoundSockets {
 pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
     // A port that the system picks is only known to be free for TCP on the first address. If it is
     // in use for UDP or on another address, let the system pick again.
-    let mut attempts = if config.port == 0 {
-        MAX_PORT_ATTEMPTS
-    } else {
-        1
-    };
-    loop {
-        attempts -= 1;
+    let retries = if config.port == 0 { MAX_RETRIES } else { 0 };
+    for _ in 0..retries {
         match bind_all(config, workers) {
-            Err(error) if attempts > 0 && error.source.kind() == io::ErrorKind::AddrInUse => {}
+            Err(error) if error.source.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
     }
+    bind_all(config, workers)
 }
 
 fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
@@ -225,10 +221,8 @@ impl DnsSocket {
             address,
             inode,
         };
-        warn_if_unsupported(
-            "a larger queue for DNS queries",
-            this.set_receive_buffer(config.receive_buffer_bytes),
-        );
+        let resized = this.set_receive_buffer(config.receive_buffer_bytes);
+        warn_if_unsupported("a larger queue for DNS queries", resized);
         Ok(this)
     }
 
@@ -284,18 +278,13 @@ pub(crate) fn kernel_drops(sockets: &[Arc<DnsSocket>]) -> u64 {
 /// Sums the `drops` column of a `/proc/net/udp` table over the sockets in `inodes` (proc(5)). The
 /// inode is the tenth column, and `drops` the last. The procfs crate does not expose `drops`.
 fn sum_drops(table: &str, inodes: &[u64]) -> u64 {
-    let mut sum = 0;
-    for line in table.lines().skip(1) {
+    let drops = |line: &str| -> Option<u64> {
         let mut columns = line.split_ascii_whitespace();
-        let inode = columns.nth(9).and_then(|text| text.parse().ok());
-        if inode.is_some_and(|inode| inodes.contains(&inode)) {
-            sum += columns
-                .last()
-                .and_then(|text| text.parse().ok())
-                .unwrap_or(0);
-        }
-    }
-    sum
+        let inode: u64 = columns.nth(9)?.parse().ok()?;
+        let drops = columns.next_back().filter(|_| inodes.contains(&inode))?;
+        drops.parse().ok()
+    };
+    table.lines().skip(1).filter_map(drops).sum()
 }
 
 impl LocalAddress {
@@ -314,12 +303,13 @@ pub(crate) mod system {
 
     use std::io::{self, IoSlice};
     use std::net::{SocketAddr, UdpSocket};
-    use std::os::fd::{AsRawFd, RawFd};
+    use std::os::fd::AsRawFd;
 
     use nix::libc;
     use nix::sys::socket::{
         ControlMessage, MsgFlags, SockaddrStorage, sendmsg, setsockopt, sockopt,
     };
+    use nix::sys::stat::fstat;
     use socket2::Socket;
 
     use super::LocalAddress;
@@ -365,10 +355,8 @@ pub(crate) mod system {
 
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
         let stamps = setsockopt(socket, sockopt::ReceiveTimestampns, &true);
-        super::warn_if_unsupported(
-            "receive timestamps, which DNS needs for load shedding",
-            stamps,
-        );
+        let feature = "receive timestamps, which DNS needs for load shedding";
+        super::warn_if_unsupported(feature, stamps);
         // A wildcard socket must learn each query's destination, to reply from that address.
         if address.ip().is_unspecified() {
             if address.is_ipv6() {
@@ -391,10 +379,7 @@ pub(crate) mod system {
 
     /// Returns the inode that identifies the socket in `/proc/net/udp`.
     pub(super) fn inode(socket: &UdpSocket) -> Option<u64> {
-        let fd: RawFd = socket.as_raw_fd();
-        let link = std::fs::read_link(format!("/proc/self/fd/{fd}")).ok()?;
-        let text = link.to_str()?.strip_prefix("socket:[")?;
-        text.strip_suffix(']')?.parse().ok()
+        fstat(socket).ok().map(|stat| stat.st_ino)
     }
 
     pub(super) fn send(
@@ -407,13 +392,8 @@ pub(crate) mod system {
         let target = SockaddrStorage::from(target);
         let info = local.map(PacketInfo::from);
         let info: Option<ControlMessage> = info.as_ref().map(PacketInfo::control_message);
-        Ok(sendmsg(
-            socket.as_raw_fd(),
-            &slices,
-            info.as_slice(),
-            MsgFlags::MSG_DONTWAIT,
-            Some(&target),
-        )?)
+        let (fd, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        Ok(sendmsg(fd, &slices, info.as_slice(), flags, Some(&target))?)
     }
 }
 

@@ -32,8 +32,7 @@ use super::config::TcpLimits;
 use super::handler_pool::HandlerPool;
 use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
-use crate::handler::MAX_MESSAGE_BYTES;
-use crate::handler::{Handler, ReceivedQuery, Reply, Transport};
+use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::wire::encode::rtype;
 use crate::wire::question::HEADER_BYTES;
 
@@ -94,7 +93,7 @@ enum CloseReason {
     #[error("the peer stalled")]
     Stalled,
     #[error("a message of {0} bytes is too short for a query")]
-    Runt(usize),
+    TooShort(usize),
     #[error("the agent is stopping")]
     Stopping,
 }
@@ -102,10 +101,10 @@ enum CloseReason {
 impl<H: Handler> Server<H> {
     /// Creates a server that answers with `handlers`.
     pub(crate) fn new(
-        limits: TcpLimits,
+        limits: &TcpLimits,
         handlers: Arc<HandlerPool<H>>,
         slow_path: SlowPath,
-        metrics: Arc<DnsMetrics>,
+        metrics: &Arc<DnsMetrics>,
         tasks: &Tasks,
     ) -> Arc<Self> {
         let max_per_client = AtomicUsize::new(limits.max_client_connections);
@@ -113,9 +112,9 @@ impl<H: Handler> Server<H> {
             handlers,
             clients: ConnectionLimiter::new(limits.max_connections, Arc::new(max_per_client)),
             rejection_log: OncePerAddress::default(),
-            limits,
+            limits: limits.clone(),
             slow_path,
-            metrics,
+            metrics: Arc::clone(metrics),
             stopping: tasks.stopping(),
         })
     }
@@ -126,7 +125,7 @@ impl<H: Handler> Server<H> {
             match listener.accept().await {
                 Ok((stream, peer)) => self.admit(stream, peer, &tasks),
                 Err(error) => {
-                    self.metrics.accept_errors.inc();
+                    self.metrics.engine.accept_errors.inc();
                     tracing::warn!(%error, "cannot accept DNS connections");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
@@ -136,7 +135,7 @@ impl<H: Handler> Server<H> {
 
     fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
         let Ok(permit) = self.clients.try_acquire(peer.ip()) else {
-            self.metrics.tcp_rejected.inc();
+            self.metrics.engine.tcp_rejected.inc();
             // Log once per address, so that a connection flood cannot flood the log.
             if self.rejection_log.should_log(peer.ip()) {
                 tracing::warn!(client = %peer.ip(), "rejected a DNS connection: too many are open");
@@ -159,7 +158,7 @@ impl<H: Handler> Server<H> {
 impl<H: Handler> Connection<H> {
     async fn run(mut self, _permit: ConnectionPermit) {
         let server = Arc::clone(&self.server);
-        server.metrics.connections.inc();
+        server.metrics.engine.connections.inc();
         // Answers are written whole, so Nagle's algorithm would only add delay.
         let _ = self.stream.set_nodelay(true);
         let Err(closed) = self.serve().await;
@@ -174,7 +173,7 @@ impl<H: Handler> Connection<H> {
             }
         }
         tracing::trace!(peer = %self.peer, %closed, "DNS connection closed");
-        server.metrics.connections.dec();
+        server.metrics.engine.connections.dec();
     }
 
     async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
@@ -242,7 +241,7 @@ impl<H: Handler> Connection<H> {
             };
             let length = query.len();
             if length < HEADER_BYTES {
-                break Err(CloseReason::Runt(length));
+                break Err(CloseReason::TooShort(length));
             }
             let range = offset + 2..offset + 2 + length;
             offset = range.end;
@@ -271,25 +270,24 @@ impl<H: Handler> Connection<H> {
             source: self.peer,
         };
         let next = server.handlers.with_handler(query, |handler, buffer| {
-            let reply = handler.handle(&received, buffer);
+            let action = handler.handle(&received, buffer);
             let summary = handler.summary();
             row.record_query(summary, RowCounter::add_shared);
-            let bytes = match reply {
-                Reply::Send(bytes) => bytes,
-                Reply::Drop => {
+            let bytes = match action {
+                Action::Send(bytes) => bytes,
+                Action::Drop => {
                     row.dropped.add_shared(1);
                     return NextStep::Nothing;
                 }
-                Reply::Transfer => return NextStep::Transfer(query.to_vec()),
-                Reply::Slow | Reply::Forward | Reply::Alias { .. } => {
+                Action::Transfer => return NextStep::Transfer(query.to_vec()),
+                Action::SlowPath | Action::FailOver | Action::Forward | Action::Alias { .. } => {
                     row.slow.add_shared(1);
                     let (sender, answer) = oneshot::channel();
-                    match server
-                        .slow_path
-                        .submit(reply, &received, buffer, || ReplyTarget::Connection(sender))
-                    {
-                        // A client agent learns only on the slow path that a reverse name is unknown.
-                        0 if reply == Reply::Slow && summary.qtype != Some(rtype::PTR) => {
+                    let reply_to = || ReplyTarget::Connection(sender);
+                    match server.slow_path.submit(action, &received, buffer, reply_to) {
+                        // Do not wait for a PTR query: a client agent learns only on the slow
+                        // path that the address is unknown, and may then forward the query.
+                        0 if action == Action::SlowPath && summary.qtype != Some(rtype::PTR) => {
                             return NextStep::Wait(answer);
                         }
                         0 => return NextStep::Defer(answer),
@@ -297,12 +295,8 @@ impl<H: Handler> Connection<H> {
                     }
                 }
             };
-            push(
-                &mut self.outgoing,
-                buffer.get(..bytes).unwrap_or_default(),
-                row,
-                start,
-            );
+            let answer = buffer.get(..bytes).unwrap_or_default();
+            push(&mut self.outgoing, answer, row, start);
             NextStep::Answered
         });
         match next {
@@ -335,7 +329,7 @@ impl<H: Handler> Connection<H> {
     ) -> Result<(), CloseReason> {
         let server = Arc::clone(&self.server);
         let send = async {
-            let mut messages = server.slow_path.sources.transfer(query, received).await;
+            let mut messages = server.slow_path.sources().transfer(query, received).await;
             self.push(messages.recv().await.as_deref(), start);
             self.flush().await?;
             while let Some(message) = messages.recv().await {
@@ -344,11 +338,8 @@ impl<H: Handler> Connection<H> {
             }
             Ok(())
         };
-        server
-            .stopping
-            .run_until_cancelled(send)
-            .await
-            .unwrap_or(Err(CloseReason::Stopping))
+        let result = server.stopping.run_until_cancelled(send).await;
+        result.unwrap_or(Err(CloseReason::Stopping))
     }
 
     /// Appends the slow path's answer to a query that arrived at `start`.

@@ -1,4 +1,5 @@
-//! Tests the engine through real sockets, with handlers that need no catalog.
+//! Tests the engine (the UDP and TCP server that calls a `Handler`) through real sockets, with
+//! handlers that need no catalog.
 //!
 //! Long, since the UDP, TCP, slow path and zone tests share one engine fixture and its clients.
 
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use herald_base::clock;
 
 use super::*;
-use crate::handler::{QuerySummary, ReceivedQuery, Reply, Transport};
+use crate::handler::{Action, QuerySummary, ReceivedQuery, Transport};
 use crate::server::config::{SlowPathConfig, TcpLimits};
 use crate::{StaticZones, UpstreamResults};
 
@@ -25,21 +26,22 @@ use crate::{StaticZones, UpstreamResults};
 struct Echo;
 
 impl Handler for Echo {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         if buffer[2] & 0x80 != 0 {
-            return Reply::Drop;
+            return Action::Drop;
         }
         buffer[2] |= 0x80;
-        Reply::Send(received.length)
+        Action::Send(received.length)
     }
 }
 
-/// Defers everything to the slow path, where it answers YXDOMAIN to queries of at least 20 bytes.
+/// Defers every query to the slow path. There it answers YXDOMAIN if the query has at least 20
+/// bytes, and gives no answer otherwise.
 struct AlwaysSlow;
 
 impl Handler for AlwaysSlow {
-    fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Reply {
-        Reply::Slow
+    fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Action {
+        Action::SlowPath
     }
 
     fn handle_with_upstream(
@@ -47,13 +49,13 @@ impl Handler for AlwaysSlow {
         received: &ReceivedQuery,
         buffer: &mut [u8],
         _: &UpstreamResults,
-    ) -> Reply {
+    ) -> Action {
         if received.length < 20 {
-            return Reply::Slow;
+            return Action::SlowPath;
         }
         buffer[2] |= 0x80;
         buffer[3] |= 6;
-        Reply::Send(received.length)
+        Action::Send(received.length)
     }
 }
 
@@ -62,14 +64,14 @@ impl Handler for AlwaysSlow {
 struct Stale(QuerySummary);
 
 impl Handler for Stale {
-    fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Reply {
+    fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Action {
         self.0 = QuerySummary {
             qtype: Some(33),
             stale: false,
             partial: false,
             failed_over: false,
         };
-        Reply::Slow
+        Action::SlowPath
     }
 
     fn handle_with_upstream(
@@ -77,7 +79,7 @@ impl Handler for Stale {
         received: &ReceivedQuery,
         buffer: &mut [u8],
         _: &UpstreamResults,
-    ) -> Reply {
+    ) -> Action {
         self.0.stale = true;
         Echo.handle(received, buffer)
     }
@@ -87,14 +89,15 @@ impl Handler for Stale {
     }
 }
 
-/// Blocks until it is released, then answers like [`Echo`].
+/// Signals on `entered` for each query, blocks until it receives on `release`, and then answers
+/// like [`Echo`].
 struct Gate {
     entered: SyncSender<()>,
     release: Arc<Mutex<Receiver<()>>>,
 }
 
 impl Handler for Gate {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         self.entered.send(()).unwrap();
         self.release.lock().recv().unwrap();
         Echo.handle(received, buffer)
@@ -105,7 +108,7 @@ impl Handler for Gate {
 struct Sluggish;
 
 impl Handler for Sluggish {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         std::thread::sleep(Duration::from_millis(1));
         Echo.handle(received, buffer)
     }
@@ -118,7 +121,7 @@ struct Panicking {
 }
 
 impl Handler for Panicking {
-    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
         self.broken |= buffer[1] == 13;
         assert!(!self.broken, "intentional panic");
         Echo.handle(received, buffer)
@@ -166,8 +169,8 @@ impl TestEngine {
         client(self.address())
     }
 
-    /// Returns the totals once they include the last batch, which is counted after its answers are
-    /// sent.
+    /// Waits until every received datagram is counted as answered, shed or dropped, and returns the
+    /// totals. A worker counts a batch only after it has sent the answers.
     fn settled_totals(&self) -> DatagramTotals {
         let start = clock::monotonic();
         loop {
@@ -208,6 +211,7 @@ fn client(server: SocketAddr) -> UdpSocket {
     socket
 }
 
+/// Builds a query that consists only of a header with this id.
 fn query(id: u16) -> Vec<u8> {
     let mut bytes = vec![0; 12];
     bytes[..2].copy_from_slice(&id.to_be_bytes());
@@ -222,6 +226,7 @@ fn exchange_udp(socket: &UdpSocket, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
+/// Prepends the two-byte length that DNS over TCP requires.
 fn framed(bytes: &[u8]) -> Vec<u8> {
     let mut framed = u16::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
     framed.extend_from_slice(bytes);
@@ -244,6 +249,7 @@ fn is_closed(stream: &mut TcpStream) -> bool {
     }
 }
 
+/// Asserts that a UDP query with this id is echoed by the server at `address`.
 fn assert_answers(address: SocketAddr, id: u16) {
     let answer = exchange_udp(&client(address), &query(id));
     assert_eq!(answer[..3], [id.to_be_bytes().as_slice(), &[0x80]].concat());
@@ -312,7 +318,7 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
     });
     let port = engine.address().port();
     assert_answers(SocketAddr::new("::1".parse().unwrap(), port), 2);
-    // On its own, `::` covers IPv4 too.
+    // If `0.0.0.0` is not also configured, `::` accepts IPv4 too.
     for host in ["127.0.0.1", "127.0.0.5"] {
         let address = SocketAddr::new(host.parse().unwrap(), port);
         assert_answers(address, 3);
@@ -349,7 +355,7 @@ async fn one_batch_may_hold_queries_to_many_addresses() {
             ))
         })
         .collect();
-    // While the first query is held, the others queue up and form one batch.
+    // While the handler blocks on the first query, the other queries queue up and form one batch.
     clients[0].send(&query(0)).unwrap();
     entered.recv().unwrap();
     for id in 1..27 {
@@ -371,6 +377,8 @@ async fn one_batch_may_hold_queries_to_many_addresses() {
     engine.stop().await;
 }
 
+/// Starts an engine with [`Gate`] handlers. Returns the channel that signals when a query enters a
+/// handler, the channel that releases one query, and the engine.
 fn start_gated(config: &Config) -> (Receiver<()>, SyncSender<()>, TestEngine) {
     let (entered_sender, entered) = sync_channel(100);
     let (release, release_receiver) = sync_channel(100);
@@ -383,7 +391,7 @@ fn start_gated(config: &Config) -> (Receiver<()>, SyncSender<()>, TestEngine) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn isolated_late_query_is_answered() {
+async fn queries_delayed_by_a_brief_stall_are_answered_not_shed() {
     let deadline = Duration::from_millis(20);
     let (entered, release, engine) = start_gated(&Config {
         queue_deadline: deadline,
@@ -557,7 +565,7 @@ mod tcp {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn silent_and_idle_connections_are_closed() {
+    async fn connections_are_closed_after_first_byte_or_idle_timeout() {
         let short = Duration::from_millis(50);
         let engine = start_with_limits(TcpLimits {
             first_byte_timeout: short,
@@ -583,11 +591,12 @@ mod tcp {
             message_timeout: Duration::from_millis(100),
             ..TcpLimits::default()
         });
-        // A length larger than the body.
+        // The length prefix announces 100 bytes, but only 3 follow.
         let mut stream = engine.connect();
         stream.write_all(&[0, 100, 1, 2, 3]).unwrap();
         assert!(is_closed(&mut stream));
-        // One byte at a time, forever: eventually the write fails.
+        // Keep sending one byte at a time, until the server closes the connection and a write
+        // fails.
         let mut stream = engine.connect();
         stream.write_all(&[0xff]).unwrap();
         while stream.write_all(&[0xff]).is_ok() {
@@ -644,6 +653,8 @@ mod tcp {
         .await;
     }
 
+    /// Asserts that `limits` allow two connections, and that a third is closed without affecting
+    /// them.
     async fn assert_enforces_limit(limits: TcpLimits) {
         let engine = start_with_limits(limits);
         let mut open: Vec<_> = (0..2).map(|_| engine.connect()).collect();
@@ -671,6 +682,7 @@ mod slow_path {
         StaticZones::load(Path::new("../../zones")).unwrap()
     }
 
+    /// Encodes a query with id 77. `edns` is the advertised UDP size, or `None` for no OPT record.
     fn question(name: &str, record: RecordType, edns: Option<u16>) -> Vec<u8> {
         let mut message = Message::new(77, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
@@ -800,6 +812,8 @@ mod slow_path {
         }
     }
 
+    /// Asserts that `bytes` is a SERVFAIL response, with an OPT record if and only if `edns` is
+    /// true.
     fn assert_failure(bytes: &[u8], edns: bool) {
         let answer = decode_message(bytes);
         assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
@@ -808,7 +822,8 @@ mod slow_path {
         assert_eq!(answer.queries.len(), 1);
         assert_eq!(answer.edns.is_some(), edns);
         if edns {
-            // Option 15, two bytes, code 22 (RFC 8914 §2).
+            // An extended error (option 15) of two bytes: code 22, No Reachable Authority
+            // (RFC 8914).
             assert!(bytes.ends_with(&[0, 15, 0, 2, 0, 22]));
         }
     }
@@ -850,14 +865,14 @@ mod slow_path {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn rejected_alias_gets_servfail() {
+    async fn cname_answer_gets_servfail_if_the_slow_path_is_full() {
         struct Aliasing;
         impl Handler for Aliasing {
-            fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+            fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
                 let settings = SlowPathSources::from(zones()).settings.load_full();
                 let answered = zones().answer(&buffer[..received.length], received, &settings);
                 let (step, answer) = answered.unwrap();
-                assert!(matches!(step, Reply::Alias { .. }));
+                assert!(matches!(step, Action::Alias { .. }));
                 buffer[..answer.len()].copy_from_slice(&answer);
                 step
             }
@@ -875,7 +890,7 @@ mod slow_path {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn name_outside_static_zones_is_answered_from_memory() {
+    async fn name_outside_static_zones_is_answered_by_the_handler() {
         let engine = start_engine(&config(), zones(), || AlwaysSlow);
         let bytes = question("web.service.consul.", RecordType::A, None);
         let answer = decode_message(&exchange_udp(&engine.client(), &bytes));
@@ -902,8 +917,8 @@ mod slow_path {
 mod initial_state {
     use super::*;
 
-    /// Starts an engine with no state loaded, and returns it with the `Freshness` that marks it as
-    /// loaded.
+    /// Starts an engine whose state is not loaded yet. Call `set_loaded` on the returned
+    /// `Freshness` to mark the state as loaded.
     fn start_unloaded(config: &Config) -> (TestEngine, Arc<Freshness>) {
         let freshness = Arc::new(Freshness::new());
         let sources = SlowPathSources {
@@ -966,7 +981,8 @@ mod initial_state {
 mod zones {
     use super::*;
 
-    fn load(file: &str, text: &str) -> String {
+    /// Writes `text` to a zone file, and returns the error from loading it.
+    fn load_error(file: &str, text: &str) -> String {
         let directory = temp_directory(file);
         std::fs::write(directory.join(file), text).unwrap();
         let error = StaticZones::load(&directory).unwrap_err().to_string();
@@ -995,7 +1011,7 @@ mod zones {
             ),
             ("a..b.zone", "", "not a domain name"),
         ] {
-            let error = load(file, text);
+            let error = load_error(file, text);
             assert!(error.contains(file) && error.contains(reason), "{error}");
         }
     }

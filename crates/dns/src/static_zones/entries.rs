@@ -14,6 +14,7 @@ pub(super) struct ZoneFileError {
 }
 
 /// One directive or record.
+#[derive(Default)]
 pub(super) struct Entry<'a> {
     /// The line on which it starts.
     pub(super) line: usize,
@@ -48,11 +49,7 @@ pub(super) fn for_each(
     mut visit: impl FnMut(&Entry<'_>) -> Result<(), String>,
 ) -> Result<(), ZoneFileError> {
     let unclosed = |line| ZoneFileError::at(line, "\"(\" is not closed");
-    let mut entry = Entry {
-        line: 0,
-        is_indented: false,
-        words: Vec::new(),
-    };
+    let mut entry = Entry::default();
     // The line of the open parenthesis, if any. The entry continues until it is closed.
     let mut open = None;
     for (bytes, line) in file.split(|byte| *byte == b'\n').zip(1..) {

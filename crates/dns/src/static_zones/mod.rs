@@ -15,7 +15,7 @@ use std::sync::Arc;
 use hickory_proto::op::{Edns, Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 
-use super::handler::{ReceivedQuery, Reply};
+use super::handler::{Action, ReceivedQuery};
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::wire::response;
 use entries::ZoneFileError;
@@ -82,10 +82,7 @@ impl StaticZones {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(directory).map_err(read_error(directory))? {
             let path = entry.map_err(read_error(directory))?.path();
-            if path
-                .extension()
-                .is_some_and(|extension| extension == EXTENSION)
-            {
+            if path.extension().is_some_and(|it| it == EXTENSION) {
                 paths.push(path);
             }
         }
@@ -117,7 +114,7 @@ impl StaticZones {
         query: &[u8],
         received: &ReceivedQuery,
         settings: &Settings,
-    ) -> Option<(Reply, Vec<u8>)> {
+    ) -> Option<(Action, Vec<u8>)> {
         // Every slow path query passes here, so skip decoding if there are no zones.
         if self.zones.is_empty() {
             return None;
@@ -125,19 +122,14 @@ impl StaticZones {
         let (parsed, client) = (Message::from_vec(query).ok()?, received.source.ip());
         let question = parsed.queries.first()?;
         // The catalog's domain may lie within a static zone.
-        if !matches!(
-            response::match_zone(&question.name, settings),
-            ZoneMatch::Static
-        ) {
+        let ZoneMatch::Static = response::match_zone(&question.name, settings) else {
             return None;
-        }
+        };
         let found = self.lookup(question)?;
         // A stub resolver cannot follow a referral (RFC 1034 §4.3.1).
-        if response::is_referral(&found)
-            && parsed.recursion_desired
-            && settings.recurses_for(client)
-        {
-            return Some((Reply::Forward, query.to_vec()));
+        let may_recurse = parsed.recursion_desired && settings.recurses_for(client);
+        if may_recurse && response::is_referral(&found) {
+            return Some((Action::Forward, query.to_vec()));
         }
         let is_alias = response::has_type(&found.answers, RecordType::CNAME);
         let answer = response::for_query(&parsed, found, client, settings);
@@ -146,15 +138,15 @@ impl StaticZones {
         if is_alias && response::follows_aliases(question.query_type) {
             // Encode without a size limit; the alias resolver applies it to the finished answer.
             let bytes = answer.to_vec().ok()?;
-            let step = Reply::Alias {
+            let action = Action::Alias {
                 length: bytes.len().try_into().ok()?,
                 max_bytes,
                 has_edns: edns_size.is_some(),
             };
-            return Some((step, bytes));
+            return Some((action, bytes));
         }
         let bytes = response::encode(answer, max_bytes, true, settings)?;
-        Some((Reply::Send(bytes.len()), bytes))
+        Some((Action::Send(bytes.len()), bytes))
     }
 
     /// Looks up `question` in the longest zone that contains its name.
@@ -181,9 +173,7 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
         let reason = format!("{size} bytes long, at most {MAX_FILE_BYTES} are allowed");
         return Err(invalid(ZoneFileError::whole_file(reason)));
     }
-    let origin = origin_of(path)
-        .map_err(ZoneFileError::whole_file)
-        .map_err(invalid)?;
+    let origin = origin_of(path).map_err(|reason| invalid(ZoneFileError::whole_file(reason)))?;
     let file = std::fs::read(path).map_err(read_error(path))?;
     let zone = records::parse_zone(&origin, &file).map_err(invalid)?;
     Ok((origin, zone))

@@ -108,9 +108,8 @@ impl ZoneBuilder<'_> {
         }
         let key = RrKey::new((&name).into(), record_type);
         if let Some(set) = self.zone.records_get_mut().get(&key) {
-            let is_duplicate = set
-                .records_without_rrsigs()
-                .any(|it| it.data == record.data);
+            let mut records = set.records_without_rrsigs();
+            let is_duplicate = records.any(|it| it.data == record.data);
             match record_type {
                 // Identical records are merged (RFC 2181 §5), but a second SOA is an error even if
                 // it is equal.

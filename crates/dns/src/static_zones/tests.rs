@@ -1,5 +1,5 @@
-//! Tests that invalid zone files are rejected with the right line, and that valid ones are read
-//! completely.
+//! Tests that invalid zone files are rejected with the right line number, and that valid ones are
+//! read completely.
 
 use std::fmt::Write;
 
@@ -53,7 +53,7 @@ fn error_has_path_line_and_reason() {
 }
 
 #[test]
-fn bad_records_name_their_line() {
+fn bad_record_error_has_the_line_number() {
     assert_rejected(&[
         ("a A 192.0.2.256", 4, "bad A record \"192.0.2.256\": "),
         ("\n; note\r\n\r\na MX ten mail", 7, "bad MX record"),
@@ -75,7 +75,7 @@ fn bad_records_name_their_line() {
 }
 
 #[test]
-fn bad_directives_name_their_line() {
+fn bad_directive_error_has_the_line_number() {
     assert_rejected(&[
         ("$GENERATE 1-2 a$ A 192.0.2.$", 4, "unknown directive"),
         ("$TTL soon", 4, "\"soon\" is not a TTL"),
@@ -89,7 +89,7 @@ fn bad_directives_name_their_line() {
 }
 
 #[test]
-fn unclosed_parenthesis_or_quote_names_its_opening_line() {
+fn unclosed_parenthesis_or_quote_is_reported_at_its_opening_line() {
     assert_rejected(&[
         ("a TXT ( one\n two", 4, "\"(\" is not closed"),
         ("a TXT ( one\nb TXT ( two )", 4, "\"(\" is not closed"),
@@ -100,7 +100,7 @@ fn unclosed_parenthesis_or_quote_names_its_opening_line() {
 }
 
 #[test]
-fn multi_line_record_names_its_first_line() {
+fn error_in_multi_line_record_is_reported_at_its_first_line() {
     assert_rejected(&[
         ("a SRV ( 1 ; (\n 2\n port\n www )", 4, "bad SRV record"),
         ("a TXT ( \")\" ; \"\n two )\nb A x", 6, "bad A record"),
@@ -108,7 +108,7 @@ fn multi_line_record_names_its_first_line() {
 }
 
 #[test]
-fn record_that_conflicts_with_the_zone_names_its_line() {
+fn record_that_conflicts_with_the_zone_is_reported_at_its_line() {
     assert_rejected(&[
         ("a.other. A 192.0.2.1", 4, "a.other. is outside the zone"),
         ("$ORIGIN other.\na A 192.0.2.1", 5, "outside the zone"),
@@ -121,7 +121,7 @@ fn record_that_conflicts_with_the_zone_names_its_line() {
 }
 
 #[test]
-fn nothing_is_silently_dropped() {
+fn incomplete_or_surplus_data_is_rejected_not_ignored() {
     assert_rejected(&[
         ("a", 4, "has no type"),
         ("a 60 IN", 4, "has no type"),
@@ -136,7 +136,7 @@ fn nothing_is_silently_dropped() {
 }
 
 #[test]
-fn unreadable_lines_are_named() {
+fn overlong_or_non_utf8_line_is_reported_with_its_number() {
     assert_rejected(&[(&";".repeat(4_096), 4, "4096 bytes, at most 4095")]);
     let error = read(&[HEAD.as_bytes(), b"; caf\xe9\n"].concat()).err();
     assert_eq!(error, Some(ZoneFileError::at(4, "the line is not UTF-8")));
@@ -144,10 +144,13 @@ fn unreadable_lines_are_named() {
 
 #[test]
 fn valid_file_matches_hickory_whole_file_parse() {
-    let inherited = "@ 1h soa ns host (1 2 3 4 5)\r\n NS ns\na IN 5 TXT \"x; \\\"y\" z \"\"\n\
+    let varied_syntax = "@ 1h soa ns host (1 2 3 4 5)\r\n NS ns\na IN 5 TXT \"x; \\\"y\" z \"\"\n\
         $ORIGIN sub.example.\n MX 1 m\n* A 192.0.2.1\n$TTL 7\n@ 9 CAA 0 issue \"ca\"\n\
         b TXT ( $x @ )\nb TXT ( $x @ )\nc HTTPS 1 . alpn=\"h2,h3\"";
-    for text in [include_str!("../../../../zones/example.zone"), inherited] {
+    for text in [
+        include_str!("../../../../zones/example.zone"),
+        varied_syntax,
+    ] {
         let origin = Name::from_str("example.").ok();
         let parser = hickory_proto::serialize::txt::Parser::new(text, None, origin);
         let (_, sets) = parser.parse().unwrap();
@@ -172,7 +175,7 @@ fn at_sign_in_data_is_the_origin() {
 }
 
 #[test]
-fn error_on_last_of_many_lines_is_located() {
+fn line_number_is_correct_at_the_end_of_a_large_file() {
     let mut text = HEAD.to_owned();
     for host in 4..100_000 {
         writeln!(text, "h{host} A 192.0.2.1").unwrap();

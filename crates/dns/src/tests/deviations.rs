@@ -1,6 +1,7 @@
-//! Tests the cases in which herald deliberately differs from Consul, with one module per rule.
+//! Tests the cases in which herald's answers deliberately differ from Consul's, with one module per
+//! difference. A test's name often continues the name of its module.
 //!
-//! Long, since the rules are kept together in numerical order, so that each is easy to find.
+//! Long, since all differences are kept in one file, so that each is easy to find.
 
 use std::time::Duration;
 
@@ -9,10 +10,12 @@ use hickory_proto::op::{OpCode, ResponseCode};
 use herald_types::{Address, Status};
 
 use super::fixture::{Fixture, new_query, tags};
-use crate::{Reply, Transport};
+use crate::{Action, Transport};
 
+/// Query types other than the address types.
 const OTHER_TYPES: [&str; 5] = ["MX", "TXT", "SRV", "CNAME", "DS"];
 
+/// Builds a catalog with one instance of `web`, which has four tags, on node `n1`.
 fn single_instance() -> Fixture {
     let mut fixture = Fixture::new();
     fixture
@@ -23,7 +26,7 @@ fn single_instance() -> Fixture {
     fixture
 }
 
-/// Rule 1, and the other half of RFC 2308.
+/// Negative answers carry an SOA record, so that resolvers can cache them (RFC 2308).
 mod rfc2308 {
     use super::*;
 
@@ -55,7 +58,7 @@ mod rfc2308 {
     }
 }
 
-/// Rule 2.
+/// The name of a node that is not in the catalog does not exist, whatever the query type.
 mod missing_node {
     use super::*;
 
@@ -76,12 +79,13 @@ mod missing_node {
     }
 }
 
-/// Rule 3.
+/// NXDOMAIN means that nothing exists below a name (RFC 8020), so the parents of an existing name
+/// get NODATA.
 mod rfc8020 {
     use super::*;
 
     #[test]
-    fn parents_of_answers_exist() {
+    fn parents_of_existing_names_are_nodata() {
         let mut fixture = single_instance();
         fixture.node("a.b.c", "10.0.0.9");
         for name in [
@@ -143,7 +147,8 @@ mod rfc8020 {
     }
 }
 
-/// Rule 4, with the text of rule 15.
+/// If a name matches instances but none is healthy, the answer is NODATA, and an extended error
+/// gives the reason.
 mod name_without_eligible_instances {
     use super::*;
 
@@ -195,7 +200,7 @@ mod name_without_eligible_instances {
     }
 }
 
-/// Rule 5.
+/// Only the query classes IN and ANY are served.
 mod classes {
     use super::*;
 
@@ -215,7 +220,7 @@ mod classes {
     }
 }
 
-/// Rule 6.
+/// Opcodes other than QUERY, and zone transfers.
 mod operations {
     use super::*;
 
@@ -256,7 +261,7 @@ mod operations {
     }
 }
 
-/// Rule 7. The sizes themselves are tested in `sizes`.
+/// EDNS (RFC 6891). The size limits are tested in `sizes`.
 mod rfc6891 {
     use super::*;
 
@@ -306,10 +311,11 @@ mod rfc6891 {
     #[test]
     fn opt_record_in_another_section_is_malformed() {
         let mut fixture = single_instance();
-        for count in [7, 9] {
+        // Bytes 7 and 9 of the header are the record counts of the answer and authority sections.
+        for count_offset in [7, 9] {
             let mut bytes = new_query("n1.node.consul", "A").encode();
             bytes[11] = 0;
-            bytes[count] = 1;
+            bytes[count_offset] = 1;
             let reply = fixture.send_raw(&bytes, Transport::Udp).unwrap();
             assert_eq!((reply[3] & 0x0f, reply.len()), (1, 12));
         }
@@ -329,7 +335,7 @@ mod rfc6891 {
     }
 }
 
-/// Rule 8.
+/// Names that encode an IP address in hex: `<hex>.addr.consul`.
 mod addresses {
     use super::*;
 
@@ -357,7 +363,7 @@ mod addresses {
     }
 }
 
-/// Rule 9.
+/// Queries for a service with a type other than A, AAAA, SRV or ANY.
 mod other_types_of_a_service {
     use super::*;
 
@@ -375,7 +381,7 @@ mod other_types_of_a_service {
     }
 }
 
-/// Rule 10.
+/// Queries in the zone that `alt_domain` configures.
 mod alt_domain {
     use super::*;
 
@@ -405,7 +411,7 @@ mod alt_domain {
     }
 }
 
-/// Rule 11.
+/// The name server names in SOA and NS records resolve.
 mod name_servers {
     use super::*;
 
@@ -435,7 +441,7 @@ mod name_servers {
     }
 }
 
-/// Rule 12.
+/// A reverse name has only a PTR record; other query types get NODATA.
 mod reverse_names {
     use super::*;
 
@@ -445,7 +451,8 @@ mod reverse_names {
             options.reverse_zones = vec!["10.in-addr.arpa".to_owned()];
         });
         fixture.node("n1", "10.0.0.1").node("n2", "192.0.2.2");
-        let owner = |fixture: &mut Fixture, name: &str, qtype: &str| {
+        // Returns whether the answer is NODATA, whether it is NXDOMAIN, and the owner of its SOA.
+        let negative_answer = |fixture: &mut Fixture, name: &str, qtype: &str| {
             let answer = fixture.send(&new_query(name, qtype));
             assert!(answer.is_authoritative());
             (
@@ -456,21 +463,28 @@ mod reverse_names {
         };
         for qtype in ["A", "TXT", "NS", "SOA"] {
             let nodata = (true, false, "10.in-addr.arpa.".to_owned());
-            assert_eq!(owner(&mut fixture, "1.0.0.10.in-addr.arpa", qtype), nodata);
+            assert_eq!(
+                negative_answer(&mut fixture, "1.0.0.10.in-addr.arpa", qtype),
+                nodata
+            );
         }
-        let missing = |apex: &str| (false, true, apex.to_owned());
+        let nxdomain = |apex: &str| (false, true, apex.to_owned());
         let nodata = |apex: &str| (true, false, apex.to_owned());
         for (name, expected) in [
-            ("9.0.0.10.in-addr.arpa", missing("10.in-addr.arpa.")),
-            ("9.9.9.9.in-addr.arpa", missing("in-addr.arpa.")),
-            ("x.1.0.0.10.in-addr.arpa", missing("10.in-addr.arpa.")),
-            ("999.0.0.10.in-addr.arpa", missing("10.in-addr.arpa.")),
+            ("9.0.0.10.in-addr.arpa", nxdomain("10.in-addr.arpa.")),
+            ("9.9.9.9.in-addr.arpa", nxdomain("in-addr.arpa.")),
+            ("x.1.0.0.10.in-addr.arpa", nxdomain("10.in-addr.arpa.")),
+            ("999.0.0.10.in-addr.arpa", nxdomain("10.in-addr.arpa.")),
             ("0.10.in-addr.arpa", nodata("10.in-addr.arpa.")),
             ("2.192.in-addr.arpa", nodata("in-addr.arpa.")),
             ("in-addr.arpa", nodata("in-addr.arpa.")),
             ("8.b.d.0.ip6.arpa", nodata("ip6.arpa.")),
         ] {
-            assert_eq!(owner(&mut fixture, name, "PTR"), expected, "{name}");
+            assert_eq!(
+                negative_answer(&mut fixture, name, "PTR"),
+                expected,
+                "{name}"
+            );
         }
         let apex = fixture.send(&new_query("10.in-addr.arpa", "SOA"));
         assert!(
@@ -479,7 +493,7 @@ mod reverse_names {
     }
 }
 
-/// Rule 13.
+/// Catalog data that exceeds the DNS limits on names, labels or strings.
 mod unencodable_records {
     use super::*;
     use crate::tests::fixture::meta;
@@ -528,10 +542,11 @@ mod unencodable_records {
     }
 }
 
-/// Rule 14.
+/// CNAME chains, which arise when the address of an instance is another name in the zone.
 mod chains {
     use super::*;
 
+    /// Builds a catalog from pairs of a service name and the host name that is its address.
     fn chain(aliases: &[(&str, &str)]) -> Fixture {
         let mut fixture = Fixture::new();
         fixture.node("n1", "10.0.0.1");
@@ -544,7 +559,7 @@ mod chains {
     }
 
     #[test]
-    fn end_at_the_first_repeat() {
+    fn end_at_the_first_repeated_name() {
         let mut fixture = chain(&[("a", "b.service.consul"), ("b", "A.service.CONSUL.")]);
         let answer = fixture.send(&new_query("a.service.consul", "A"));
         assert_eq!(
@@ -611,7 +626,7 @@ mod chains {
                 &new_query(&format!("{name}.service.consul"), qtype),
             );
             assert_eq!(
-                matches!(step, Reply::Send(_)),
+                matches!(step, Action::Send(_)),
                 is_complete,
                 "{name} {qtype}"
             );
@@ -619,7 +634,7 @@ mod chains {
     }
 
     #[test]
-    fn count_against_the_limits() {
+    fn respect_the_size_and_record_limits() {
         let mut fixture = chain(&[("a", "many.service.consul")]);
         for number in 1..=60 {
             fixture.instance("n1", &format!("many-{number}"), |service| {
@@ -627,7 +642,7 @@ mod chains {
             });
         }
         let question = new_query("a.service.consul", "A");
-        // The alias, plus as many addresses as there would be without it.
+        // One CNAME record, plus the three addresses that a client without EDNS always gets.
         assert_eq!(
             fixture
                 .send(&question.clone().without_edns())
@@ -646,7 +661,8 @@ mod chains {
     }
 }
 
-/// Rule 15.
+/// Extended errors (RFC 8914). The codes used here are 0 (Other), 3 (Stale Answer), 14 (Not Ready),
+/// 19 (Stale NXDOMAIN Answer) and 22 (No Reachable Authority).
 mod rfc8914 {
     use super::*;
     use crate::{Freshness, Handler, QuerySummary};
@@ -721,7 +737,7 @@ mod rfc8914 {
             summary_of(&mut fixture, "web.service.consul", "SRV"),
             srv(true)
         );
-        // A name outside the catalog is never stale, whatever was queried before.
+        // An answer that does not come from the catalog is never stale, even after a stale answer.
         assert_eq!(
             summary_of(&mut fixture, "0a000001.addr.consul", "SRV"),
             srv(false)
@@ -742,7 +758,10 @@ mod rfc8914 {
             .freshness
             .set_last_contact(Duration::from_secs(60));
         let query = new_query("n1.node.consul", "A").encode();
-        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Reply::Slow));
+        assert_eq!(
+            fixture.send_raw(&query, Transport::Udp),
+            Err(Action::SlowPath)
+        );
         assert_eq!(
             fixture
                 .send(&new_query("0a000001.addr.consul", "A"))
@@ -750,19 +769,22 @@ mod rfc8914 {
                 .len(),
             1
         );
-        // If the leader is unreachable, the server answers from what it has.
+        // If the leader is unreachable, the server answers from its own stale state.
         let answer = fixture.send_without_upstream(&query);
         assert_eq!((answer.answers().len(), answer.errors()[0].0), (1, 3));
         fixture.reload(|options| options.allow_stale = false);
         fixture.sources.freshness.set_last_contact(Duration::ZERO);
-        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Reply::Slow));
+        assert_eq!(
+            fixture.send_raw(&query, Transport::Udp),
+            Err(Action::SlowPath)
+        );
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.rcode(), ResponseCode::ServFail);
         assert_eq!(answer.errors()[0].0, 22);
     }
 
     #[test]
-    fn before_a_state_is_loaded_names_wait_and_then_fail() {
+    fn catalog_queries_wait_and_then_fail_until_state_is_loaded() {
         let mut fixture = with_freshness(Freshness::new());
         for name in [
             "n1.node.consul",
@@ -770,7 +792,10 @@ mod rfc8914 {
             "1.0.0.10.in-addr.arpa",
         ] {
             let query = new_query(name, "A").encode();
-            assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Reply::Slow));
+            assert_eq!(
+                fixture.send_raw(&query, Transport::Udp),
+                Err(Action::SlowPath)
+            );
             let answer = fixture.send_without_upstream(&query);
             assert_eq!(answer.rcode(), ResponseCode::ServFail);
             assert_eq!(answer.errors(), [(14, String::new())]);
@@ -838,7 +863,7 @@ mod rfc8914 {
     #[test]
     fn error_text_is_omitted_if_it_does_not_fit() {
         let mut fixture = single_instance();
-        // The longest question that still names a service, with a very long zone.
+        // A very long zone name and no compression leave little space for the error text.
         let zone = [&"z".repeat(63)[..], &"y".repeat(63), "x"].join(".");
         fixture.reload(|options| {
             options.domain.clone_from(&zone);
@@ -852,12 +877,13 @@ mod rfc8914 {
     }
 }
 
-/// Rule 16.
+/// Several labels before the service name are first tried as one tag that contains dots. If no
+/// instance has that tag, each label is a tag, and an instance must have all of them.
 mod several_tags {
     use super::*;
 
     #[test]
-    fn are_one_dotted_tag_or_else_all_of_them() {
+    fn match_one_dotted_tag_or_else_every_tag() {
         let mut fixture = single_instance();
         fixture
             .node("n2", "10.0.0.2")
@@ -900,24 +926,31 @@ mod several_tags {
                 service.address = Address::from_text("10.1.0.7");
             });
         }
-        // The rarest tag decides: one instance has `b`, too many have `c`.
+        // The cost depends on the rarest tag in the query. Only one instance has `b`, so a worker
+        // answers directly. Too many have `c`, so that query goes to the slow path.
         let answer = fixture.send(&new_query("a.b.web.service.consul", "A"));
         assert_eq!(answer.answers(), ["a.b.web.service.consul. A 10.1.0.7"]);
         let query = new_query("a.c.web.service.consul", "A").encode();
-        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Reply::Slow));
+        assert_eq!(
+            fixture.send_raw(&query, Transport::Udp),
+            Err(Action::SlowPath)
+        );
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.answers(), ["a.c.web.service.consul. A 10.1.0.7"]);
         // With an ineligible instance, the whole service may have to be scanned.
         fixture.check("n1", "down", Some("web-7"), Status::Critical);
         let query = new_query("a.b.web.service.consul", "A").encode();
-        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Reply::Slow));
+        assert_eq!(
+            fixture.send_raw(&query, Transport::Udp),
+            Err(Action::SlowPath)
+        );
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.rcode(), ResponseCode::NoError);
         assert!(answer.answers().is_empty());
     }
 }
 
-/// Rule 18: no minimal ANY (RFC 8482).
+/// ANY queries get all records, not the minimal response that RFC 8482 allows.
 mod any {
     use super::*;
 
@@ -945,7 +978,7 @@ mod any {
     }
 }
 
-/// Rule 19.
+/// Only the zone apex has SOA and NS records.
 mod soa_and_ns {
     use super::*;
 
@@ -973,7 +1006,7 @@ mod soa_and_ns {
     }
 }
 
-/// Rule 20.
+/// A name that has a CNAME record has no other records (RFC 2181).
 mod rfc2181 {
     use super::*;
 
@@ -993,7 +1026,7 @@ mod rfc2181 {
         assert!(fixture.send(&new_query(name, "AAAA")).is_nodata());
         assert!(fixture.send(&new_query(name, "TXT")).is_nodata());
         assert_eq!(fixture.send(&new_query(name, "SRV")).answers().len(), 2);
-        // Without an eligible address the alias answers every type but SRV.
+        // Once no healthy instance has an IP address, every query type except SRV gets the CNAME.
         fixture.check("n1", "c", Some("web"), Status::Critical);
         for qtype in ["A", "AAAA", "ANY", "TXT", "MX", "CNAME"] {
             let answers = fixture.send(&new_query(name, qtype)).answers();
@@ -1007,7 +1040,7 @@ mod rfc2181 {
     }
 
     #[test]
-    fn one_of_several_host_names_is_the_alias() {
+    fn cname_points_to_a_random_one_of_several_host_names() {
         let mut fixture = Fixture::new();
         fixture.node("n1", "a.example").node("n2", "b.example");
         fixture
@@ -1025,10 +1058,13 @@ mod rfc2181 {
     }
 }
 
-/// Rule 24.
+/// Names that a client library builds by putting `_service._protocol` before a host name, as
+/// MongoDB drivers do.
 mod client_derived_names {
     use super::*;
 
+    /// Builds a catalog with two instances of `orders`: one on IPv4 with the tag `primary`, and one
+    /// on IPv6.
     fn orders() -> Fixture {
         let mut fixture = single_instance();
         fixture
@@ -1071,7 +1107,7 @@ mod client_derived_names {
                 "{name}"
             );
         }
-        // An exact registration takes precedence.
+        // An instance that has `_mongodb._tcp` as a tag takes precedence.
         fixture.instance("n1", "orders-3", |service| {
             service.tags = tags(&["_mongodb._tcp"]);
         });
@@ -1093,7 +1129,7 @@ mod client_derived_names {
             format!("{v6} AAAA 2001:db8::6"),
         ];
         assert_eq!(answer.additionals(), addresses);
-        // Each resolves, to that address only.
+        // Each target resolves only to the address that it encodes.
         assert_eq!(
             fixture.send(&new_query(targets[0], "A")).answers(),
             [&*addresses[0]]
@@ -1103,12 +1139,13 @@ mod client_derived_names {
             fixture.send(&new_query(v6, "AAAA")).answers(),
             [&*addresses[1]]
         );
-        // No other address resolves, since a removed tag such as a commit hash may look like one.
+        // A hex label resolves only if it is the address of an instance of that service. Otherwise
+        // a removed tag, such as a commit hash, would be mistaken for an address.
         for missing in ["0a000001.nosuch", "3f2a91bc.orders", "0a000001.x.orders"] {
             let name = format!("{missing}.service.consul");
             assert!(fixture.send(&new_query(&name, "A")).is_nxdomain(), "{name}");
         }
-        // A tag with that name takes precedence.
+        // A tag that equals the hex label takes precedence.
         fixture.instance("n6", "orders-2", |service| {
             service.tags = tags(&["0A000001"]);
         });
@@ -1134,12 +1171,13 @@ mod client_derived_names {
     }
 }
 
-/// Rule 25. The other names are tested in `rfc2308`.
+/// The SOA in the answer for a missing service is owned by `service.consul.`, because a resolver
+/// may forward only that zone. The SOA of other names is tested in `rfc2308`.
 mod soa_of_missing_service {
     use super::*;
 
     #[test]
-    fn is_owned_by_the_name_that_a_resolver_may_forward() {
+    fn is_owned_by_service_consul() {
         let mut fixture = single_instance();
         for name in ["no.service.consul", "no.web.service.consul"] {
             let answer = fixture.send(&new_query(name, "A"));
@@ -1149,7 +1187,7 @@ mod soa_of_missing_service {
     }
 }
 
-/// Rule 26.
+/// A hyphen in a query also matches an underscore in a service name or tag.
 mod hyphens {
     use super::*;
 
@@ -1185,7 +1223,7 @@ mod hyphens {
     }
 }
 
-/// Rule 27. The log line is covered in `partial`.
+/// Answers that omit some instances. The log message about them is tested in `partial`.
 mod partial_answer {
     use super::*;
     use crate::Handler;
@@ -1206,7 +1244,8 @@ mod partial_answer {
         for size in 4000..4100 {
             let answer = fixture.send(&new_query(name, "SRV").with_edns_size(size));
             assert!(fixture.responder.summary().partial);
-            // The text is sent if it fits, or else the code alone, or else nothing.
+            // The error has its text only if that fits. Otherwise it has only its code, or is
+            // omitted if even the code does not fit.
             let errors = answer.errors();
             if errors.iter().any(|(_, text)| !text.is_empty()) {
                 assert_eq!(errors, text(answer.answers().len()));

@@ -17,7 +17,7 @@ use herald_types::{
 };
 
 use crate::{
-    Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources, Transport,
+    Action, Freshness, Handler, Options, ReceivedQuery, Responder, Settings, Sources, Transport,
     UpstreamResults,
 };
 
@@ -44,6 +44,7 @@ pub(crate) struct TestQuery {
     pub(crate) edns: Option<u16>,
     /// Options of the OPT record.
     pub(crate) options: Vec<u8>,
+    /// EDNS version in the OPT record.
     pub(crate) version: u8,
 }
 
@@ -93,7 +94,7 @@ impl TestQuery {
         self
     }
 
-    /// Sends the query over TCP.
+    /// Sets the transport to TCP.
     pub(crate) fn over_tcp(mut self) -> Self {
         self.transport = Transport::Tcp;
         self
@@ -139,6 +140,7 @@ impl Answer {
         self.message.metadata.response_code
     }
 
+    /// Returns whether the mask `bit` is set in the header byte at offset `byte`.
     pub(crate) fn flag(&self, byte: usize, bit: u8) -> bool {
         self.bytes[byte] & bit != 0
     }
@@ -319,7 +321,8 @@ impl Fixture {
         self.register(node, Some(service), Vec::new())
     }
 
-    /// Sets a check of a node or of an instance on it.
+    /// Sets the status of check `id` on a node. The check belongs to `instance`, or to the node
+    /// itself if that is `None`.
     pub(crate) fn check(
         &mut self,
         node: &str,
@@ -372,7 +375,7 @@ impl Fixture {
         answer.unwrap_or_else(|reply| panic!("{reply:?} to {query:?}"))
     }
 
-    /// Sends a query from an address other than loopback.
+    /// Like `send`, but the query comes from `client` instead of loopback.
     pub(crate) fn send_from(&mut self, client: IpAddr, query: &TestQuery) -> Answer {
         let bytes = query.encode();
         self.buffer[..bytes.len()].copy_from_slice(&bytes);
@@ -381,22 +384,23 @@ impl Fixture {
             ..received(&bytes, query.transport)
         };
         let reply = self.responder.handle(&received, &mut self.buffer);
-        let Reply::Send(length) = reply else {
+        let Action::Send(length) = reply else {
             panic!("{reply:?} to {query:?}");
         };
         Answer::decode(&self.buffer[..length])
     }
 
-    /// Sends arbitrary bytes. A step other than a reply is returned as the error.
+    /// Sends arbitrary bytes and decodes the answer. If the responder writes no answer, its `Action`
+    /// (such as `Drop` or `Slow`) is returned as the error.
     pub(crate) fn send_bytes(
         &mut self,
         bytes: &[u8],
         transport: Transport,
-    ) -> Result<Answer, Reply> {
+    ) -> Result<Answer, Action> {
         self.send_raw(bytes, transport).map(Answer::decode)
     }
 
-    /// Answers as the slow path does when there is no upstream.
+    /// Returns the answer that the slow path gives when it has no results from other servers.
     pub(crate) fn send_without_upstream(&mut self, bytes: &[u8]) -> Answer {
         self.buffer[..bytes.len()].copy_from_slice(bytes);
         let received = received(bytes, Transport::Udp);
@@ -405,14 +409,15 @@ impl Fixture {
             &mut self.buffer,
             &UpstreamResults::without_upstream(),
         );
-        let Reply::Send(length) = reply else {
+        let Action::Send(length) = reply else {
             panic!("{reply:?}");
         };
         Answer::decode(&self.buffer[..length])
     }
 
-    /// Returns the next step that a worker chooses for a query from `client`.
-    pub(crate) fn next_step(&mut self, client: &str, query: &TestQuery) -> Reply {
+    /// Sends a query from `client`, and returns the responder's `Action`, which tells a worker what
+    /// to do next.
+    pub(crate) fn next_step(&mut self, client: &str, query: &TestQuery) -> Action {
         let bytes = query.encode();
         self.buffer[..bytes.len()].copy_from_slice(&bytes);
         let received = ReceivedQuery {
@@ -422,12 +427,13 @@ impl Fixture {
         self.responder.handle(&received, &mut self.buffer)
     }
 
-    /// Returns the raw reply, or the part of it that the worker writes.
-    pub(crate) fn send_raw(&mut self, bytes: &[u8], transport: Transport) -> Result<&[u8], Reply> {
+    /// Like `send_bytes`, but does not decode the answer. If the answer ends in a CNAME that the
+    /// slow path would follow, returns the part written so far.
+    pub(crate) fn send_raw(&mut self, bytes: &[u8], transport: Transport) -> Result<&[u8], Action> {
         self.buffer[..bytes.len()].copy_from_slice(bytes);
         let received = received(bytes, transport);
         match self.responder.handle(&received, &mut self.buffer) {
-            reply @ (Reply::Send(_) | Reply::Alias { .. }) => {
+            reply @ (Action::Send(_) | Action::Alias { .. }) => {
                 Ok(reply.message(&received, &self.buffer))
             }
             other => Err(other),

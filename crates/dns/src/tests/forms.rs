@@ -5,8 +5,9 @@ use hickory_proto::op::ResponseCode;
 use herald_types::{Address, Status};
 
 use super::fixture::{Fixture, add_tagged_address, meta, new_query, tags, wire};
-use crate::Reply;
+use crate::Action;
 
+/// Builds a catalog with two instances of `web`. Only `web-2` has an address of its own.
 fn web() -> Fixture {
     let mut fixture = Fixture::new();
     fixture
@@ -62,7 +63,7 @@ fn question_letter_case_is_echoed() {
     );
     assert_eq!(answer.answers().len(), 2);
     assert!(answer.answers()[0].starts_with("wEb.SeRvIcE.dC1.ConSul. SRV"));
-    // Generated names keep their own case.
+    // Names that the server generates, such as SRV targets, do not copy the case of the question.
     assert!(answer.answers()[0].ends_with("0a010002.addr.dc1.consul."));
 }
 
@@ -147,13 +148,13 @@ fn worker_defers_prepared_queries_to_the_slow_path() {
     let (mut fixture, query) = (web(), new_query("web.query.consul", "A").encode());
     assert_eq!(
         fixture.send_raw(&query, crate::Transport::Udp),
-        Err(Reply::Slow)
+        Err(Action::SlowPath)
     );
     assert!(fixture.send_without_upstream(&query).is_nxdomain());
 }
 
 #[test]
-fn only_names_without_dots_are_services_over_dns() {
+fn service_with_a_dot_in_its_name_does_not_resolve() {
     let mut fixture = Fixture::new();
     fixture
         .node("n1", "10.0.0.1")
@@ -243,7 +244,7 @@ fn addr_names_resolve_to_their_address() {
 }
 
 #[test]
-fn reverse_names_find_nodes_before_services() {
+fn reverse_lookup_prefers_nodes_to_services() {
     let mut fixture = web();
     fixture
         .node("N0", "10.0.0.1")
@@ -289,7 +290,7 @@ fn static_zone_names_are_deferred_to_the_slow_path() {
         let query = new_query(name, "A").encode();
         assert_eq!(
             fixture.send_raw(&query, crate::Transport::Udp),
-            Err(Reply::Slow)
+            Err(Action::SlowPath)
         );
     }
     assert_eq!(
@@ -299,7 +300,7 @@ fn static_zone_names_are_deferred_to_the_slow_path() {
 }
 
 #[test]
-fn recursors_set_ra_and_take_unknown_reverse_names() {
+fn with_recursors_ra_is_set_and_unknown_reverse_names_are_forwarded() {
     let mut fixture = Fixture::with_options(|options| {
         options.recursors.addresses = vec![([192, 0, 2, 53], 53).into()];
     });
@@ -309,7 +310,7 @@ fn recursors_set_ra_and_take_unknown_reverse_names() {
     let unknown = new_query("9.9.9.9.in-addr.arpa", "PTR").encode();
     assert_eq!(
         fixture.send_raw(&unknown, crate::Transport::Udp),
-        Err(Reply::Forward)
+        Err(Action::Forward)
     );
     assert_eq!(
         fixture
@@ -334,17 +335,17 @@ fn only_private_and_listed_networks_may_use_the_recursors() {
     for client in allowed.split(' ') {
         assert_eq!(
             fixture.next_step(client, &external),
-            Reply::Forward,
+            Action::Forward,
             "{client}"
         );
         assert_eq!(
             fixture.next_step(client, &reverse),
-            Reply::Forward,
+            Action::Forward,
             "{client}"
         );
         assert!(matches!(
             fixture.next_step(client, &alias),
-            Reply::Alias { .. }
+            Action::Alias { .. }
         ));
     }
     for client in ["192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
@@ -410,7 +411,7 @@ fn labels_and_names_are_accepted_up_to_their_limits() {
             .send(&new_query(&format!("{label}.service.consul"), "A"))
             .is_nxdomain()
     );
-    // 255 bytes: three labels of 63, one of 46, and the rest.
+    // 255 bytes in wire format: three labels of 63 bytes, one of 46, and `service.consul`.
     let name = format!("{}.{label}.{label}.{label}.service.consul", "b".repeat(46));
     assert_eq!(wire(&name).len(), 255);
     assert!(fixture.send(&new_query(&name, "A")).is_nxdomain());

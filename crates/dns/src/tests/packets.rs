@@ -1,7 +1,10 @@
 //! Tests malformed and unusual packets.
+//!
+//! Bytes 5, 7, 9 and 11 of the header are the low bytes of the question, answer, authority and
+//! additional counts.
 
 use super::fixture::{Fixture, new_query, wire};
-use crate::{Reply, Transport};
+use crate::{Action, Transport};
 
 fn single_node() -> Fixture {
     let mut fixture = Fixture::new();
@@ -20,6 +23,7 @@ fn outcome(fixture: &mut Fixture, bytes: &[u8]) -> (u8, usize) {
     (reply[3] & 0x0f, reply.len())
 }
 
+/// The [`outcome`] of a FORMERR reply that consists only of the header.
 const FORMERR: (u8, usize) = (1, 12);
 
 #[test]
@@ -29,12 +33,12 @@ fn responses_and_short_packets_are_dropped() {
     response[2] |= 0x80;
     assert_eq!(
         fixture.send_raw(&response, Transport::Udp),
-        Err(Reply::Drop)
+        Err(Action::Drop)
     );
     for length in 0..12 {
         assert_eq!(
             fixture.send_raw(&query()[..length], Transport::Udp),
-            Err(Reply::Drop)
+            Err(Action::Drop)
         );
     }
     assert_eq!(outcome(&mut fixture, &query()).0, 0);
@@ -67,24 +71,24 @@ fn any_number_of_questions_but_one_is_malformed() {
 #[test]
 fn too_many_records_are_malformed() {
     let mut fixture = single_node();
-    for (count, max) in [(7, 1), (9, 1), (11, 2)] {
+    for (count_offset, max) in [(7, 1), (9, 1), (11, 2)] {
         let mut packet = query();
-        packet[count] = max + 1;
+        packet[count_offset] = max + 1;
         for _ in 0..=max {
             packet.extend(b"\0\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         }
         assert_eq!(outcome(&mut fixture, &packet), FORMERR);
-        packet[count] = max;
+        packet[count_offset] = max;
         assert_eq!(outcome(&mut fixture, &packet).0, 0);
     }
 }
 
 #[test]
-fn query_records_are_ignored_but_must_be_complete() {
+fn extra_records_in_a_query_are_ignored_but_must_be_complete() {
     let mut fixture = single_node();
-    for count in [7, 9, 11] {
+    for count_offset in [7, 9, 11] {
         let mut packet = query();
-        packet[count] = 1;
+        packet[count_offset] = 1;
         packet.extend(b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         assert_eq!(outcome(&mut fixture, &packet).0, 0);
         packet.pop();
@@ -114,7 +118,7 @@ fn truncated_question_is_parsed_as_far_as_possible() {
             "{length}"
         );
     }
-    // Without type and class: a question for type 0.
+    // A question that ends before its type and class is treated as a query for type 0.
     let answer = fixture
         .send_bytes(&packet[..end - 4], Transport::Udp)
         .unwrap();
@@ -137,10 +141,10 @@ fn invalid_names_are_malformed() {
     let long_label = [&[64][..], &[b'a'; 64], &[0]].concat();
     let long_name = [&[63][..], &[b'a'; 63]].concat().repeat(4);
     for name in [
-        b"\xc0\x0c".as_slice(), // to itself
-        b"\xc0\x40",            // forward
-        b"\xc0\x00",            // into the header
-        b"\x01a\xc0\x0c",       // to its own start
+        b"\xc0\x0c".as_slice(), // pointer to itself
+        b"\xc0\x40",            // forward pointer
+        b"\xc0\x00",            // pointer into the header
+        b"\x01a\xc0\x0c",       // pointer to the start of the same name
         b"\x40a\0",
         b"\x80a\0",
         b"\x3fab",
@@ -155,7 +159,7 @@ fn invalid_names_are_malformed() {
 #[test]
 fn record_pointers_must_point_backwards() {
     let mut fixture = single_node();
-    let with = |owner: &[u8]| {
+    let with_owner = |owner: &[u8]| {
         let mut packet = query();
         packet[11] = 1;
         packet.extend(owner);
@@ -167,10 +171,18 @@ fn record_pointers_must_point_backwards() {
     let forward = [0xc0, u8::try_from(offset + 4).unwrap()];
     let loops = [1, b'a', 0xc0, u8::try_from(offset).unwrap()];
     for owner in [&itself[..], &forward, &loops, b"\xc0\x02", b"\xff\xff"] {
-        assert_eq!(outcome(&mut fixture, &with(owner)), FORMERR, "{owner:02x?}");
+        assert_eq!(
+            outcome(&mut fixture, &with_owner(owner)),
+            FORMERR,
+            "{owner:02x?}"
+        );
     }
     for owner in [&b"\xc0\x0c"[..], b"\x01a\xc0\x0f", b"\0"] {
-        assert_eq!(outcome(&mut fixture, &with(owner)).0, 0, "{owner:02x?}");
+        assert_eq!(
+            outcome(&mut fixture, &with_owner(owner)).0,
+            0,
+            "{owner:02x?}"
+        );
     }
 }
 
@@ -178,11 +190,11 @@ fn record_pointers_must_point_backwards() {
 fn invalid_opt_record_is_malformed() {
     let mut fixture = single_node();
     for record in [
-        b"\x01a\0\0\x29\x04\xd0\0\0\0\0\0\0".as_slice(), // owner
+        b"\x01a\0\0\x29\x04\xd0\0\0\0\0\0\0".as_slice(), // owner is not the root
         b"\0\0\x29\x04\xd0\0\0\0\0\0\x04\0\x0a\0\x05",   // option longer than the record
         b"\0\0\x29\x04\xd0\0\0\0\0\0\x02\0\x0a",         // half an option
         b"\0\0\x29\x04\xd0\0\0\0\0\0\x09",               // record longer than the packet
-        b"\0\0\x29\x04\xd0\0\0\0\0\0\x08\0\x08\0\x04\0\x01\x21\0", // subnet
+        b"\0\0\x29\x04\xd0\0\0\0\0\0\x08\0\x08\0\x04\0\x01\x21\0", // subnet prefix of 33 bits
     ] {
         let mut packet = query();
         packet[11] = 1;

@@ -9,9 +9,9 @@ use herald_types::{Address, Status};
 
 use super::fixture::{Fixture, TestQuery, add_tagged_address, meta, new_query, tags, wire};
 use crate::answer::instances::random::Random;
-use crate::{Reply, Transport};
+use crate::{Action, Transport};
 
-/// Builds a catalog with one of everything.
+/// Builds a catalog with every kind of node, instance and address.
 fn mixed_catalog() -> Fixture {
     let mut fixture = Fixture::with_options(|options| {
         options.alt_domain = Some("alt.example".to_owned());
@@ -49,7 +49,7 @@ fn mixed_catalog() -> Fixture {
     fixture
 }
 
-/// Names that cover every kind of answer from that catalog.
+/// Names that cover every kind of answer from [`mixed_catalog`].
 const NAMES: [&str; 26] = [
     "web.service.consul",
     "v1.0.web.service.dc1.consul",
@@ -80,8 +80,8 @@ const NAMES: [&str; 26] = [
 ];
 const TYPES: [u16; 12] = [0, 1, 2, 5, 6, 12, 15, 16, 28, 33, 252, 255];
 
-/// Sends arbitrary bytes, and asserts a well-formed reply with the same id, or a valid reason for
-/// none.
+/// Sends arbitrary bytes, and asserts that a query gets a well-formed reply with the same id or is
+/// deferred to the slow path, and that anything else is dropped.
 fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport) {
     let is_query = packet.len() >= 12 && packet[2] & 0x80 == 0;
     match fixture.send_raw(packet, transport) {
@@ -96,8 +96,8 @@ fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport
             assert!(reply.len() <= max);
             super::fixture::Answer::decode(reply);
         }
-        Err(Reply::Drop) => assert!(!is_query, "{packet:02x?}"),
-        Err(Reply::Slow) => assert!(is_query),
+        Err(Action::Drop) => assert!(!is_query, "{packet:02x?}"),
+        Err(Action::SlowPath) => assert!(is_query),
         Err(other) => panic!("{other:?}"),
     }
 }
@@ -184,7 +184,7 @@ proptest! {
 
     /// RFC 8020: if a name exists, so do all its parents.
     #[test]
-    fn no_parent_of_an_answer_is_missing(catalog in catalog()) {
+    fn parents_of_existing_names_are_never_nxdomain(catalog in catalog()) {
         let (mut fixture, names) = build(&catalog);
         let mut queried = BTreeSet::new();
         for name in names {
@@ -212,7 +212,7 @@ proptest! {
 
     /// TC is set exactly when answers were omitted, and no size limit is exceeded.
     #[test]
-    fn sizes_and_tc_agree(count in 1..60_usize, size in 0..4096_u16, qtype in 0..3_usize) {
+    fn answer_fits_and_tc_marks_omissions(count in 1..60_usize, size in 0..4096_u16, qtype in 0..3_usize) {
         let mut fixture = Fixture::with_options(|options| options.enable_truncate = true);
         fixture.node("n1", "10.0.0.1");
         for number in 0..count {
@@ -230,7 +230,8 @@ proptest! {
     }
 }
 
-/// Tagged services and nodes, named from a few labels so that they often collide.
+/// Services as (name, tags, is critical), and node names. All names are built from a few labels, so
+/// that they often collide.
 type Catalog = (Vec<(String, Vec<String>, bool)>, Vec<String>);
 
 fn catalog() -> impl Strategy<Value = Catalog> {
@@ -248,7 +249,8 @@ fn catalog() -> impl Strategy<Value = Catalog> {
     )
 }
 
-/// Builds a fixture with that catalog, and lists every name that it might answer.
+/// Builds a fixture from a generated catalog, and returns it with the names that might resolve in
+/// it.
 fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
     let mut fixture = Fixture::new();
     let mut names = vec![

@@ -8,6 +8,7 @@ use herald_types::{Address, Status, Weights};
 
 use super::fixture::{Answer, Fixture, meta, new_query, wire};
 
+/// Returns the TTLs of the records in the answer and additional sections.
 fn ttls(answer: &Answer) -> Vec<u32> {
     let message = &answer.message;
     let records = message.answers.iter().chain(&message.additionals);
@@ -15,7 +16,7 @@ fn ttls(answer: &Answer) -> Vec<u32> {
 }
 
 #[test]
-fn ttls_are_those_of_node_and_service() {
+fn records_use_the_configured_node_or_service_ttl() {
     let mut fixture = Fixture::with_options(|options| {
         options.node_ttl = Duration::from_secs(7);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(9))].into();
@@ -60,7 +61,7 @@ fn reload_changes_ttls_immediately() {
 }
 
 #[test]
-fn weights_follow_the_checks() {
+fn srv_weight_depends_on_check_status() {
     let mut fixture = Fixture::new();
     fixture
         .node("n1", "10.0.0.1")
@@ -85,7 +86,7 @@ fn weights_follow_the_checks() {
 }
 
 #[test]
-fn node_metadata_follows_glue() {
+fn srv_answer_has_node_metadata_in_the_additional_section() {
     let mut fixture = Fixture::new();
     fixture
         .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("rack", "7")]))
@@ -108,7 +109,8 @@ fn node_metadata_follows_glue() {
     );
 }
 
-/// Rule 21. HAProxy assigns each address to the next SRV record with that target that has none yet.
+/// If several SRV records have the same target, its address is repeated for each of them, because
+/// HAProxy assigns each address record to only one SRV record.
 #[test]
 fn additional_section_has_an_address_per_srv_record_and_metadata_once() {
     let mut fixture = Fixture::new();
@@ -213,7 +215,7 @@ fn duplicate_records_are_answered_once() {
 }
 
 #[test]
-fn soa_and_ns_name_servers_that_resolve() {
+fn soa_and_ns_answers_list_only_servers_with_valid_host_names() {
     let mut fixture =
         Fixture::with_options(|options| options.soa.min_ttl = Duration::from_secs(30));
     fixture
@@ -349,7 +351,7 @@ fn srv_target_of_node_with_host_name_is_resolved() {
     );
     let address = "n2.node.consul. A 10.0.0.2";
     assert_eq!(answer.additionals(), [address]);
-    // With metadata, too.
+    // The target is also resolved if the node has metadata.
     fixture.node_with("n3", "n2.node.consul", |node| {
         node.meta = meta(&[("k", "v")]);
     });
@@ -377,7 +379,7 @@ fn service_that_points_to_itself_resolves_to_its_node() {
         fixture.send(&new_query(name, "SRV")).answers(),
         [format!("{name}. SRV 1 1 80 n1.node.dc1.consul.")]
     );
-    // Queried by another name, it is an ordinary alias.
+    // If the query uses another name for the service, the address is an ordinary CNAME target.
     let tagged = "_web._tcp.service.consul";
     let answer = fixture.send(&new_query(tagged, "A"));
     assert_eq!(
@@ -438,12 +440,12 @@ fn compression_can_be_turned_off() {
     let query_all = |fixture: &mut Fixture| {
         questions.map(|(name, qtype)| {
             let answer = fixture.send(&new_query(name, qtype));
-            let without_serial = |texts: Vec<String>| -> Vec<String> {
+            let without_soa = |texts: Vec<String>| -> Vec<String> {
                 let no_soa = |text: &String| !text.contains(" SOA ");
                 texts.into_iter().filter(no_soa).collect()
             };
             let sections = [answer.answers(), answer.authorities(), answer.additionals()];
-            (answer.bytes.len(), sections.map(without_serial))
+            (answer.bytes.len(), sections.map(without_soa))
         })
     };
     let compressed = query_all(&mut fixture);

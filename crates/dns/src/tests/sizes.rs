@@ -28,6 +28,7 @@ fn large_service(count: usize) -> Fixture {
     fixture
 }
 
+/// Builds a query for the service of [`large_service`].
 fn big_query(qtype: &str) -> TestQuery {
     new_query("big.service.consul", qtype)
 }
@@ -79,7 +80,7 @@ fn client_without_edns_gets_three_answers_and_no_tc() {
     );
 }
 
-/// Rule 22.
+/// An advertised size below 512 bytes counts as 512.
 #[test]
 fn ten_instances_reach_a_client_that_advertises_512_bytes() {
     let mut fixture = large_service(10);
@@ -97,7 +98,8 @@ fn ten_instances_reach_a_client_that_advertises_512_bytes() {
     }
 }
 
-/// Rule 22: metadata is dropped first, then addresses, and instances last.
+/// As the size limit shrinks, node metadata (TXT) is dropped first, then the additional addresses,
+/// and the SRV records last.
 #[test]
 fn records_that_do_not_fit_are_dropped_in_order() {
     let mut fixture = large_service(20);
@@ -105,6 +107,7 @@ fn records_that_do_not_fit_are_dropped_in_order() {
         .send(&big_query("SRV").with_edns_size(4096))
         .bytes
         .len();
+    // The numbers of SRV, A and TXT records at the previous size.
     let mut before = (usize::MAX, usize::MAX, usize::MAX);
     for size in (512..=u16::try_from(complete).unwrap()).rev() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
@@ -150,6 +153,7 @@ fn tc_marks_omitted_answers_only_if_enabled() {
 }
 
 #[test]
+/// `a_record_limit` is the setting that caps the number of address records.
 fn a_record_limit_does_not_set_tc() {
     let mut fixture = large_service(40);
     fixture.reload(|options| {
@@ -169,7 +173,7 @@ fn a_record_limit_does_not_set_tc() {
     assert!(answer.answers().len() == 3 && answer.is_truncated());
 }
 
-/// Rule 7: every size limit is respected to the byte, and used in full.
+/// An answer never exceeds the size limit, and omits a record only if that record would not fit.
 #[test]
 fn every_size_limit_is_respected_and_filled() {
     for compress in [true, false] {
@@ -190,7 +194,7 @@ fn every_size_limit_is_respected_and_filled() {
                 assert_eq!(answer.is_truncated(), count < 80, "{qtype} {size}");
                 assert!(answer.message.edns.is_some());
                 if size > 512 && count < 80 {
-                    // The next record is never larger than this.
+                    // Upper bound on the size of one more record, in bytes.
                     let next = match (qtype, compress) {
                         ("SRV", false) => 64,
                         ("SRV", true) => 45,
@@ -221,7 +225,8 @@ fn largest_datagram_is_65000_bytes() {
     assert!((65_480..=65_535).contains(&answer.bytes.len()));
 }
 
-/// Rule 7: a source address may be forged, and its owner must not be flooded.
+/// The source address of a UDP query may be forged, so large answers could be used to flood the
+/// real owner of that address.
 #[test]
 fn clients_outside_local_networks_get_small_datagrams() {
     let mut fixture = large_service(200);
@@ -231,7 +236,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
     };
     fixture.reload(|options| options.local_networks = vec![local]);
     let question = big_query("SRV").with_edns_size(4096);
-    for (client, short) in [
+    for (client, is_limited) in [
         ("127.0.0.1", false),
         ("::1", false),
         ("10.9.8.7", false),
@@ -241,7 +246,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
     ] {
         let client = client.parse().unwrap();
         let bytes = fixture.send_from(client, &question).bytes.len();
-        assert_eq!(bytes <= 1232, short, "{client}: {bytes}");
+        assert_eq!(bytes <= 1232, is_limited, "{client}: {bytes}");
         assert!(bytes > 1100 && bytes <= 4096, "{client}: {bytes}");
         let complete = fixture.send_from(client, &big_query("SRV").over_tcp());
         assert_eq!(complete.answers().len(), 200);
@@ -290,7 +295,6 @@ fn metadata_is_dropped_before_any_answer() {
     assert_eq!(shorter.additionals().len(), 8);
 }
 
-/// Rule 17.
 #[test]
 fn node_answers_respect_the_size_limit() {
     let mut fixture = Fixture::new();
@@ -345,7 +349,7 @@ fn answers_are_spread_evenly() {
         question.edns = size;
         let (mut counts, mut total) = (BTreeMap::<String, u32>::new(), 0_u32);
         for _ in 0..2000 {
-            // The first answer and any of them.
+            // Count how often each address is among the first three records.
             let answer = fixture.send(&question);
             for record in answer.message.answers.iter().take(3) {
                 *counts.entry(record.data.to_string()).or_default() += 1;
@@ -357,7 +361,8 @@ fn answers_are_spread_evenly() {
         let expected = f64::from(total) / addresses;
         let distance = |count: &u32| (f64::from(*count) - expected).powi(2) / expected;
         let chi_squared: f64 = counts.values().map(distance).sum();
-        // Mean and six standard deviations of that many degrees of freedom.
+        // The bound is about six standard deviations above the mean of the chi-squared
+        // distribution.
         let bound = addresses + 6.0 * (2.0 * addresses).sqrt();
         assert!(chi_squared < bound, "{chi_squared} of {bound}");
     }

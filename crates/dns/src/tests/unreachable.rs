@@ -53,12 +53,13 @@ fn unreachable_instances_are_answered_only_as_a_last_resort() {
 }
 
 #[test]
-fn unreachable_instances_are_answered_if_others_are_missing_the_family() {
+fn unreachable_instance_is_answered_if_no_other_has_the_address_family() {
     let mut fixture = three_instances();
     set_unreachable(&mut fixture, "n3", true);
     assert_eq!(answer_count(&mut fixture, "web", "AAAA"), 1);
     assert_eq!(answer_count(&mut fixture, "web", "A"), 2);
-    // A reachable host name wins once no other reachable instance has an address.
+    // A reachable instance with a host name is answered as a CNAME, instead of the unreachable
+    // instance, only when no reachable instance has an IP address.
     fixture.instance("n1", "web-host", |service| {
         service.address = Address::from_text("h.example");
     });

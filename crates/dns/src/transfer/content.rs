@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use itertools::{EitherOrBoth, Itertools as _};
 
 use herald_store::catalog::Catalog;
-use herald_store::zone::{Revision, Serial, Zone};
+use herald_store::zone::{Serial, Zone};
 use herald_types::ServiceName;
 
 use super::records::{Origin, Record, ServiceRecords};
@@ -56,15 +56,11 @@ impl Content<'_> {
     pub(super) fn all_records(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
         let nodes = self.catalog.nodes().flat_map(|it| origin.node(it.view()));
-        let services = self
-            .catalog
-            .services()
-            .flat_map(|it| self.service(&it.name).records);
+        let services = self.catalog.services();
+        let services = services.flat_map(|it| self.service(&it.name).records);
         let targets = targets.into_iter().flat_map(|ip| origin.address(ip));
-        once(origin.name_server())
-            .chain(nodes)
-            .chain(services)
-            .chain(targets)
+        let name_server = once(origin.name_server());
+        name_server.chain(nodes).chain(services).chain(targets)
     }
 
     /// Computes the difference from `serial`. Returns `None` if that serial is unknown, or the
@@ -81,13 +77,15 @@ impl Content<'_> {
         // How many of the changed services targeted each address before, and how many do now.
         let mut references = BTreeMap::<IpAddr, (usize, usize)>::new();
         for name in revision.services() {
-            let (old, new) = self.service_then_and_now(name, &revision);
-            old.targets
-                .iter()
-                .for_each(|ip| references.entry(*ip).or_default().0 += 1);
-            new.targets
-                .iter()
-                .for_each(|ip| references.entry(*ip).or_default().1 += 1);
+            let instances = origin.settings.instances(self.catalog, name);
+            let old = origin.service(name, &revision.undo(name, &instances));
+            let new = origin.service(name, &instances);
+            for ip in old.targets {
+                references.entry(ip).or_default().0 += 1;
+            }
+            for ip in new.targets {
+                references.entry(ip).or_default().1 += 1;
+            }
             difference.add(old.records, new.records);
         }
         for (ip, (then, now)) in references {
@@ -107,19 +105,6 @@ impl Content<'_> {
     fn service(&self, name: &ServiceName) -> ServiceRecords {
         let instances = self.origin.settings.instances(self.catalog, name);
         self.origin.service(name, &instances)
-    }
-
-    fn service_then_and_now(
-        &self,
-        name: &ServiceName,
-        revision: &Revision,
-    ) -> (ServiceRecords, ServiceRecords) {
-        let now = self.origin.settings.instances(self.catalog, name);
-        let then = revision.undo(name, &now);
-        (
-            self.origin.service(name, &then),
-            self.origin.service(name, &now),
-        )
     }
 }
 

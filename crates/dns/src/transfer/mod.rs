@@ -16,6 +16,7 @@ mod response;
 mod tsig;
 
 use std::iter::once;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,10 +113,8 @@ impl Primary {
             Plan::Fail(code) => response.failure(code),
             Plan::Soa(serial, origin) => {
                 let edns_size = request.edns.as_ref().map(Edns::max_payload);
-                response.single(
-                    origin.soa(serial),
-                    received.max_answer_bytes(edns_size, &settings),
-                )
+                let max_bytes = received.max_answer_bytes(edns_size, &settings);
+                response.single(origin.soa(serial), max_bytes)
             }
             Plan::Transfer(from) => {
                 let permit = Arc::clone(&self.0.permits).acquire_owned();
@@ -148,16 +147,12 @@ impl Primary {
         let query_type = request.queries.first().map(|it| it.query_type);
         let is_udp = received.transport == Transport::Udp;
         let reject = |code, reason: &str| {
-            self.record_rejection(format_args!(
-                "{client} was denied a zone transfer: {reason}"
-            ));
+            self.record_rejection(client, reason);
             Plan::Fail(code)
         };
         if let Some(error) = signer.and_then(Signer::error) {
-            return reject(
-                ResponseCode::NotAuth,
-                &format!("its signature failed verification with {error:?}"),
-            );
+            let reason = format!("its signature failed verification with {error:?}");
+            return reject(ResponseCode::NotAuth, &reason);
         }
         // The SOA is public, since anyone can query it; only transfers are restricted.
         if query_type != Some(RecordType::SOA) {
@@ -185,10 +180,8 @@ impl Primary {
             (Some(RecordType::AXFR), _) => Plan::Transfer(None),
             // An IXFR request must carry the secondary's SOA (RFC 1995 §3).
             (Some(RecordType::IXFR), None) => Plan::Fail(ResponseCode::FormErr),
-            (Some(RecordType::IXFR), Some(secondary_serial))
-                if serial.is_after(secondary_serial) && !is_udp =>
-            {
-                Plan::Transfer(Some(secondary_serial))
+            (Some(RecordType::IXFR), Some(from)) if serial.is_after(from) && !is_udp => {
+                Plan::Transfer(Some(from))
             }
             // RFC 1995 §2: the SOA alone signals to a secondary that it is up to date, or must
             // retry over TCP.
@@ -224,12 +217,8 @@ impl Primary {
         let soa = |serial| once(origin.soa(serial));
         let body: Box<dyn Iterator<Item = _>> = if let Some((from, difference)) = difference {
             self.count("incremental");
-            Box::new(
-                soa(from)
-                    .chain(difference.removed)
-                    .chain(soa(serial))
-                    .chain(difference.added),
-            )
+            let removed = soa(from).chain(difference.removed);
+            Box::new(removed.chain(soa(serial)).chain(difference.added))
         } else {
             self.count("whole");
             Box::new(content.all_records(summary.targets()))
@@ -248,12 +237,12 @@ impl Primary {
     }
 
     /// Counts a rejection, and logs it unless another one was logged recently.
-    fn record_rejection(&self, message: std::fmt::Arguments<'_>) {
+    fn record_rejection(&self, client: IpAddr, reason: &str) {
         self.count("refused");
         let mut last_warning = self.0.last_warning.lock();
         if last_warning.is_none_or(|then| clock::now() - then >= WARNING_INTERVAL) {
             *last_warning = Some(clock::now());
-            tracing::warn!("{message}");
+            tracing::warn!("{client} was denied a zone transfer: {reason}");
         }
     }
 }
@@ -261,11 +250,8 @@ impl Primary {
 /// Returns the zone's serial and origin, or `None` until a leader has published it.
 fn origin(state: &State, settings: &Settings) -> Option<(Serial, Origin)> {
     let version = state.zone.version()?;
-    let origin = Origin::new(
-        &settings.primary().wire,
-        &settings.datacenter,
-        &version.settings,
-    );
+    let zone = &settings.primary().wire;
+    let origin = Origin::new(zone, &settings.datacenter, &version.settings);
     Some((version.serial, origin))
 }
 

@@ -44,11 +44,9 @@ impl Primary {
         tasks.spawn(async move {
             loop {
                 let settings = settings.load_full();
-                let each = settings.transfer.notify.iter();
-                let all =
-                    join_all(each.map(|to| {
-                        primary.notify_loop(source_address(&local, *to), *to, &settings)
-                    }));
+                let secondaries = settings.transfer.notify.iter().copied();
+                let notify = |to| primary.notify_loop(source_address(&local, to), to, &settings);
+                let all = join_all(secondaries.map(notify));
                 // A reload drops all loops and restarts them. With no secondaries, `all` would
                 // finish immediately and end the task.
                 tokio::select! {
@@ -96,13 +94,8 @@ impl Primary {
             // NOTIFY.
             sleep_until(sent + settings.transfer.notify_interval).await;
             // Wait for a change, but notify again after the timeout even without one.
-            drop(
-                timeout_at(
-                    sent + retry.unwrap_or(MAX_NOTIFY_INTERVAL),
-                    watcher.changed(),
-                )
-                .await,
-            );
+            let deadline = sent + retry.unwrap_or(MAX_NOTIFY_INTERVAL);
+            drop(timeout_at(deadline, watcher.changed()).await);
         }
     }
 }
@@ -115,10 +108,8 @@ fn source_address(local: &[IpAddr], to: SocketAddr) -> IpAddr {
     let local = local.iter().filter(reaches);
     // Prefer an address of the same kind: loopback for a loopback secondary, and routable
     // otherwise.
-    match (
-        local.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback()),
-        to,
-    ) {
+    let best = local.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback());
+    match (best, to) {
         (Some(ip), _) => *ip,
         (None, SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
         (None, SocketAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),

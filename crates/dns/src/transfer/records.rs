@@ -123,9 +123,8 @@ impl Origin {
             let (plain, srv_only) = self.names(&name, tag.as_deref());
             // A name with a CNAME may have no other records, so its SRV records are omitted there.
             let accompanying = if is_alias { &[][..] } else { &srv };
-            built
-                .records
-                .extend(self.records(plain, &[&addresses, accompanying].concat(), ttl));
+            let data = [&addresses, accompanying].concat();
+            built.records.extend(self.records(plain, &data, ttl));
             built.records.extend(self.records(srv_only, &srv, ttl));
             if tag.is_none() {
                 built.omitted = omitted;
@@ -133,10 +132,8 @@ impl Origin {
             // `ns.<zone>`, the target of the NS record, resolves to the servers. It must not be an
             // alias (RFC 2181 §10.3).
             if tag.is_none() && name.as_bytes() == SERVER_SERVICE && !is_alias {
-                let ttl = self.settings.node_ttl;
-                built
-                    .records
-                    .extend(self.records(["ns".to_owned()], &addresses, ttl));
+                let records = self.records(["ns".to_owned()], &addresses, self.settings.node_ttl);
+                built.records.extend(records);
             }
         }
         // `Difference::add` compares sorted lists.
@@ -176,12 +173,8 @@ impl Origin {
         view: &'a InstanceView,
         own_names: &[Option<Vec<u8>>; 2],
     ) -> Endpoint<'a> {
-        let is_own = |host: &[u8]| {
-            own_names
-                .iter()
-                .flatten()
-                .any(|it| it.eq_ignore_ascii_case(host))
-        };
+        let own_names = || own_names.iter().flatten();
+        let is_own = |host: &[u8]| own_names().any(|it| it.eq_ignore_ascii_case(host));
         let node = &view.node;
         let node_name = || {
             let name = format!("{}.node.{}", node.name, self.datacenter);
@@ -205,9 +198,8 @@ impl Origin {
             Target::Host(host) if is_own(host) => {
                 endpoint.ips = [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)];
                 endpoint.host = node.host.as_deref();
-                node.alias()
-                    .map(<[u8]>::to_ascii_lowercase)
-                    .or_else(node_name)
+                let alias = node.alias().map(<[u8]>::to_ascii_lowercase);
+                alias.or_else(node_name)
             }
             Target::Host(host) => Some(host.to_ascii_lowercase()),
             Target::Node => node_name(),
@@ -274,11 +266,8 @@ impl Origin {
     }
 
     fn address_name(&self, ip: IpAddr) -> String {
-        format!(
-            "{}.addr.{}",
-            HEXLOWER.encode(&address(ip).1),
-            self.datacenter
-        )
+        let hex = HEXLOWER.encode(&address(ip).1);
+        format!("{hex}.addr.{}", self.datacenter)
     }
 
     fn full_name(&self, dotted: &str) -> Option<Vec<u8>> {
@@ -334,14 +323,10 @@ fn reachable_first<'v, T: Ord>(
     value: impl Fn(&Endpoint<'v>) -> Option<T>,
 ) -> Vec<T> {
     let values = |is_unreachable| -> Vec<T> {
-        let members = group
-            .iter()
-            .filter(|it| it.view.unreachable == is_unreachable);
-        members
-            .filter_map(|it| value(it))
-            .sorted()
-            .dedup()
-            .collect()
+        let members = group.iter();
+        let members = members.filter(|it| it.view.unreachable == is_unreachable);
+        let values = members.filter_map(|it| value(it));
+        values.sorted().dedup().collect()
     };
     Some(values(false))
         .filter(|it| !it.is_empty())

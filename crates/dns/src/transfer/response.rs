@@ -33,10 +33,8 @@ impl Response {
         empty.metadata.authoritative = true;
         empty.queries.clone_from(&request.queries);
         if request.edns.is_some() {
-            empty
-                .edns
-                .insert(Edns::new())
-                .set_max_payload(settings.edns_size);
+            let edns = empty.edns.insert(Edns::new());
+            edns.set_max_payload(settings.edns_size);
         }
         Self { empty, signer }
     }
@@ -52,9 +50,8 @@ impl Response {
     pub(super) fn single(mut self, record: Record, max_bytes: u16) -> Option<Vec<u8>> {
         let message = self.encode_unsigned(&mut std::iter::once(record).peekable())?;
         // The signature is appended afterwards, so its size must be counted now.
-        if message.len() + self.signer.as_ref().map_or(0, Signer::max_record_len)
-            <= max_bytes.into()
-        {
+        let signature_bytes = self.signer.as_ref().map_or(0, Signer::max_record_len);
+        if message.len() + signature_bytes <= max_bytes.into() {
             return self.sign(message);
         }
         self.empty.metadata.truncation = true;
@@ -98,11 +95,8 @@ impl Response {
                 }
             };
             let pointer = POINTER | u16::try_from(offset).ok()?;
-            message.extend(
-                [pointer, record.rtype, CLASS_IN]
-                    .map(u16::to_be_bytes)
-                    .as_flattened(),
-            );
+            let fields = [pointer, record.rtype, CLASS_IN].map(u16::to_be_bytes);
+            message.extend(fields.as_flattened());
             message.extend(record.ttl.to_be_bytes());
             message.extend(u16::try_from(record.rdata.len()).ok()?.to_be_bytes());
             message.extend_from_slice(&record.rdata);

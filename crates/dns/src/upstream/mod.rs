@@ -191,14 +191,10 @@ impl UpstreamResults {
         name: RemoteName,
         deadline: Instant,
     ) {
-        let RemoteName {
-            datacenter,
-            key,
-            fresh,
-            is_failover,
-        } = name;
-        // During failover, one unresponsive datacenter must not use up the time of the next.
-        let deadline = if is_failover {
+        let (datacenter, key, fresh) = (name.datacenter, name.key, name.fresh);
+        // During failover, one unresponsive datacenter must not use up the time that is left for
+        // the other failover datacenters.
+        let deadline = if name.is_failover {
             deadline.min(clock::now() + FAILOVER_TIMEOUT)
         } else {
             deadline
@@ -221,10 +217,11 @@ impl UpstreamResults {
             }
             None => {
                 results.is_unreachable = true;
-                // The spelling with `_` for `-` may be in memory.
-                results
-                    .names
-                    .extend(with_underscores(&key).map(|_| (key, Presence::Missing)));
+                // Treat the name as missing, because its spelling with `_` in place of `-` may be
+                // in memory.
+                if with_underscores(&key).is_some() {
+                    results.names.push((key, Presence::Missing));
+                }
             }
         }
         self.remote.retain(|(name, _)| *name != datacenter);
@@ -268,10 +265,8 @@ impl Upstream {
                 Err(LookupMiss::PreparedQuery(call)) if call.fresh => {
                     let now = clock::now();
                     let attempts = if call.allow_stale { 2 } else { 1 };
-                    match self
-                        .execute_prepared(&call, now + (wan_deadline - now) / attempts)
-                        .await
-                    {
+                    let fresh_deadline = now + (wan_deadline - now) / attempts;
+                    match self.execute_prepared(&call, fresh_deadline).await {
                         Ok(result) => (results.has_run_query, results.query) = (true, result),
                         Err(_) => results.leader = LeaderSync::Unreachable,
                     }
@@ -341,19 +336,13 @@ impl Upstream {
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
         // WAN addresses are used only if the instances are in another datacenter than this agent.
-        let local_datacenter = api
-            .translates_wan_addresses()
-            .then(|| api.datacenter().clone());
-        let result = api.execute_query(
-            &context,
-            &request,
-            &limiter.encode_limiter,
-            move |result, _| {
-                let translates = local_datacenter
-                    .is_some_and(|local_datacenter| result.datacenter != local_datacenter.as_str());
-                QueryInstances::new(result, translates)
-            },
-        );
+        let translates_wan = api.translates_wan_addresses();
+        let local = translates_wan.then(|| api.datacenter().clone());
+        let limiter = &limiter.encode_limiter;
+        let result = api.execute_query(&context, &request, limiter, move |result, _| {
+            let translates = local.is_some_and(|local| result.datacenter != local.as_str());
+            QueryInstances::new(result, translates)
+        });
         match timeout_at(deadline, result).await {
             Ok(Ok(instances)) => Ok(Some(instances)),
             // The query does not exist, which means NXDOMAIN and not SERVFAIL.
@@ -397,12 +386,10 @@ impl Upstream {
 /// missing.
 fn with_underscores(key: &ViewKey) -> Option<ViewKey> {
     match key {
-        ViewKey::Service(name) if name.as_str().contains('-') => name
-            .as_str()
-            .replace('-', "_")
-            .parse()
-            .ok()
-            .map(ViewKey::Service),
+        ViewKey::Service(name) if name.as_str().contains('-') => {
+            let underscored = name.as_str().replace('-', "_");
+            underscored.parse().ok().map(ViewKey::Service)
+        }
         _ => None,
     }
 }

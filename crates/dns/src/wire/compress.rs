@@ -83,9 +83,9 @@ impl Message<'_> {
     /// zone, which starts at the label `zone_start`, and the datacenter label before it. A suffix
     /// is used only if its letter case matches, so that a client's random capitalization (DNS 0x20)
     /// does not spread to generated names.
-    pub(crate) fn reuse_question(&mut self, name: &Name, zone_label: usize) {
+    pub(crate) fn reuse_question(&mut self, name: &Name, zone_start: usize) {
         let at = |label: usize| HEADER_BYTES + name.start(label);
-        let zone_at = at(zone_label);
+        let zone_at = at(zone_start);
         if !self.settings.compress
             || !(name.was_lowercase() || self.matches_at(zone_at, &self.zone.wire))
         {
@@ -95,7 +95,7 @@ impl Message<'_> {
         let datacenter = &self.settings.datacenter_label;
         // The label before the zone may be the datacenter; if so, generated names can point to it
         // too.
-        let datacenter_at = zone_label.checked_sub(1).map(at);
+        let datacenter_at = zone_start.checked_sub(1).map(at);
         self.suffixes.datacenter = datacenter_at
             .filter(|at| self.matches_at(*at, datacenter))
             .and_then(|at| u16::try_from(at).ok());
@@ -125,9 +125,8 @@ impl Message<'_> {
 
     /// Returns the bytes of a name in the message, as written.
     pub(crate) fn name_bytes(&self, span: NameSpan) -> &[u8] {
-        self.buffer
-            .get(span.offset..span.offset + span.length)
-            .unwrap_or_default()
+        let range = span.offset..span.offset + span.length;
+        self.buffer.get(range).unwrap_or_default()
     }
 
     #[inline]
@@ -143,10 +142,8 @@ impl Message<'_> {
         match name {
             NameParts::Question if self.settings.compress => self.put(&QUESTION_POINTER)?,
             NameParts::Question => {
-                let length = self
-                    .buffer
-                    .get(HEADER_BYTES..)
-                    .map_or(0, uncompressed_length);
+                let question = self.buffer.get(HEADER_BYTES..);
+                let length = question.map_or(0, uncompressed_length);
                 self.copy_name(HEADER_BYTES, length)?;
             }
             NameParts::Existing(span) => match self.pointer_to(span.offset) {

@@ -59,11 +59,8 @@ impl Edns {
 
     /// Marks the answer as valid only for the client's subnet (RFC 7871 §7.2.1).
     pub(crate) fn scoped(mut self) -> Self {
-        if let Some(Subnet {
-            data: [_, _, prefix, scope, ..],
-            ..
-        }) = &mut self.subnet
-        {
+        if let Some(subnet) = &mut self.subnet {
+            let [_, _, prefix, scope, ..] = &mut subnet.data;
             *scope = *prefix;
         }
         self

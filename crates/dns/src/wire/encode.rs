@@ -261,10 +261,8 @@ impl Message<'_> {
         for (code, text) in errors.iter().flatten() {
             let code = (*code as u16).to_be_bytes();
             let text = text.as_ref().map_or(&[][..], EdeText::as_bytes);
-            if self
-                .write_option(OPTION_EXTENDED_ERROR, &code, text)
-                .is_err()
-            {
+            let written = self.write_option(OPTION_EXTENDED_ERROR, &code, text);
+            if written.is_err() {
                 let _ = self.write_option(OPTION_EXTENDED_ERROR, &code, &[]);
             }
         }
@@ -290,10 +288,9 @@ impl Message<'_> {
     #[inline]
     fn patch_length(&mut self, start: usize) -> Result<(), WriteError> {
         let length = u16::try_from(self.offset - start).map_err(|_| WriteError::Unencodable)?;
-        self.buffer
-            .get_mut(start - 2..start)
-            .ok_or(WriteError::Full)?
-            .copy_from_slice(&length.to_be_bytes());
+        let field = self.buffer.get_mut(start - 2..start);
+        let field = field.ok_or(WriteError::Full)?;
+        field.copy_from_slice(&length.to_be_bytes());
         Ok(())
     }
 }

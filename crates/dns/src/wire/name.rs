@@ -45,10 +45,8 @@ pub(crate) fn wire_from_text(text: &str, max_bytes: usize) -> Result<Box<[u8]>, 
         match u8::try_from(label.len()) {
             Ok(length) if (1..=MAX_LABEL_BYTES).contains(&label.len()) => wire.push(length),
             _ => {
-                return Err(DomainError::Label {
-                    name: text.to_owned(),
-                    bytes: label.len(),
-                });
+                let (name, bytes) = (text.to_owned(), label.len());
+                return Err(DomainError::Label { name, bytes });
             }
         }
         wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
@@ -179,9 +177,7 @@ impl Name {
     #[inline]
     pub(crate) fn start(&self, label: usize) -> usize {
         if label < self.labels {
-            self.starts
-                .get(label)
-                .map_or(0, |start| usize::from(*start))
+            self.starts.get(label).map_or(0, |it| usize::from(*it))
         } else {
             self.length - 1
         }
@@ -190,25 +186,22 @@ impl Name {
     /// Returns the suffix that starts at `label`, in wire format.
     #[inline]
     pub(crate) fn suffix(&self, label: usize) -> &[u8] {
-        self.bytes
-            .get(self.start(label)..self.length)
-            .unwrap_or_default()
+        let range = self.start(label)..self.length;
+        self.bytes.get(range).unwrap_or_default()
     }
 
     /// Returns a label without its length byte, or an empty slice past the end.
     #[inline]
     pub(crate) fn label(&self, label: usize) -> &[u8] {
-        self.bytes
-            .get(self.start(label) + 1..self.start(label + 1))
-            .unwrap_or_default()
+        let range = self.start(label) + 1..self.start(label + 1);
+        self.bytes.get(range).unwrap_or_default()
     }
 
     /// Returns the labels `first..end` in wire format, without the root.
     #[inline]
     pub(crate) fn wire(&self, first: usize, end: usize) -> &[u8] {
-        self.bytes
-            .get(self.start(first)..self.start(end))
-            .unwrap_or_default()
+        let range = self.start(first)..self.start(end);
+        self.bytes.get(range).unwrap_or_default()
     }
 }
 

@@ -216,12 +216,12 @@ impl<'a, 'e> RecordReader<'a, 'e> {
     fn read_record(&mut self) -> Option<Record<'a>> {
         let start = self.offset;
         self.skip_name()?;
-        let owner_bytes = self.offset - start;
+        let owner_length = self.offset - start;
         let fixed: &[u8; 10] = self.take(10)?.first_chunk()?;
         let [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1] = *fixed;
         let rdata = self.take(u16::from_be_bytes([l0, l1]).into())?;
         Some(Record {
-            owner_length: owner_bytes,
+            owner_length,
             rtype: u16::from_be_bytes([t0, t1]),
             class: u16::from_be_bytes([c0, c1]),
             ttl: [ttl0, ttl1, ttl2, ttl3],

@@ -7,12 +7,12 @@ use super::{Member, Network, index_of};
 impl Network {
     /// Returns the number of accusations that members have refuted.
     pub(crate) fn refutations(&self) -> u64 {
-        let own = |member: &Member| {
+        let refutations_by = |member: &Member| {
             let incarnation = member.swim.find(&member.swim.own().name).map(|(.., i)| i);
             // Incarnations start at 1, and in the simulator only a refutation raises them.
             u64::from(incarnation.expect("every member knows itself")) - 1
         };
-        self.members.iter().map(own).sum()
+        self.members.iter().map(refutations_by).sum()
     }
 
     /// Checks that every running member sees exactly the running members as alive.
@@ -28,7 +28,7 @@ impl Network {
                 .count();
             if known != running {
                 let name = &member.swim.own().name;
-                return Err(format!("{name} knows {known} of {running}"));
+                return Err(format!("{name} sees {known} of {running} members as alive"));
             }
         }
         Ok(())
@@ -41,6 +41,8 @@ impl Network {
         })
     }
 
+    /// Checks every entry in the member table of every running member. `is_correct` receives the
+    /// index of the listed member, its listed state, and whether it is actually running.
     fn check_each_view(
         &self,
         is_correct: impl Fn(usize, SwimState, bool) -> bool,

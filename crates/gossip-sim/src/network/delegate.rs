@@ -10,7 +10,8 @@ use herald_gossip::swim::{Delegate, Event, Name, Node, PacketBudget, Reachabilit
 /// A dummy ack payload with the size of a real coordinate.
 const COORDINATE: [u8; 130] = [1; 130];
 
-/// Records the failed members to reconnect to, and the deaths and probe results not yet collected.
+/// Records the failed members, as targets for reconnecting. Also buffers deaths and fast probe
+/// results until the simulator collects them.
 #[derive(Debug, Default)]
 pub(super) struct SimDelegate {
     pub(super) failed: BTreeMap<Name, SocketAddr>,

@@ -1,6 +1,6 @@
 //! Simulates a pool in one thread, with a virtual clock and network. Every packet and push/pull
 //! passes through the real message encoding and is subject to loss, delay and partitions; packets
-//! can also be duplicated and reordered. Everything derives from one seed.
+//! can also be duplicated and reordered. One seed determines all random choices.
 //!
 //! Long, because the event loop, the fault controls and the delivery of packets and streams all
 //! work on the same members, event queue and random generator.
@@ -27,7 +27,7 @@ use herald_gossip::wire::{Message, StreamMessage, Versions};
 use payload::parts;
 pub(crate) use reachability::SERVERS;
 
-/// Size of a member's meta in bytes, about that of an agent's tags.
+/// Size of a member's metadata in bytes, about the size of an agent's encoded tags.
 pub(crate) const META_BYTES: usize = 180;
 
 /// Interval between attempts to reconnect to a failed member, as in serf.
@@ -70,13 +70,15 @@ struct Member {
     running: bool,
     /// The member to join through, until the join has succeeded.
     joining: Option<usize>,
-    /// When the member's pause ends. Meanwhile `socket` buffers its packets.
+    /// When the member's pause ends, if it is paused.
     paused_until: Option<Time>,
+    /// The packets that arrived during the pause, each with the index of its sender.
     socket: Vec<(usize, Vec<u8>)>,
     /// When the member's next tick is scheduled.
     next_tick: Option<Time>,
 }
 
+/// A scheduled event. Each `usize` is a member index; where there are two, the sender comes first.
 #[derive(Debug)]
 enum SimEvent {
     Tick(usize),
@@ -85,10 +87,12 @@ enum SimEvent {
     /// A join attempt, repeated until it succeeds.
     Join(usize, usize),
     Packet(usize, usize, Vec<u8>),
-    /// The request of a push/pull, and below its response.
+    /// The request of a push/pull. The flag is true if the push/pull is part of a join.
     PushPullRequest(usize, usize, bool, Vec<u8>),
     PushPullResponse(usize, usize, Vec<u8>),
+    /// A TCP ping, with its sequence number.
     StreamPing(usize, usize, u32),
+    /// The ack of a TCP ping, with the member that receives it and the sequence number.
     StreamAck(usize, u32),
     /// The leader updates its set of watched members.
     UpdateWatched,
@@ -102,8 +106,8 @@ pub(crate) struct Network {
     pub(crate) traffic: Traffic,
     /// Number of times a running, unpartitioned member was declared dead.
     pub(crate) false_deaths: u64,
-    /// The false deaths declared by the first member, which as leader removes them from DNS
-    /// answers.
+    /// Number of false deaths declared by member 0. It stands for the leader, which would remove
+    /// those members from DNS answers.
     pub(crate) false_deaths_at_leader: usize,
     /// When each member was last declared dead by a peer.
     pub(crate) last_declared_dead: BTreeMap<usize, Time>,
@@ -111,6 +115,7 @@ pub(crate) struct Network {
     config: SwimConfig,
     meta_bytes: usize,
     members: Vec<Member>,
+    /// The pairs `(from, to)` of members for which all traffic is dropped.
     partitions: BTreeSet<(usize, usize)>,
     events: EventQueue<SimEvent>,
     actions: Actions,
@@ -163,8 +168,8 @@ impl Network {
         network
     }
 
-    /// Creates a pool whose members all know each other. They share names and meta, so that 10,000
-    /// fit in memory.
+    /// Creates a pool whose members all know each other. Their member tables share one copy of each
+    /// name and metadata, so that 10,000 members fit in memory.
     pub(crate) fn converged(
         seed: u64,
         config: SwimConfig,
@@ -188,28 +193,28 @@ impl Network {
         self.members.len()
     }
 
-    /// Makes a member join through another, starting after the delay `after` and retrying until it
-    /// succeeds.
+    /// Makes `joiner` join through `contact`. The first attempt is made once `after` has passed,
+    /// and attempts are repeated until one succeeds.
     pub(crate) fn join(&mut self, joiner: usize, contact: usize, after: Duration) {
         self.members[joiner].joining = Some(contact);
         self.events
             .schedule(self.now + after, SimEvent::Join(joiner, contact));
     }
 
-    /// Stops a member without a leave.
+    /// Stops a member abruptly, without a graceful leave.
     pub(crate) fn kill(&mut self, index: usize) {
         self.members[index].running = false;
         self.members[index].socket.clear();
     }
 
-    /// Restarts a killed member with empty state and joins it through another.
+    /// Restarts a killed member with empty state and makes it join through `contact`.
     pub(crate) fn restart(&mut self, index: usize, contact: usize) {
         self.members[index] = self.create_member(index);
         self.schedule_tick(index);
         self.join(index, contact, Duration::ZERO);
     }
 
-    /// Freezes a member for `time` without its knowledge.
+    /// Freezes a member for `time`, as if its process were suspended.
     pub(crate) fn pause(&mut self, index: usize, time: Duration) {
         let until = self.now + time;
         self.members[index].paused_until = Some(until);
@@ -290,8 +295,8 @@ impl Network {
     fn schedule_tick(&mut self, index: usize) {
         let member = &mut self.members[index];
         let due = member.swim.deadline().max(self.now);
-        // Events cannot be cancelled, so only an earlier tick is added. `tick` skips the superseded
-        // one.
+        // Scheduled events cannot be cancelled, so add a tick only if it is earlier than the
+        // pending one. `tick` later ignores the superseded event.
         if member.next_tick.is_none_or(|scheduled| due < scheduled) {
             member.next_tick = Some(due);
             self.events.schedule(due, SimEvent::Tick(index));
@@ -358,8 +363,8 @@ impl Network {
         self.schedule_tick(index);
     }
 
-    /// Tries to reconnect to a random failed member, with a probability of failed over alive
-    /// members.
+    /// Sometimes tries to reconnect to a random failed member. The probability of an attempt is the
+    /// number of failed members divided by the number of alive members.
     fn reconnect(&mut self, index: usize) {
         self.events
             .schedule(self.now + RECONNECT_INTERVAL, SimEvent::Reconnect(index));
@@ -392,6 +397,7 @@ impl Network {
         }
     }
 
+    /// Whether a member is running and not paused.
     fn is_awake(&self, index: usize) -> bool {
         self.members[index].running && self.members[index].paused_until.is_none()
     }
@@ -450,7 +456,8 @@ impl Network {
         for &address in new_deaths {
             let index = index_of(address);
             self.last_declared_dead.insert(index, self.now);
-            // A death is not false if a partition touches either side.
+            // A death does not count as false if the dead member or the observer is affected by a
+            // partition.
             let is_partitioned = (self.partitions.iter())
                 .any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&observer));
             if self.is_awake(index) && !is_partitioned {
@@ -475,6 +482,7 @@ impl Network {
         }
     }
 
+    /// Starts a push/pull from one member to another.
     fn exchange(&mut self, from: usize, to: usize, join: bool) {
         let member = &mut self.members[from];
         let mut bytes = Vec::new();
@@ -518,7 +526,8 @@ impl Network {
         self.handle(to, Input::PushPull { from, remote });
     }
 
-    /// Sends an event over a stream, which needs both directions to work.
+    /// Schedules `event` as the arrival of a TCP message of `bytes` bytes. The message is lost if
+    /// either direction is partitioned, and is subject to random loss.
     fn stream(&mut self, from: usize, to: usize, bytes: usize, event: SimEvent) {
         self.traffic.streams += 1;
         self.traffic.stream_bytes += bytes as u64;

@@ -1,5 +1,6 @@
-//! The servers of a simulated pool. They are its fast probers, and the first one watches
-//! unreachable members as a leader does. The Raft log between them is not simulated.
+//! Simulates the servers of a pool, which act as its fast probers. A member that they cannot reach
+//! is marked unreachable. The first server acts as the leader: it keeps pinging (watches) the
+//! marked members to detect their return. The Raft log that replicates the marks is not simulated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use herald_gossip::swim::{FastProbeInput, Input, Name, Reachability};
 
 use super::{Network, SimEvent, name_of};
 
-/// Members 0 to 2 are the servers.
+/// The number of servers. They are members 0 to 2.
 pub(crate) const SERVERS: usize = 3;
 /// Maximum delay until the leader sees a new unreachable mark.
 const MAX_LEADER_DELAY: Duration = Duration::from_millis(100);

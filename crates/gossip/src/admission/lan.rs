@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::tags::{self, AgentTags, Build, Role, tag_value};
 
-use super::{Admission, AdmissionError, Candidate};
+use super::{Admission, AdmissionError, Candidate, reject};
 
 /// The first Consul release with unique node IDs. Older agents may share their machine's ID.
 const IDS_UNIQUE_SINCE: Build = Build {
@@ -50,7 +50,8 @@ impl LanAdmission {
         }
         let build = tag_value(candidate.tags, "build");
         let reason = format!(
-            "is a server of another kind (build '{build}'), which cannot share a pool with this one"
+            "is not a herald server (build '{build}'), so it cannot share a gossip pool with \
+             herald servers"
         );
         reject(candidate.name, &reason)
     }
@@ -105,10 +106,8 @@ impl Admission for LanAdmission {
         let (name, tags) = (candidate.name, candidate.tags);
         let id = tag_value(tags, "id");
         if self.has_own_id(candidate) {
-            return reject(
-                name,
-                &format!("has conflicting node ID '{id}' with this agent's ID"),
-            );
+            let reason = format!("has conflicting node ID '{id}' with this agent's ID");
+            return reject(name, &reason);
         }
         let datacenter = tag_value(tags, "dc");
         // Plain serf agents have no Consul role, and their `dc` tag, if any, may mean something
@@ -117,13 +116,12 @@ impl Admission for LanAdmission {
             return reject(name, &format!("part of wrong datacenter '{datacenter}'"));
         }
         // Network segments are a Consul Enterprise feature, so only the default one exists here.
-        match tag_value(tags, "segment") {
-            "" => self.check_implementation(candidate),
-            segment => reject(
-                name,
-                &format!("part of wrong segment '{segment}' (expected '')"),
-            ),
+        let segment = tag_value(tags, "segment");
+        if !segment.is_empty() {
+            let reason = format!("part of wrong segment '{segment}' (expected '')");
+            return reject(name, &reason);
         }
+        self.check_implementation(candidate)
     }
 
     fn merge_blockers(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
@@ -147,8 +145,4 @@ impl Admission for LanAdmission {
         blockers.extend(duplicated.flatten());
         blockers.into_iter().collect()
     }
-}
-
-fn reject(name: &str, reason: &str) -> Result<(), AdmissionError> {
-    Err(AdmissionError(format!("Member '{name}' {reason}")))
 }

@@ -40,6 +40,11 @@ impl Candidate<'_> {
 #[error("{0}")]
 pub struct AdmissionError(pub String);
 
+/// Returns the error that rejects the member `name`. `reason` completes the sentence.
+pub(crate) fn reject(name: &str, reason: &str) -> Result<(), AdmissionError> {
+    Err(AdmissionError(format!("Member '{name}' {reason}")))
+}
+
 /// Decides which nodes may be in a pool. Called by the task that owns the pool; must not block.
 pub trait Admission: Send + Sync + 'static {
     /// Checks whether this agent may join a pool with the members `present`. Called before this

@@ -82,7 +82,8 @@ fn plain_serf_agent(name: &str) -> TestMember {
     TestMember::new(name, &[])
 }
 
-/// Returns the rules of agent `n1` at 10.0.0.1.
+/// Returns the LAN admission rules of agent `n1` at 10.0.0.1, which is a server if `server` is true
+/// and a client otherwise.
 fn lan(server: bool) -> LanAdmission {
     let as_server = ServerTags {
         port: 8300,
@@ -111,6 +112,7 @@ fn admit(rules: &impl Admission, member: &TestMember) -> Result<(), String> {
     result.map_err(|AdmissionError(text)| text)
 }
 
+/// Runs the merge check and the join check on a list of members and asserts that they agree.
 fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), String> {
     let candidates: Vec<_> = all.iter().map(TestMember::candidate).collect();
     let merged = rules.check_merge(&candidates);
@@ -119,7 +121,7 @@ fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), String> {
 }
 
 #[test]
-fn admits_local_agents_and_plain_serf_agents() {
+fn admits_agents_of_this_datacenter_and_plain_serf_agents() {
     for rules in [lan(true), lan(false)] {
         for member in [
             consul_client("c1"),
@@ -179,7 +181,8 @@ fn rejects_member_with_this_agents_id() {
     assert_eq!(admit(&lan(false), &member), Err(expected));
     let uppercase = OWN_ID.to_uppercase();
     assert!(admit(&lan(false), &consul_client("c1").with_tag("id", &uppercase)).is_err());
-    // A dead or left former name of this agent is not a conflict.
+    // A member with this agent's ID is no conflict if it is dead or has left: it is this agent
+    // under a former name.
     for state in [SwimState::Dead, SwimState::Left] {
         assert_eq!(
             admit(&lan(false), &member.clone().with_state(state)),
@@ -189,7 +192,7 @@ fn rejects_member_with_this_agents_id() {
 }
 
 #[test]
-fn rejects_duplicate_ids_unless_one_is_old_or_gone() {
+fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     let first = consul_client("c1").with_tag("id", OTHER_ID);
     let second = consul_client("c2").with_tag("id", OTHER_ID);
     let conflict = format!("Member 'c2' has conflicting node ID '{OTHER_ID}' with member 'c1'");
@@ -215,8 +218,8 @@ fn rejects_duplicate_ids_unless_one_is_old_or_gone() {
         merged(first.clone().with_tag("build", "?"), second.clone()),
         Ok(())
     );
-    let oldest = first.clone().with_tag("build", "0.8.5");
-    assert_eq!(merged(oldest, second.clone()), Err(conflict));
+    let oldest_checked = first.clone().with_tag("build", "0.8.5");
+    assert_eq!(merged(oldest_checked, second.clone()), Err(conflict));
     assert_eq!(
         merged(first.with_tag("id", ""), second.with_tag("id", "")),
         Ok(())
@@ -225,8 +228,8 @@ fn rejects_duplicate_ids_unless_one_is_old_or_gone() {
 
 #[test]
 fn server_rejects_live_consul_servers() {
-    let expected = "Member 's1' is a server of another kind (build '1.8.7:'), \
-        which cannot share a pool with this one";
+    let expected = "Member 's1' is not a herald server (build '1.8.7:'), \
+        so it cannot share a gossip pool with herald servers";
     for state in [SwimState::Alive, SwimState::Suspect] {
         let member = consul_server("s1").with_state(state);
         assert_eq!(admit(&lan(true), &member), Err(expected.to_owned()));
@@ -234,14 +237,14 @@ fn server_rejects_live_consul_servers() {
         assert_eq!(merge(&lan(true), &all), Err(expected.to_owned()));
     }
     // Even with incomplete tags, a leader would treat this member as a server.
-    let odd = TestMember::new("s2", &[("role", "consul"), ("dc", "dc1")]);
-    assert!(admit(&lan(true), &odd).is_err());
-    let other = consul_server("s3").with_tag("impl", "somebody/1");
-    assert!(admit(&lan(true), &other).is_err());
+    let incomplete = TestMember::new("s2", &[("role", "consul"), ("dc", "dc1")]);
+    assert!(admit(&lan(true), &incomplete).is_err());
+    let third_party = consul_server("s3").with_tag("impl", "somebody/1");
+    assert!(admit(&lan(true), &third_party).is_err());
 }
 
 #[test]
-fn herald_servers_join_through_surviving_clients_that_list_stopped_consul_servers() {
+fn server_accepts_member_list_with_stopped_consul_servers() {
     let survivors = [
         consul_client("c1"),
         consul_client("c2"),
@@ -260,7 +263,7 @@ fn herald_servers_join_through_surviving_clients_that_list_stopped_consul_server
 
 #[test]
 fn herald_server_replaces_consul_server_with_same_name_and_address() {
-    let before = consul_server("n1")
+    let predecessor = consul_server("n1")
         .with_tag("id", OWN_ID)
         .with_ip([10, 0, 0, 1]);
     for state in [
@@ -269,13 +272,13 @@ fn herald_server_replaces_consul_server_with_same_name_and_address() {
         SwimState::Dead,
         SwimState::Left,
     ] {
-        let before = before.clone().with_state(state);
-        assert_eq!(admit(&lan(true), &before), Ok(()));
-        let moved = before.clone().with_tag("dc", "dc2");
+        let predecessor = predecessor.clone().with_state(state);
+        assert_eq!(admit(&lan(true), &predecessor), Ok(()));
+        let moved = predecessor.clone().with_tag("dc", "dc2");
         assert_eq!(admit(&lan(true), &moved), Ok(()));
     }
-    // At another address it is a different node, which is still alive.
-    assert!(admit(&lan(true), &before.with_ip([10, 0, 0, 2])).is_err());
+    // A member with the same name at another address is a different node, and it is still alive.
+    assert!(admit(&lan(true), &predecessor.with_ip([10, 0, 0, 2])).is_err());
 }
 
 #[test]
@@ -339,14 +342,16 @@ fn rejects_other_cluster_with_same_datacenter_name() {
     );
     let all = [&own, &new, &consul].map(TestMember::candidate);
     assert_eq!(rules.check_join(&all), Ok(()));
+    // From now on, every server except `own` is regarded as a member of another cluster.
     rules.set_foreign_server_predicate(|node| node != "own");
     let error = rules.check_join(&all).unwrap_err().0;
-    let expected = "another cluster has the name of this datacenter, 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
+    let expected = "another cluster also uses the datacenter name 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
     assert_eq!(
         (&*error, rules.merge_blockers(&all)),
         (expected, vec![1, 2])
     );
-    // A new server of this cluster may reach the WAN pool before the LAN pool.
+    // A new server of this cluster may join the WAN pool before the LAN pool, so a merge accepts
+    // the unknown herald server. It still rejects the Consul server.
     assert_eq!(rules.check_merge(&all[..2]), Ok(()));
     assert!(rules.check_merge(&all).is_err());
     assert_eq!(

@@ -6,7 +6,7 @@ use itertools::Itertools as _;
 
 use herald_types::{Datacenter, MemberStatus};
 
-use super::{Admission, AdmissionError, Candidate};
+use super::{Admission, AdmissionError, Candidate, reject};
 use crate::tags::Server;
 
 /// Returns whether the server with the given node name is known to be outside the local cluster. A
@@ -44,32 +44,31 @@ impl WanAdmission {
     /// Whether the candidate is a server of another cluster that also uses this datacenter's name.
     /// `is_joining` is true if this server initiates the join. Otherwise herald servers are exempt,
     /// because a herald server that contacts this one may be a new server of this cluster.
-    fn is_from_duplicate_datacenter(&self, candidate: &Candidate<'_>, joins: bool) -> bool {
+    fn is_from_duplicate_datacenter(&self, candidate: &Candidate<'_>, is_joining: bool) -> bool {
         let server = parse_server(candidate).filter(|it| it.datacenter == self.datacenter);
         // Until the predicate is installed, no server counts as belonging to another cluster.
         let is_outside = self.is_outside.get();
         server.zip(is_outside).is_some_and(|(server, is_outside)| {
-            candidate.is_present() && (joins || !server.is_herald()) && is_outside(server.node())
+            candidate.is_present()
+                && (is_joining || !server.is_herald())
+                && is_outside(server.node())
         })
     }
 
-    fn admit(&self, candidates: &[Candidate<'_>], joins: bool) -> Result<(), AdmissionError> {
-        candidates
-            .iter()
-            .try_for_each(|candidate| self.check_node(candidate))?;
-        let duplicates = candidates
-            .iter()
-            .filter(|candidate| self.is_from_duplicate_datacenter(candidate, joins));
-        match duplicates
-            .map(|candidate| format!("'{}' at {}", candidate.name, candidate.address))
-            .join(", ")
-        {
-            names if names.is_empty() => Ok(()),
-            names => Err(AdmissionError(format!(
-                "another cluster has the name of this datacenter, '{}': {names}",
-                self.datacenter
-            ))),
+    fn admit(&self, candidates: &[Candidate<'_>], is_joining: bool) -> Result<(), AdmissionError> {
+        let mut duplicates = Vec::new();
+        for candidate in candidates {
+            self.check_node(candidate)?;
+            if self.is_from_duplicate_datacenter(candidate, is_joining) {
+                duplicates.push(format!("'{}' at {}", candidate.name, candidate.address));
+            }
         }
+        if duplicates.is_empty() {
+            return Ok(());
+        }
+        let (datacenter, names) = (&self.datacenter, duplicates.join(", "));
+        let text = format!("another cluster also uses the datacenter name '{datacenter}': {names}");
+        Err(AdmissionError(text))
     }
 }
 
@@ -84,10 +83,7 @@ impl Admission for WanAdmission {
 
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         if candidate.is_present() && parse_server(candidate).is_none() {
-            return Err(AdmissionError(format!(
-                "Member '{}' is not a server",
-                candidate.name
-            )));
+            return reject(candidate.name, "is not a server");
         }
         Ok(())
     }
@@ -101,10 +97,6 @@ impl Admission for WanAdmission {
 }
 
 fn parse_server(candidate: &Candidate<'_>) -> Option<Server> {
-    Server::parse(
-        candidate.name,
-        candidate.address.ip(),
-        candidate.tags,
-        MemberStatus::None,
-    )
+    let ip = candidate.address.ip();
+    Server::parse(candidate.name, ip, candidate.tags, MemberStatus::None)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use herald_types::Network;
 
 use super::config::is_allowed;
-use crate::admission::{Admission, AdmissionError, Candidate};
+use crate::admission::{Admission, AdmissionError, Candidate, reject};
 
 /// Checks the allowed networks, then the inner admission rules.
 pub(super) struct NetworkAllowlist {
@@ -30,11 +30,8 @@ impl Admission for NetworkAllowlist {
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         let address = candidate.address;
         if address != self.own && !is_allowed(&self.allowed, address.ip()) {
-            let name = candidate.name;
-            let ip = address.ip();
-            return Err(AdmissionError(format!(
-                "Member '{name}' has address {ip}, which is not allowed"
-            )));
+            let reason = format!("has address {}, which is not allowed", address.ip());
+            return reject(candidate.name, &reason);
         }
         self.inner.check_node(candidate)
     }

@@ -33,13 +33,10 @@ struct QueuedMessage {
 impl Backlog {
     /// Whether `message` can be deferred because its sender is not timing a response.
     pub(super) fn can_defer(message: &Message<'_>) -> bool {
-        match message {
-            Message::Ping(_)
-            | Message::IndirectPing(_)
-            | Message::Ack(_)
-            | Message::Nack { .. } => false,
-            Message::Suspect(_) | Message::Alive(_) | Message::Dead(_) | Message::User(_) => true,
-        }
+        matches!(
+            message,
+            Message::Suspect(_) | Message::Alive(_) | Message::Dead(_) | Message::User(_)
+        )
     }
 
     /// Queues `message`. Returns `false` if its stack is full.
@@ -60,9 +57,8 @@ impl Backlog {
 
     /// Passes the next message to `handle`. Returns `false` if there is none.
     pub(super) fn pop(&mut self, handle: impl FnOnce(SocketAddr, Message<'_>)) -> bool {
-        let Some(QueuedMessage { from, mut bytes }) =
-            self.alive.pop().or_else(|| self.others.pop())
-        else {
+        let next = self.alive.pop().or_else(|| self.others.pop());
+        let Some(QueuedMessage { from, mut bytes }) = next else {
             return false;
         };
         if let Ok(message) = Message::decode(&bytes) {

@@ -31,10 +31,8 @@ pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), 
     remote.mark_dead(&unresponsive);
     let tags = decode_tags(&remote.nodes);
     let candidates = candidates(&remote.nodes, &tags, shared.address.port());
-    shared
-        .admission
-        .check_join(&candidates)
-        .map_err(|error| JoinFailure::Join(error.0))
+    let admitted = shared.admission.check_join(&candidates);
+    admitted.map_err(|error| JoinFailure::Join(error.0))
 }
 
 /// Exchanges state with the peer at `to` and merges the peer's state.
@@ -63,9 +61,8 @@ pub(super) async fn push_pull(
         unresponsive,
         ignore_old,
     };
-    let merged = shared
-        .call(|reply| Command::Merge(remote_state, reply))
-        .await;
+    let command = |reply| Command::Merge(remote_state, reply);
+    let merged = shared.call(command).await;
     merged.ok_or_else(stopped)?.map_err(JoinFailure::Join)
 }
 

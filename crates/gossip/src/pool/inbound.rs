@@ -51,11 +51,9 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
         shared.spawn(async move {
             // The timeout covers the whole exchange, so that a slow peer cannot hold its permit for
             // long.
-            let served = timeout(
-                task_shared.stream_timeout,
-                serve(&task_shared, stream, from),
-            );
-            let outcome = served.await.unwrap_or(StreamOutcome::TimedOut);
+            let serving = serve(&task_shared, stream, from);
+            let served = timeout(task_shared.stream_timeout, serving).await;
+            let outcome = served.unwrap_or(StreamOutcome::TimedOut);
             task_shared.metrics.record_stream(outcome);
             drop(permit);
         });
@@ -85,13 +83,11 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
                 unresponsive,
                 ignore_old: false,
             };
-            match shared
-                .call(|reply| Command::Respond(remote_state, reply))
-                .await
-            {
-                Some(response) => response,
-                None => return StreamOutcome::Failed,
-            }
+            let command = |reply| Command::Respond(remote_state, reply);
+            let Some(response) = shared.call(command).await else {
+                return StreamOutcome::Failed;
+            };
+            response
         }
         // The name is optional in memberlist's pings.
         Ok(StreamMessage::Ping(ping)) if ping.node.is_empty() || *ping.node == *shared.name => {

@@ -58,9 +58,7 @@ pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bo
     let _permit = shared.join_permits.acquire().await;
     for target in targets {
         // Strip the optional `NODE/` prefix.
-        let host = target
-            .rsplit_once('/')
-            .map_or(target.as_str(), |(_, host)| host);
+        let host = target.rsplit('/').next().unwrap_or(target);
         let port = shared.address.port();
         let addresses = match resolve(host, port, shared.stream_timeout).await {
             Ok(addresses) => addresses,
@@ -118,12 +116,10 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
                     return;
                 }
             }
-            Err(error) => {
-                tracing::info!(
-                    pool,
-                    "could not rejoin through {name} at {address}: {error}"
-                );
-            }
+            Err(error) => tracing::info!(
+                pool,
+                "could not rejoin through {name} at {address}: {error}"
+            ),
         }
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
             (from.to_string(), response)
         })
         .collect();
-    responses.sort_by(|(left, _), (other, _)| left.cmp(other));
+    responses.sort_by(|(left, _), (right, _)| left.cmp(right));
     KeyReport {
         members: collected.members,
         responses,
@@ -71,9 +71,8 @@ pub(super) async fn run_worker(
         } else if operation != KeyOperation::List {
             tracing::info!(pool, "{}", success_message(&operation));
         }
-        shared
-            .feed(Input::RespondToKeyQuery { query, response })
-            .await;
+        let input = Input::RespondToKeyQuery { query, response };
+        shared.feed(input).await;
     }
 }
 
@@ -176,16 +175,16 @@ mod tests {
     #[tokio::test]
     async fn keys_are_rotated_by_install_use_remove() {
         let keyring = keyring_with(1);
-        let (left, two) = (vec![1; 16], vec![2; 32]);
+        let (old_key, new_key) = (vec![1; 16], vec![2; 32]);
         let operations = vec![
-            KeyOperation::Install(two.clone()),
-            KeyOperation::Use(two.clone()),
-            KeyOperation::Remove(left),
+            KeyOperation::Install(new_key.clone()),
+            KeyOperation::Use(new_key.clone()),
+            KeyOperation::Remove(old_key),
         ];
         assert_eq!(perform_all(&keyring, operations).await, ["", "", ""]);
         let listed = perform(&keyring, None, &KeyOperation::List).await;
-        assert_eq!(listed.keys, [BASE64.encode(&two)]);
-        assert_eq!(listed.primary, BASE64.encode(&two));
+        assert_eq!(listed.keys, [BASE64.encode(&new_key)]);
+        assert_eq!(listed.primary, BASE64.encode(&new_key));
     }
 
     #[tokio::test]

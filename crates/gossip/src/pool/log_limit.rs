@@ -17,10 +17,8 @@ impl ThrottledCounter {
     /// Counts one occurrence. If a log line is due, returns the count since the previous one.
     pub(super) fn add(&mut self, now: Time) -> Option<u64> {
         self.count += 1;
-        if self
-            .last_logged
-            .is_some_and(|last| now.saturating_sub(last) < INTERVAL)
-        {
+        let is_recent = |last: Time| now.saturating_sub(last) < INTERVAL;
+        if self.last_logged.is_some_and(is_recent) {
             return None;
         }
         self.last_logged = Some(now);

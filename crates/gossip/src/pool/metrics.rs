@@ -46,23 +46,23 @@ pub(super) enum StreamOutcome {
 metrics! {
     /// The metric families, registered once for all pools of an agent.
     struct Families {
-        packets_in: Counter[pool] = "gossip_packets_received", "Packets received";
-        packets_out: Counter[pool] = "gossip_packets_sent", "Packets sent";
-        bytes_in: Counter[pool] = "gossip_received_bytes", "Bytes of packets received";
-        bytes_out: Counter[pool] = "gossip_sent_bytes", "Bytes of packets sent";
-        messages: Counter[pool, type] = "gossip_messages", "Messages received, by type";
-        dropped: Counter[pool, reason] = "gossip_dropped", "Packets and messages dropped";
-        streams: Counter[pool, end] = "gossip_streams", "Inbound streams, by outcome";
-        refused: Counter[pool] = "gossip_rejected", "Members rejected by admission";
-        probes_failed: Counter[pool] = "gossip_probes_failed", "Probes that were not answered";
-        suspicions: Counter[pool] = "gossip_suspicions", "Members that became suspect";
+        packets_in: Counter[pool] = "gossip_packets_received", "Gossip packets received";
+        packets_out: Counter[pool] = "gossip_packets_sent", "Gossip packets sent";
+        bytes_in: Counter[pool] = "gossip_received_bytes", "Total size of gossip packets received";
+        bytes_out: Counter[pool] = "gossip_sent_bytes", "Total size of gossip packets sent";
+        messages: Counter[pool, type] = "gossip_messages", "Gossip messages received, by type";
+        dropped: Counter[pool, reason] = "gossip_dropped", "Packets or messages dropped, by reason";
+        streams: Counter[pool, end] = "gossip_streams", "Inbound gossip TCP streams, by outcome";
+        rejected: Counter[pool] = "gossip_rejected", "Times a node was not admitted to the pool";
+        probes_failed: Counter[pool] = "gossip_probes_failed", "Probes of members that got no ack";
+        suspicions: Counter[pool] = "gossip_suspicions", "Times a member was suspected of failure";
         coordinate_resets: Counter[pool] = "gossip_coordinate_resets",
-            "Resets of this node's network coordinate";
-        members: Gauge[pool, status] = "gossip_members", "Members, by status";
-        clocks: Gauge[pool, clock] = "gossip_clock", "Lamport times of the pool";
-        queues: Gauge[pool, queue] = "gossip_queue_length", "Queued messages";
+            "Times this node's network coordinate became invalid and was reset";
+        members: Gauge[pool, status] = "gossip_members", "Members of the pool, by status";
+        clocks: Gauge[pool, clock] = "gossip_clock", "Current time of each Lamport clock";
+        queues: Gauge[pool, queue] = "gossip_queue_length", "Messages waiting in each gossip queue";
         health_score: Gauge[pool] = "gossip_health_score",
-            "Lifeguard local health score; 0 is healthy";
+            "This node's estimate of its own gossip health, from 0 (healthy) to 7 (degraded)";
     }
 }
 
@@ -120,15 +120,13 @@ impl GossipMetrics {
 
     /// Counts a finished inbound stream.
     pub(super) fn record_stream(&self, outcome: StreamOutcome) {
-        self.families
-            .streams
-            .with([self.pool, outcome.into()])
-            .inc();
+        let labels = [self.pool, outcome.into()];
+        self.families.streams.with(labels).inc();
     }
 
     /// Counts a node that admission rejected.
     pub(super) fn record_rejected(&self) {
-        self.families.refused.with([self.pool]).inc();
+        self.families.rejected.with([self.pool]).inc();
     }
 
     /// Advances the counters to the protocol's running totals.

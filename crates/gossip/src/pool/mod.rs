@@ -109,13 +109,8 @@ impl Pool {
                 source,
             })
         });
-        let driver = Driver::start(
-            config,
-            admission,
-            snapshot_file.transpose()?,
-            metrics,
-            tasks,
-        )?;
+        let snapshot_file = snapshot_file.transpose()?;
+        let driver = Driver::start(config, admission, snapshot_file, metrics, tasks)?;
         let shared = Arc::clone(&driver.shared);
         shared.tasks.spawn(driver.run());
         Ok(Self { shared })
@@ -278,13 +273,10 @@ impl Pool {
 
     /// Returns the names and values of the statistics that `herald info` shows.
     pub fn stats(&self) -> Vec<(String, String)> {
-        let stats = self.shared.protocol().stats();
-        let stats = stats.into_iter();
-        let mut stats: Vec<_> = stats
-            .map(|(name, value)| (name.to_owned(), value.to_string()))
-            .collect();
-        stats.push(("encrypted".to_owned(), self.is_encrypted().to_string()));
-        stats
+        let numbers = self.shared.protocol().stats().into_iter();
+        let numbers = numbers.map(|(name, value)| (name.to_owned(), value.to_string()));
+        let encrypted = ("encrypted".to_owned(), self.is_encrypted().to_string());
+        numbers.chain([encrypted]).collect()
     }
 
     async fn apply(&self, input: Input<'static>) -> Result<Outcome, PoolError> {

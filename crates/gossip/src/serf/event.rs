@@ -1,5 +1,7 @@
 //! Deduplicates recent user events, so that each is delivered to the agent only once.
 
+use std::collections::BTreeMap;
+
 use super::LamportTime;
 use super::clock::LamportClock;
 
@@ -15,18 +17,14 @@ const MAX_BYTES: usize = 4 << 20;
 /// Approximate bytes per event in addition to its name and payload.
 const OVERHEAD: usize = 64;
 
-/// The events of one Lamport time.
-#[derive(Debug)]
-pub(super) struct Slot {
-    pub(super) time: LamportTime,
-    pub(super) events: Vec<(Box<str>, Box<[u8]>)>,
-}
+/// The name and payload of an event.
+type Event = (Box<str>, Box<[u8]>);
 
 /// The events of the last 512 Lamport times.
 #[derive(Debug)]
 pub(super) struct RecentEvents {
-    /// Sorted by time, and no older than [`SLOTS`].
-    slots: std::collections::VecDeque<Slot>,
+    /// The events of each Lamport time, for at most the last [`SLOTS`] times.
+    slots: BTreeMap<LamportTime, Vec<Event>>,
     /// Events before this time are ignored.
     min_time: LamportTime,
     bytes: usize,
@@ -35,7 +33,7 @@ pub(super) struct RecentEvents {
 impl RecentEvents {
     pub(super) fn new(min_time: LamportTime) -> Self {
         Self {
-            slots: std::collections::VecDeque::new(),
+            slots: BTreeMap::new(),
             min_time,
             bytes: 0,
         }
@@ -56,62 +54,47 @@ impl RecentEvents {
         payload: &[u8],
     ) -> bool {
         let oldest = clock.time().saturating_sub(SLOTS);
-        while self.slots.front().is_some_and(|slot| slot.time < oldest) {
+        while self.slots.keys().next().is_some_and(|time| *time < oldest) {
             self.drop_oldest();
         }
         // Duplicates this old can no longer be detected, so dropping them is the only safe choice.
         if time < self.min_time || time < oldest {
             return false;
         }
-        let bytes = name.len() + payload.len() + OVERHEAD;
-        let index = match self.slots.binary_search_by_key(&time, |slot| slot.time) {
-            Ok(index) => index,
-            Err(index) => {
-                let events = Vec::new();
-                self.slots.insert(index, Slot { time, events });
-                index
-            }
-        };
-        let Some(slot) = self.slots.get_mut(index) else {
-            return false;
-        };
-        let known = |(known, seen_payload): &(Box<str>, Box<[u8]>)| {
-            known.as_ref() == name && seen_payload.as_ref() == payload
-        };
+        let events = self.slots.entry(time).or_default();
         // Different members can fire events at the same Lamport time, so compare name and payload
         // too.
-        if slot.events.len() >= MAX_EVENTS_PER_SLOT || slot.events.iter().any(known) {
+        let is_duplicate = |event: &Event| *event.0 == *name && *event.1 == *payload;
+        if events.len() >= MAX_EVENTS_PER_SLOT || events.iter().any(is_duplicate) {
             return false;
         }
-        slot.events.push((name.into(), payload.into()));
-        self.bytes += bytes;
+        events.push((name.into(), payload.into()));
+        self.bytes += name.len() + payload.len() + OVERHEAD;
         self.shrink();
         true
     }
 
-    /// Iterates over the retained slots in time order.
-    pub(super) fn slots(&self) -> impl ExactSizeIterator<Item = &Slot> {
+    /// Iterates over the retained Lamport times in order, each with its events.
+    pub(super) fn slots(&self) -> impl ExactSizeIterator<Item = (&LamportTime, &Vec<Event>)> {
         self.slots.iter()
     }
 
     /// Evicts the oldest slots while over the size limit. Also raises the minimum time, or an
     /// evicted event could be delivered again.
     fn shrink(&mut self) {
-        while self.bytes > MAX_BYTES {
-            let Some(oldest) = self.slots.front() else {
-                return;
-            };
-            self.min_time = self.min_time.max(oldest.time.saturating_add(1));
-            self.drop_oldest();
+        while self.bytes > MAX_BYTES
+            && let Some(time) = self.drop_oldest()
+        {
+            self.ignore_before(time.saturating_add(1));
         }
     }
 
-    fn drop_oldest(&mut self) {
-        if let Some(slot) = self.slots.pop_front() {
-            let bytes =
-                |(name, payload): &(Box<str>, Box<[u8]>)| name.len() + payload.len() + OVERHEAD;
-            self.bytes -= slot.events.iter().map(bytes).sum::<usize>();
-        }
+    /// Removes the oldest slot and returns its time.
+    fn drop_oldest(&mut self) -> Option<LamportTime> {
+        let (time, events) = self.slots.pop_first()?;
+        let bytes = |(name, payload): &Event| name.len() + payload.len() + OVERHEAD;
+        self.bytes -= events.iter().map(bytes).sum::<usize>();
+        Some(time)
     }
 }
 
@@ -140,7 +123,7 @@ mod tests {
         assert!(deliver(&mut events, &mut clock, 5, "a", b"y"));
         assert!(deliver(&mut events, &mut clock, 5, "b", b"x"));
         assert!(deliver(&mut events, &mut clock, 4, "a", b"x"));
-        let times: Vec<_> = events.slots().map(|slot| slot.time).collect();
+        let times: Vec<_> = events.slots().map(|(time, _)| *time).collect();
         assert_eq!(times, [4, 5]);
     }
 
@@ -186,7 +169,7 @@ mod tests {
             arrivals in proptest::collection::vec((1_u64..400, 0_u8..3), 0..600),
         ) {
             let (mut events, mut clock) = (RecentEvents::new(0), LamportClock::new());
-            let mut count = std::collections::BTreeMap::new();
+            let mut count = BTreeMap::new();
             for (time, payload) in &arrivals {
                 let first = deliver(&mut events, &mut clock, *time, "e", &[*payload]);
                 *count.entry((*time, *payload)).or_insert(0) += u32::from(first);

@@ -48,8 +48,8 @@ impl IntentBuffer {
         members: usize,
     ) -> bool {
         // Gossip repeats and reorders intents, so only a strictly newer one counts.
-        if let Some((known_time, kind, _)) = self.newest.get(node)
-            && (time, intent) <= (*known_time, *kind)
+        if let Some((known_time, known_intent, _)) = self.newest.get(node)
+            && (time, intent) <= (*known_time, *known_intent)
         {
             return false;
         }

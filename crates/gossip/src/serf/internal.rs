@@ -42,7 +42,7 @@ impl Query {
             KeyOperation::List => (LIST, &[]),
         };
         let mut payload = vec![KEY_REQUEST];
-        let mut writer = Writer::old(&mut payload);
+        let mut writer = Writer::old_dialect(&mut payload);
         writer.map(1);
         writer.key("Key").bytes(key);
         Self {
@@ -81,23 +81,23 @@ pub(super) fn key_operation(
 /// Encodes the response to a conflict query: the member, or nil if it is unknown.
 pub(super) fn conflict_response(record: Option<&MemberRecord>) -> Vec<u8> {
     let mut payload = vec![CONFLICT_RESPONSE];
-    let mut writer = Writer::old(&mut payload);
+    let mut writer = Writer::old_dialect(&mut payload);
     let Some(record) = record else {
         writer.nil();
         return payload;
     };
-    let [protocol_min, max_protocol, protocol_current, delegate @ ..] = record.versions.0;
-    let [delegate_min, max_delegate, delegate_current] = delegate;
+    let [protocol_min, protocol_max, protocol_current, delegate @ ..] = record.versions.0;
+    let [delegate_min, delegate_max, delegate_current] = delegate;
     // These are the fields of serf's `Member`, sorted by name as in its encoding.
     writer.map(11);
     writer.key("Addr").ip(record.address.ip());
     writer.key("DelegateCur").unsigned(delegate_current);
-    writer.key("DelegateMax").unsigned(max_delegate);
+    writer.key("DelegateMax").unsigned(delegate_max);
     writer.key("DelegateMin").unsigned(delegate_min);
     writer.key("Name").string(&record.name);
     writer.key("Port").unsigned(record.address.port());
     writer.key("ProtocolCur").unsigned(protocol_current);
-    writer.key("ProtocolMax").unsigned(max_protocol);
+    writer.key("ProtocolMax").unsigned(protocol_max);
     writer.key("ProtocolMin").unsigned(protocol_min);
     writer.key("Status").unsigned(record.status as u8);
     meta::write(&record.tags, writer.key("Tags"));
@@ -128,7 +128,7 @@ impl KeyResponse {
     /// Encodes the response payload.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut payload = vec![KEY_RESPONSE];
-        let mut writer = Writer::old(&mut payload);
+        let mut writer = Writer::old_dialect(&mut payload);
         writer.map(4);
         writer.key("Keys").array_or_nil(self.keys.len());
         for key in &self.keys {
@@ -143,13 +143,13 @@ impl KeyResponse {
     /// Encodes the response with as many keys as fit the byte limit. A truncated response says so
     /// in its message.
     pub(super) fn encode_within(mut self, max_bytes: usize) -> Vec<u8> {
-        let keys = self.keys.len();
+        let total = self.keys.len();
         let mut payload = self.encode();
         // The message counts towards the size too, so encode again after each removal.
         while payload.len() > max_bytes && self.keys.pop().is_some() {
             let shown = self.keys.len();
             self.message =
-                format!("truncated key list response, showing first {shown} of {keys} keys");
+                format!("truncated key list response, showing first {shown} of {total} keys");
             payload = self.encode();
         }
         payload

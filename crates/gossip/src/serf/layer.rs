@@ -156,6 +156,14 @@ impl SerfLayer {
         self.leave != LeaveState::NotLeaving
     }
 
+    /// Whether any other member is alive or leaving.
+    pub(super) fn has_live_peers(&self) -> bool {
+        self.members.iter().any(|record| {
+            record.name != self.name
+                && matches!(record.status, MemberStatus::Alive | MemberStatus::Leaving)
+        })
+    }
+
     /// Fails once this node has started to leave.
     pub(super) fn ensure_not_leaving(&self) -> Result<(), SerfError> {
         (!self.is_leaving()).then_some(()).ok_or(SerfError::Leaving)
@@ -169,14 +177,10 @@ impl SerfLayer {
             | LeaveState::Propagating(until) => Some(until),
             LeaveState::NotLeaving | LeaveState::Done => None,
         };
-        [
-            leave,
-            self.outbound_queries.deadline(),
-            self.members.next_prune(),
-        ]
-        .into_iter()
-        .flatten()
-        .fold(self.reap_due.min(self.reconnect_due), Time::min)
+        let periodic = self.reap_due.min(self.reconnect_due);
+        let query = self.outbound_queries.deadline();
+        let others = [leave, query, self.members.next_prune()];
+        others.into_iter().flatten().fold(periodic, Time::min)
     }
 
     /// Runs the timers that are due.
@@ -276,12 +280,8 @@ impl SerfLayer {
     /// Whether the leave intent has reached its retransmit limit or timed out, so that the SWIM
     /// departure can be broadcast next.
     pub(super) fn is_intent_broadcast_done(&self, now: Time) -> bool {
-        match self.leave {
-            LeaveState::BroadcastingIntent(until) => {
-                until <= now || !self.intent_queue.contains(&self.name)
-            }
-            _ => false,
-        }
+        matches!(self.leave, LeaveState::BroadcastingIntent(until)
+            if until <= now || !self.intent_queue.contains(&self.name))
     }
 
     /// Enters the departure phase.
@@ -308,11 +308,8 @@ impl SerfLayer {
 
     fn on_departure_sent(&mut self, now: Time) {
         if matches!(self.leave, LeaveState::Departing(_)) {
-            // The delay lets peers pass the news on. A node without peers need not wait.
-            let has_peers = self.members.iter().any(|record| {
-                record.name != self.name
-                    && matches!(record.status, MemberStatus::Alive | MemberStatus::Leaving)
-            });
+            // The delay lets peers gossip the leave further. A node without peers need not wait.
+            let has_peers = self.has_live_peers();
             let delay = self.config.leave_propagate_delay;
             self.leave = LeaveState::Propagating(if has_peers { now + delay } else { now });
         }
@@ -383,11 +380,11 @@ impl Delegate for SerfLayer {
             Event::Rejected {
                 node,
                 address,
-                reason: rejection,
+                reason,
             } => actions.notices.push(Notice::Rejected {
                 node: node.to_owned(),
                 address,
-                reason: rejection.to_string(),
+                reason: reason.to_string(),
             }),
             Event::LeaveBroadcastDone => self.on_departure_sent(now),
         }
@@ -409,11 +406,7 @@ impl Delegate for SerfLayer {
     }
 
     fn write_state(&mut self, _join: bool, out: &mut Vec<u8>) {
-        let times = [
-            self.clock.time(),
-            self.event_clock.time(),
-            self.query_clock.time(),
-        ];
+        let times = [self.clock, self.event_clock, self.query_clock].map(LamportClock::time);
         state::write(times, &self.members, &self.events, out);
     }
 

@@ -36,10 +36,8 @@ pub(super) struct MemberRecord {
 pub(super) enum LeaveEffect {
     /// The intent is older than the known status.
     Stale,
-    /// Only the status time changed.
-    TimeUpdated,
-    /// The member is now leaving.
-    Leaving,
+    /// The intent was recorded. A member that was alive is now leaving.
+    Applied,
     /// The member had failed and is now marked as left.
     Left,
 }
@@ -85,21 +83,16 @@ impl MemberRecord {
         self.status_time = time;
         match self.status {
             // The member becomes left only once SWIM reports it as gone.
-            MemberStatus::Alive => {
-                self.status = MemberStatus::Leaving;
-                LeaveEffect::Leaving
-            }
-            // A leave intent for a failed member is a forced leave, or was overtaken by the
-            // failure.
+            MemberStatus::Alive => self.status = MemberStatus::Leaving,
+            // A leave intent for a failed member is a forced leave, or arrived after the failure.
             MemberStatus::Failed => {
                 self.status = MemberStatus::Left;
                 self.gone_at = now;
-                LeaveEffect::Left
+                return LeaveEffect::Left;
             }
-            MemberStatus::None | MemberStatus::Leaving | MemberStatus::Left => {
-                LeaveEffect::TimeUpdated
-            }
+            MemberStatus::None | MemberStatus::Leaving | MemberStatus::Left => {}
         }
+        LeaveEffect::Applied
     }
 
     /// Applies a join intent with the Lamport time `time`. Returns whether it was new.
@@ -292,10 +285,8 @@ impl Members {
 
     /// Returns the already decoded tags of `node`, if its meta is unchanged.
     pub(super) fn known_tags(&self, node: &Node) -> Option<&Tags> {
-        self.records
-            .get(&node.name)
-            .filter(|record| record.meta == node.meta)
-            .map(|record| &*record.tags)
+        let record = self.records.get(&node.name)?;
+        (record.meta == node.meta).then_some(&*record.tags)
     }
 
     pub(super) fn remove(&mut self, name: &str) -> Option<MemberRecord> {
@@ -303,8 +294,7 @@ impl Members {
         self.version += 1;
         release_id(&mut self.ids, &record);
         self.release_address(record.address);
-        self.prunes
-            .retain(|(_, pruned)| pruned.as_ref() != record.name.as_ref());
+        self.prunes.retain(|(_, pruned)| *pruned != record.name);
         Some(record)
     }
 

@@ -35,12 +35,8 @@ impl SerfLayer {
             }
             // An intent may have arrived before the node's alive message.
             match self.intents.take(&node.name, now) {
-                Some((time, Intent::Join)) => {
-                    self.members.join(&node.name, time);
-                }
-                Some((time, Intent::Leave)) => {
-                    self.members.leave(&node.name, time, now);
-                }
+                Some((time, Intent::Join)) => drop(self.members.join(&node.name, time)),
+                Some((time, Intent::Leave)) => drop(self.members.leave(&node.name, time, now)),
                 None => {}
             }
         }
@@ -49,10 +45,8 @@ impl SerfLayer {
         self.to_challenge
             .extend(self.members.register_id(&node.name));
         self.notify(MemberChange::Joined, &node.name, actions);
-        self.persist(
-            SnapshotRecord::Alive(node.name.clone(), node.address),
-            actions,
-        );
+        let record = SnapshotRecord::Alive(node.name.clone(), node.address);
+        self.persist(record, actions);
     }
 
     /// Handles a node that SWIM reports as dead or left. Only a preceding leave intent
@@ -79,10 +73,8 @@ impl SerfLayer {
         self.notify(MemberChange::Updated, &node.name, actions);
         // The snapshot records only addresses, and only those of peers.
         if before != Some(node.address) && node.name != self.name {
-            self.persist(
-                SnapshotRecord::Alive(node.name.clone(), node.address),
-                actions,
-            );
+            let record = SnapshotRecord::Alive(node.name.clone(), node.address);
+            self.persist(record, actions);
         }
     }
 
@@ -102,9 +94,9 @@ impl SerfLayer {
             let intents = &mut self.intents;
             return intents.insert(leave.node, Intent::Leave, leave.time, now, members);
         };
-        let own = record.name == self.name;
+        let is_self = record.name == self.name;
         // Refute a leave about this node with a newer join intent.
-        if own && leave.time > record.status_time && self.leave == LeaveState::NotLeaving {
+        if is_self && leave.time > record.status_time && self.leave == LeaveState::NotLeaving {
             if self.quiet_until <= now {
                 self.quiet_until = now + LOG_INTERVAL;
                 tracing::info!("refuting a leave intent about this node");
@@ -115,7 +107,7 @@ impl SerfLayer {
         let effect = self.members.leave(leave.node, leave.time, now);
         self.notify_if_left(leave.node, effect, actions);
         // This node never removes itself from its own member list.
-        if leave.prune && !own && effect != LeaveEffect::Stale {
+        if leave.prune && !is_self && effect != LeaveEffect::Stale {
             self.prune(now, leave.node, actions);
         }
         effect != LeaveEffect::Stale
@@ -300,9 +292,9 @@ impl SerfLayer {
                 match record.status {
                     // A node's `rc_tm` tag can shorten the timeout, but not extend it.
                     MemberStatus::Failed => {
-                        gone.saturating_add(record.failed_before)
-                            > meta::reconnect_timeout(&record.tags)
-                                .map_or(limit, |own| own.min(limit))
+                        let requested = meta::reconnect_timeout(&record.tags);
+                        let timeout = requested.map_or(limit, |timeout| timeout.min(limit));
+                        gone.saturating_add(record.failed_before) > timeout
                     }
                     MemberStatus::Left => gone > tombstone && record.name != self.name,
                     _ => false,
@@ -332,9 +324,8 @@ impl SerfLayer {
         }
         // A push/pull shows the member that it is considered dead, so that it can refute that.
         for (_, to) in self.sample_members(1, |record| record.status == MemberStatus::Failed) {
-            actions
-                .requests
-                .push(StreamRequest::PushPull { to, join: true });
+            let request = StreamRequest::PushPull { to, join: true };
+            actions.requests.push(request);
         }
     }
 
@@ -387,12 +378,9 @@ impl SerfLayer {
 
     /// Broadcasts an intent, if there is another live member.
     fn broadcast_intent(&mut self, key: Option<Name>, intent: &Message<'_>) {
-        let gone = |status| matches!(status, MemberStatus::Failed | MemberStatus::Left);
-        let mut others =
-            (self.members.iter()).filter(|record| record.name != self.name && !gone(record.status));
         // With nobody to send it to, the intent would stay queued and delay a leave until its
         // timeout.
-        if others.next().is_some() {
+        if self.has_live_peers() {
             let packet = intent.to_packet();
             self.intent_queue.push(key, packet.into());
         }

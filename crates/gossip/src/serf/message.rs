@@ -172,7 +172,7 @@ fn socket_address(bytes: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
 /// Appends the type byte `kind` and returns a writer for the body.
 pub(super) fn body_writer(kind: u8, out: &mut Vec<u8>) -> Writer<'_> {
     out.push(kind);
-    Writer::old(out)
+    Writer::old_dialect(out)
 }
 
 /// Checks the type byte against `kind` and returns a reader for the body.

@@ -124,9 +124,8 @@ impl SerfLayer {
     ) -> Result<QueryId, SerfError> {
         self.ensure_not_leaving()?;
         if !self.outbound_queries.has_capacity() {
-            return Err(SerfError::TooManyQueries {
-                limit: MAX_OUTBOUND_QUERIES,
-            });
+            let limit = MAX_OUTBOUND_QUERIES;
+            return Err(SerfError::TooManyQueries { limit });
         }
         let filter = (!query.nodes.is_empty()).then(|| query::nodes_filter(&query.nodes));
         let timeout = query.timeout.unwrap_or_else(|| {
@@ -354,10 +353,8 @@ impl SerfLayer {
     ) {
         // Sender names are not verified, so bound how many are remembered.
         let max_names = capacity(self.members.len());
-        let first =
-            self.outbound_queries
-                .record_response(query, from, payload.is_none(), now, max_names);
-        if first {
+        let queries = &mut self.outbound_queries;
+        if queries.record_response(query, from, payload.is_none(), now, max_names) {
             actions.notices.push(Notice::QueryResponse {
                 query,
                 from: from.clone(),

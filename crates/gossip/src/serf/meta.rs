@@ -38,7 +38,7 @@ pub fn decode(meta: &[u8]) -> Result<Tags, ReadError> {
 /// Returns the encoded size if it exceeds [`MAX_META_BYTES`].
 pub(super) fn encode(tags: &Tags) -> Result<Vec<u8>, usize> {
     let mut meta = vec![MAGIC_BYTE];
-    write(tags, &mut Writer::old(&mut meta));
+    write(tags, &mut Writer::old_dialect(&mut meta));
     if meta.len() > MAX_META_BYTES {
         return Err(meta.len());
     }
@@ -93,9 +93,9 @@ mod tests {
 
     #[test]
     fn tags_encode_as_magic_byte_and_map() {
-        let k = tags(&[("k", "v")]);
-        assert_eq!(encode(&k).unwrap(), b"\xff\x81\xa1k\xa1v");
-        assert_eq!(decode(b"\xff\x81\xa1k\xa1v"), Ok(k));
+        let one_tag = tags(&[("k", "v")]);
+        assert_eq!(encode(&one_tag).unwrap(), b"\xff\x81\xa1k\xa1v");
+        assert_eq!(decode(b"\xff\x81\xa1k\xa1v"), Ok(one_tag));
         assert_eq!(encode(&Tags::new()).unwrap(), b"\xff\x80");
         assert_eq!(decode(b"\xff\x80"), Ok(Tags::new()));
         assert_eq!(decode(b""), Ok(Tags::new()));

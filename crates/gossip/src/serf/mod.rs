@@ -256,11 +256,8 @@ impl Serf {
 
     /// Returns all members, including this node, sorted by name.
     pub fn members(&self) -> Vec<Member> {
-        self.layer
-            .members
-            .iter()
-            .map(MemberRecord::to_member)
-            .collect()
+        let records = self.layer.members.iter();
+        records.map(MemberRecord::to_member).collect()
     }
 
     /// Returns a counter that increases whenever [`Serf::members`] changes. That includes a member

@@ -36,38 +36,30 @@ pub(super) const MAX_OUTBOUND_QUERIES: usize = 128;
 /// Recently seen queries, for deduplication.
 #[derive(Debug)]
 pub(super) struct RecentQueries {
-    /// Sorted by time, and no older than [`SLOTS`].
-    slots: VecDeque<(LamportTime, BTreeSet<u32>)>,
+    /// The query IDs seen at each Lamport time, for at most the last [`SLOTS`] times.
+    slots: BTreeMap<LamportTime, BTreeSet<u32>>,
     /// Queries before this time are ignored.
     min_time: LamportTime,
 }
 
 impl RecentQueries {
     pub(super) fn new(min_time: LamportTime) -> Self {
-        let slots = VecDeque::new();
+        let slots = BTreeMap::new();
         Self { slots, min_time }
     }
 
     /// Records a query that `clock` has witnessed. Returns whether it is new.
     pub(super) fn insert(&mut self, clock: LamportClock, query: QueryId) -> bool {
         let oldest = clock.time().saturating_sub(SLOTS);
-        while self.slots.front().is_some_and(|slot| slot.0 < oldest) {
-            self.slots.pop_front();
+        while self.slots.keys().next().is_some_and(|time| *time < oldest) {
+            self.slots.pop_first();
         }
         // Duplicates this old can no longer be detected, so they are dropped.
         if query.time < self.min_time || query.time < oldest {
             return false;
         }
-        let index = match self.slots.binary_search_by_key(&query.time, |slot| slot.0) {
-            Ok(index) => index,
-            Err(index) => {
-                self.slots.insert(index, (query.time, BTreeSet::new()));
-                index
-            }
-        };
-        self.slots
-            .get_mut(index)
-            .is_some_and(|(_, seen)| seen.len() < MAX_QUERIES_PER_SLOT && seen.insert(query.id))
+        let seen = self.slots.entry(query.time).or_default();
+        seen.len() < MAX_QUERIES_PER_SLOT && seen.insert(query.id)
     }
 }
 
@@ -112,7 +104,7 @@ fn matches(filter: &[u8], local_name: &str, tags: &Tags) -> Result<bool, Message
 /// Encodes a filter that matches only `nodes`.
 pub(super) fn nodes_filter(nodes: &[String]) -> Vec<u8> {
     let mut filter = vec![FILTER_NODES];
-    let mut writer = Writer::old(&mut filter);
+    let mut writer = Writer::old_dialect(&mut filter);
     writer.array(nodes.len());
     for node in nodes {
         writer.string(node);
@@ -214,10 +206,7 @@ impl OutboundQueries {
 
 /// Returns the default query timeout: 16 gossip intervals per decimal digit of the number of nodes.
 pub(super) fn default_timeout(gossip_interval: Duration, nodes: usize) -> Duration {
-    gossip_interval.saturating_mul(16 * digits(nodes))
-}
-
-/// Computes `ceil(log10(nodes + 1))` without floating point.
-fn digits(nodes: usize) -> u32 {
-    nodes.checked_ilog10().map_or(0, |power| power + 1)
+    // This is `ceil(log10(nodes + 1))`, without floating point.
+    let digits = nodes.checked_ilog10().map_or(0, |power| power + 1);
+    gossip_interval.saturating_mul(16 * digits)
 }

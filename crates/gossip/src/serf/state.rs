@@ -99,16 +99,14 @@ pub(super) fn write(
     writer.key("EventLTime").unsigned(event_time);
     write_events(events, writer.key("Events"));
     writer.key("LTime").unsigned(time);
-    writer
-        .key("LeftMembers")
-        .array(members.count(MemberStatus::Left));
+    let left_count = members.count(MemberStatus::Left);
+    writer.key("LeftMembers").array(left_count);
     for record in with_status(MemberStatus::Left) {
         writer.string(&record.name);
     }
     writer.key("QueryLTime").unsigned(query_time);
-    writer
-        .key("StatusLTimes")
-        .map(members.len() - members.count(MemberStatus::Leaving));
+    let status_count = members.len() - members.count(MemberStatus::Leaving);
+    writer.key("StatusLTimes").map(status_count);
     for record in members.iter() {
         if record.status != MemberStatus::Leaving {
             writer.key(&record.name).unsigned(record.status_time);
@@ -119,14 +117,14 @@ pub(super) fn write(
 /// Writes only the non-empty slots. Peers accept that as well as all 512.
 fn write_events(events: &RecentEvents, writer: &mut Writer<'_>) {
     writer.array_or_nil(events.slots().len());
-    for slot in events.slots() {
+    for (time, slot) in events.slots() {
         writer.map(2);
-        writer.key("Events").array(slot.events.len());
-        for (name, payload) in &slot.events {
+        writer.key("Events").array(slot.len());
+        for (name, payload) in slot {
             writer.map(2);
             writer.key("Name").string(name);
             writer.key("Payload").bytes_or_nil(payload);
         }
-        writer.key("LTime").unsigned(slot.time);
+        writer.key("LTime").unsigned(*time);
     }
 }

@@ -36,12 +36,10 @@ impl BroadcastQueue {
     /// Queues `message`, which includes its type byte. It replaces any broadcast with the same key,
     /// however often that was sent. A broadcast without a key replaces nothing.
     pub fn push(&mut self, key: Option<Name>, message: Box<[u8]>) {
-        if let Some(key) = &key {
-            self.remove(key);
-        }
         self.pushed += 1;
         let priority = (0, Reverse(message.len()), Reverse(self.pushed));
         if let Some(key) = &key {
+            self.remove(key);
             self.by_key.insert(key.clone(), priority);
         }
         self.by_priority
@@ -108,10 +106,9 @@ impl BroadcastQueue {
 
     /// Trims the queue to `depth`, dropping the most-sent broadcasts first.
     pub fn prune(&mut self, depth: usize) {
-        while self.by_priority.len() > depth {
-            let Some((_, broadcast)) = self.by_priority.pop_last() else {
-                return;
-            };
+        while self.by_priority.len() > depth
+            && let Some((_, broadcast)) = self.by_priority.pop_last()
+        {
             if let Some(key) = &broadcast.key {
                 self.by_key.remove(key);
             }
@@ -145,9 +142,9 @@ mod tests {
         bytes: usize,
         limit: u32,
     ) -> (Vec<String>, Vec<Name>) {
-        let (mut taken, mut lengths, mut on_finished) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut taken, mut lengths, mut finished) = (Vec::new(), Vec::new(), Vec::new());
         let mut budget = PacketBudget::new(bytes, 0, &mut taken, &mut lengths);
-        queue.fill(&mut budget, limit, |key| on_finished.extend(key.cloned()));
+        queue.fill(&mut budget, limit, |key| finished.extend(key.cloned()));
         let mut rest = taken.as_slice();
         let mut messages = Vec::new();
         for length in lengths {
@@ -155,7 +152,7 @@ mod tests {
             messages.push(String::from_utf8(message.to_vec()).unwrap());
             rest = tail;
         }
-        (messages, on_finished)
+        (messages, finished)
     }
 
     fn push(queue: &mut BroadcastQueue, key: &str, message: &str) {

@@ -81,9 +81,7 @@ impl SwimConfig {
     /// Returns how many times a broadcast is sent in a pool of `nodes`, including known dead ones.
     pub fn retransmit_limit(&self, nodes: usize) -> u32 {
         // This is memberlist's `ceil(log10(nodes + 1))`, in integer arithmetic.
-        let count = nodes.saturating_add(1).max(2);
-        let whole = count.ilog10();
-        let digits = whole + u32::from(10_usize.checked_pow(whole) != Some(count));
+        let digits = nodes.max(1).ilog10() + 1;
         self.retransmit_multiplier.saturating_mul(digits)
     }
 

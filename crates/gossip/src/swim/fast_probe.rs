@@ -279,12 +279,12 @@ impl Swim {
         }
         if HELPER_BEATS.contains(&beat) {
             for helper in &round.helpers {
-                let request = IndirectPing {
+                let request = Message::IndirectPing(IndirectPing {
                     sequence: helper.sequence,
                     nack: true,
                     ..indirect_ping(&round.target, address)
-                };
-                self.send_bare(step, helper.address, &Message::IndirectPing(request));
+                });
+                self.send(step, Recipient::bare(helper.address), &request);
             }
         }
         beat < LAST_BEAT
@@ -335,7 +335,7 @@ impl Swim {
             self.ping_directly(step, target, address);
             if let Some(helper) = self.round_robin_address(&self.other_probers(slot), beats) {
                 let request = Message::IndirectPing(indirect_ping(target, address));
-                self.send_bare(step, helper, &request);
+                self.send(step, Recipient::bare(helper), &request);
             }
         }
         // Also ping at most one random watched node per beat over TCP, in case UDP does not reach
@@ -354,7 +354,7 @@ impl Swim {
             node: &target.name,
             source: None,
         };
-        self.send_bare(step, address, &Message::Ping(ping));
+        self.send(step, Recipient::bare(address), &Message::Ping(ping));
     }
 
     /// Requests a TCP ping that times out after `beats` beats, if the target supports TCP pings.
@@ -369,17 +369,6 @@ impl Swim {
                 deadline: step.now + self.beat_interval() * beats,
             });
         }
-    }
-
-    /// Sends a message without broadcasts, which would waste their retransmits on a dead node.
-    fn send_bare(
-        &mut self,
-        step: &mut StepContext<'_>,
-        address: SocketAddr,
-        message: &Message<'_>,
-    ) {
-        let is_member = false;
-        self.send(step, Recipient { address, is_member }, message);
     }
 
     /// Returns a target's slot and current address, or `None` once it is dead or has left.
@@ -401,8 +390,8 @@ impl Swim {
         others.map(|(slot, _)| slot).collect()
     }
 
-    fn round_robin_address(&self, slots: &[Slot], step: usize) -> Option<SocketAddr> {
-        let slot = slots.get(step.checked_rem(slots.len())?)?;
+    fn round_robin_address(&self, slots: &[Slot], turn: usize) -> Option<SocketAddr> {
+        let slot = slots.get(turn.checked_rem(slots.len())?)?;
         Some(self.members.get(*slot)?.node.address)
     }
 

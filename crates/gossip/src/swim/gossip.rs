@@ -24,6 +24,12 @@ impl Recipient {
         let is_member = true;
         Self { address, is_member }
     }
+
+    /// Returns a recipient that gets only the message itself, without broadcasts.
+    pub(super) fn bare(address: SocketAddr) -> Self {
+        let is_member = false;
+        Self { address, is_member }
+    }
 }
 
 impl Swim {
@@ -118,7 +124,7 @@ impl Swim {
 
     /// Collects the broadcasts that fit beside a message of the given size (0 for no message).
     fn collect_broadcasts(&mut self, step: &mut StepContext<'_>, used_bytes: usize) {
-        let max_transmits = self.retransmit_limit();
+        let max_transmits = self.config.retransmit_limit(self.len());
         let mut budget = PacketBudget::new(
             self.config.max_packet_bytes,
             used_bytes,

@@ -200,6 +200,13 @@ impl NodeTable {
         oldest.is_some()
     }
 
+    /// Sets a node's incarnation, if the slot is in use.
+    pub(super) fn set_incarnation(&mut self, slot: Slot, incarnation: u32) {
+        if let Some(record) = self.get_mut(slot) {
+            record.incarnation = incarnation;
+        }
+    }
+
     /// Sets a node's state and records the time if it changed. Always clears any suspicion.
     pub(super) fn set_state(&mut self, slot: Slot, state: SwimState, now: Time) {
         self.clear_suspicion(slot);
@@ -259,15 +266,13 @@ impl NodeTable {
     /// Extends every suspicion by `time`.
     pub(super) fn postpone_suspicions(&mut self, time: Duration) {
         for (_, slot) in std::mem::take(&mut self.suspicions) {
-            let Some(suspicion) = self
-                .get_mut(slot)
-                .and_then(|record| record.suspicion.as_deref_mut())
-            else {
-                continue;
-            };
-            suspicion.postpone(time);
-            let deadline = suspicion.deadline();
-            self.suspicions.insert((deadline, slot));
+            if let Some(record) = self.get_mut(slot)
+                && let Some(suspicion) = &mut record.suspicion
+            {
+                suspicion.postpone(time);
+                let deadline = suspicion.deadline();
+                self.suspicions.insert((deadline, slot));
+            }
         }
     }
 
@@ -337,10 +342,9 @@ impl NodeTable {
     }
 
     fn start_round(&mut self, random: &mut SmallRng, now: Time, dead_for: Duration) {
-        while let Some(&(since, slot)) = self.gone.first() {
-            if now.saturating_sub(since) <= dead_for {
-                break;
-            }
+        while let Some(&(since, slot)) = self.gone.first()
+            && now.saturating_sub(since) > dead_for
+        {
             self.remove(slot);
         }
         self.cursor = 0;
@@ -354,9 +358,8 @@ impl NodeTable {
     }
 
     fn clear_suspicion(&mut self, slot: Slot) {
-        if let Some(suspicion) = self
-            .get_mut(slot)
-            .and_then(|record| record.suspicion.take())
+        if let Some(record) = self.get_mut(slot)
+            && let Some(suspicion) = record.suspicion.take()
         {
             self.suspicions.remove(&(suspicion.deadline(), slot));
         }
@@ -407,10 +410,8 @@ impl NodeTable {
     }
 
     fn remove_from_targets(&mut self, slot: Slot) {
-        let Some(index) = self
-            .get_mut(slot)
-            .and_then(|record| record.target_index.take())
-        else {
+        let record = self.get_mut(slot);
+        let Some(index) = record.and_then(|record| record.target_index.take()) else {
             return;
         };
         self.targets.swap_remove(index);

@@ -27,13 +27,13 @@ impl Swim {
     pub fn write_push_pull(
         &mut self,
         join: bool,
-        nodes: bool,
+        offer: bool,
         delegate: &mut dyn Delegate,
         out: &mut Vec<u8>,
     ) {
         let mut user_state = Vec::new();
         let mut states = Vec::new();
-        if nodes {
+        if offer {
             delegate.write_state(join, &mut user_state);
             states.extend(self.members.iter().map(|record| PushPullNode {
                 name: &record.node.name,
@@ -87,10 +87,8 @@ impl Swim {
         // If the peer lists this node's name as live at another address, another node holds the
         // name.
         if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
-            let is_live = matches!(
-                SwimState::from_repr(node.state),
-                Some(SwimState::Alive | SwimState::Suspect)
-            );
+            let state = SwimState::from_repr(node.state);
+            let is_live = matches!(state, Some(SwimState::Alive | SwimState::Suspect));
             self.displaced =
                 is_live && self.normalize_address(node.address) != Some(self.own().address);
         }
@@ -130,17 +128,12 @@ impl Swim {
         if schedule.early_push_pulls == 0 {
             return;
         }
-        let delay = self
-            .config
-            .scaled_push_pull_interval(nodes)
-            .unwrap_or_default()
-            / EARLY_INTERVAL_DIVISOR;
+        let interval = self.config.scaled_push_pull_interval(nodes);
+        let delay = interval.unwrap_or_default() / EARLY_INTERVAL_DIVISOR;
         // The threshold exceeds any jittered delay, so that a push/pull that is already early is
         // not rescheduled.
-        if let Some(due) = schedule
-            .push_pull
-            .as_mut()
-            .filter(|it| **it > now + delay * 2)
+        if let Some(due) = &mut schedule.push_pull
+            && *due > now + delay * 2
         {
             *due = now + delay.mul_f64(self.random.random_range(0.5..1.5));
         }
@@ -172,13 +165,13 @@ impl Swim {
         let ours = (self.nodes()).map(|(node, state)| (&*node.name, Some(state), node.versions));
         let (mut min, mut max) = ([0; 2], [u8::MAX; 2]);
         let all: Vec<_> = theirs.chain(ours).collect();
-        for (_, state, Versions([protocol_min, max_protocol, _, delegate_min, max_delegate, _])) in
+        for (_, state, Versions([protocol_min, protocol_max, _, delegate_min, delegate_max, _])) in
             &all
         {
             // Only alive nodes narrow the supported range, but every node must be within it.
             if *state == Some(SwimState::Alive) {
                 min = [min[0].max(*protocol_min), min[1].max(*delegate_min)];
-                max = [max[0].min(*max_protocol), max[1].min(*max_delegate)];
+                max = [max[0].min(*protocol_max), max[1].min(*delegate_max)];
             }
         }
         for (name, _, Versions([_, _, current, _, _, delegate_current])) in all {

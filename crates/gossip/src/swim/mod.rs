@@ -287,9 +287,7 @@ impl Swim {
             }
             let slot = self.members.insert(node.clone(), now, &mut self.random);
             self.members.set_state(slot, SwimState::Alive, now);
-            if let Some(record) = self.members.get_mut(slot) {
-                record.incarnation = 1;
-            }
+            self.members.set_incarnation(slot, 1);
         }
         // `new` queued this node's alive message, which a converged pool does not need.
         self.queue.prune(0);
@@ -410,11 +408,6 @@ impl Swim {
         self.health_score
     }
 
-    /// Returns how many times each broadcast is sent at the current pool size.
-    pub fn retransmit_limit(&self) -> u32 {
-        self.config.retransmit_limit(self.len())
-    }
-
     fn handle_message(
         &mut self,
         step: &mut StepContext<'_>,
@@ -451,10 +444,9 @@ impl Swim {
         self.claim_tick(step);
         self.fast_probe_tick(step);
         // Declaring a node dead clears its suspicion, so this loop makes progress.
-        while let Some((end, slot)) = self.members.next_suspicion() {
-            if end > step.now {
-                break;
-            }
+        while let Some((end, slot)) = self.members.next_suspicion()
+            && end <= step.now
+        {
             self.declare_dead(step, slot);
         }
         if self.schedule.gossip <= step.now {

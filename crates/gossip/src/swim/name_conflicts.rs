@@ -50,9 +50,9 @@ struct Claim {
     quiet_until: Time,
 }
 
-/// A liveness check of a node whose ID, rather than its name, is now used by another.
+/// A ping, sent over both UDP and TCP, that checks whether the named node is still alive.
 #[derive(Clone, Debug)]
-struct Challenge {
+struct PendingPing {
     name: Name,
     sequence: u32,
     deadline: Time,
@@ -62,7 +62,8 @@ struct Challenge {
 #[derive(Debug, Default)]
 pub(super) struct NameClaims {
     all: BTreeMap<(Name, SocketAddr), Claim>,
-    challenges: Vec<Challenge>,
+    /// A challenge is the ping of a node whose ID, rather than its name, another node now uses.
+    challenges: Vec<PendingPing>,
 }
 
 impl NameClaims {
@@ -75,16 +76,13 @@ impl NameClaims {
 
     /// Extends all running deadlines by `time`.
     pub(super) fn postpone(&mut self, time: Duration) {
-        let pending = self
-            .all
-            .values_mut()
-            .filter_map(|it| it.pending_ping.as_mut());
-        let challenges = self
-            .challenges
-            .iter_mut()
-            .map(|challenge| &mut challenge.deadline);
-        for until in pending.map(|(_, until)| until).chain(challenges) {
-            *until += time;
+        for claim in self.all.values_mut() {
+            if let Some((_, deadline)) = &mut claim.pending_ping {
+                *deadline += time;
+            }
+        }
+        for challenge in &mut self.challenges {
+            challenge.deadline += time;
         }
     }
 
@@ -110,8 +108,11 @@ impl NameClaims {
         });
     }
 
-    fn find(&self, sequence: u32) -> Option<(Name, SocketAddr)> {
-        let is_pending = |claim: &Claim| claim.pending_ping.is_some_and(|(it, _)| it == sequence);
+    /// Returns the key of a claim whose ping in flight satisfies `predicate`, which receives the
+    /// ping's sequence number and deadline.
+    fn find_by_ping(&self, predicate: impl Fn(u32, Time) -> bool) -> Option<(Name, SocketAddr)> {
+        let is_match = |(sequence, deadline): (u32, Time)| predicate(sequence, deadline);
+        let is_pending = |claim: &Claim| claim.pending_ping.is_some_and(is_match);
         let mut claims = self.all.iter();
         claims.find_map(|(key, claim)| is_pending(claim).then(|| key.clone()))
     }
@@ -170,43 +171,30 @@ impl Swim {
 
     /// Pings the holder of the name over UDP and TCP. Either ack is enough.
     fn ping_holder(&mut self, step: &mut StepContext<'_>, slot: Slot, key: &(Name, SocketAddr)) {
-        let Some(record) = self.members.get(slot) else {
-            return;
-        };
-        let (name, address) = (record.node.name.clone(), record.node.address);
-        let (sequence, until) = self.ping_udp_and_tcp(step, &name, address);
-        if let Some(claim) = self.name_claims.all.get_mut(key) {
+        if let Some(ping) = self.ping_udp_and_tcp(step, slot)
+            && let Some(claim) = self.name_claims.all.get_mut(key)
+        {
             claim.last_pinged = step.now;
-            claim.pending_ping = Some((sequence, until));
+            claim.pending_ping = Some((ping.sequence, ping.deadline));
         }
     }
 
     /// Checks whether a known node is still alive, because another node now has its ID.
     pub(super) fn challenge(&mut self, step: &mut StepContext<'_>, name: &str) {
-        let known = self.members.by_name(name);
-        let Some((slot, record)) = known.filter(|(_, record)| record.is_live()) else {
-            return;
-        };
-        if slot == LOCAL_SLOT || self.name_claims.challenges.len() >= MAX_CLAIMS {
-            return;
+        if let Some((slot, record)) = self.members.by_name(name)
+            && record.is_live()
+            && slot != LOCAL_SLOT
+            && self.name_claims.challenges.len() < MAX_CLAIMS
+            && let Some(ping) = self.ping_udp_and_tcp(step, slot)
+        {
+            self.name_claims.challenges.push(ping);
         }
-        let (name, address) = (record.node.name.clone(), record.node.address);
-        let (sequence, deadline) = self.ping_udp_and_tcp(step, &name, address);
-        let challenge = Challenge {
-            name,
-            sequence,
-            deadline,
-        };
-        self.name_claims.challenges.push(challenge);
     }
 
-    /// Pings a node over UDP and TCP. Returns the ping's sequence number and deadline.
-    fn ping_udp_and_tcp(
-        &mut self,
-        step: &mut StepContext<'_>,
-        name: &Name,
-        address: SocketAddr,
-    ) -> (u32, Time) {
+    /// Pings the node in `slot` over UDP and TCP. Returns `None` if the slot is empty.
+    fn ping_udp_and_tcp(&mut self, step: &mut StepContext<'_>, slot: Slot) -> Option<PendingPing> {
+        let node = &self.members.get(slot)?.node;
+        let (name, address) = (node.name.clone(), node.address);
         let sequence = self.probes.next_sequence();
         let deadline = step.now + MIN_HOLDER_TIMEOUT.max(self.config.probe_timeout * 2);
         step.actions.requests.push(StreamRequest::Ping {
@@ -216,8 +204,12 @@ impl Swim {
             deadline,
         });
         let own = self.own().clone();
-        self.send(step, Recipient::member(address), &own.ping(name, sequence));
-        (sequence, deadline)
+        self.send(step, Recipient::member(address), &own.ping(&name, sequence));
+        Some(PendingPing {
+            name,
+            sequence,
+            deadline,
+        })
     }
 
     /// Handles an ack that belongs to no probe. If it is from the holder of a claimed name, rejects
@@ -225,7 +217,7 @@ impl Swim {
     pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         // For a challenge, an ack needs no further action: the node is alive.
         self.name_claims.take_challenge(sequence);
-        let Some(key) = self.name_claims.find(sequence) else {
+        let Some(key) = self.name_claims.find_by_ping(|sent, _| sent == sequence) else {
             return;
         };
         let known = self.members.by_name(&key.0);
@@ -255,16 +247,15 @@ impl Swim {
             (claim.node.address, &known.node, known.incarnation),
         ] {
             // The claimant's address is unverified, so send no broadcasts with these messages.
-            let is_member = false;
             let alive = Message::Alive(node.alive(incarnation));
-            self.send(step, Recipient { address, is_member }, &alive);
+            self.send(step, Recipient::bare(address), &alive);
         }
     }
 
     /// Handles a refused TCP connection to a name's holder or a challenged node, which means that
     /// it is gone.
     pub(super) fn on_holder_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
-        if let Some(key) = self.name_claims.find(sequence) {
+        if let Some(key) = self.name_claims.find_by_ping(|sent, _| sent == sequence) {
             self.grant_claim(step, &key);
         } else if let Some(name) = self.name_claims.take_challenge(sequence) {
             self.challenge_failed(step, &name);
@@ -280,13 +271,9 @@ impl Swim {
 
     /// Resolves the claims and challenges whose pings have timed out.
     pub(super) fn claim_tick(&mut self, step: &mut StepContext<'_>) {
-        self.name_claims.expire(step.now);
-        while let Some(key) = (self.name_claims.all.iter()).find_map(|(key, claim)| {
-            let timed_out = claim
-                .pending_ping
-                .is_some_and(|(_, until)| until <= step.now);
-            timed_out.then(|| key.clone())
-        }) {
+        let now = step.now;
+        self.name_claims.expire(now);
+        while let Some(key) = self.name_claims.find_by_ping(|_, deadline| deadline <= now) {
             self.grant_claim(step, &key);
         }
         // All challenges have the same timeout, so the oldest expires first.
@@ -344,11 +331,9 @@ impl Swim {
     fn grant_claim(&mut self, step: &mut StepContext<'_>, key: &(Name, SocketAddr)) {
         let holder_is_live =
             (self.members.by_name(&key.0)).is_some_and(|(_, record)| record.is_live());
-        if let Some(claim) = self
-            .name_claims
-            .all
-            .get_mut(key)
-            .filter(|it| it.rejected && holder_is_live)
+        if let Some(claim) = self.name_claims.all.get_mut(key)
+            && claim.rejected
+            && holder_is_live
         {
             // The holder acked earlier, so it may only be restarting. The claim is reconsidered
             // once the pool declares it dead.
@@ -375,17 +360,14 @@ impl Swim {
             return;
         };
         let (old_address, old_incarnation) = (known.node.address, known.incarnation);
-        self.name_claims
-            .all
-            .remove(&(node.name.clone(), node.address));
+        let (name, address) = (&node.name, node.address);
+        self.name_claims.all.remove(&(name.clone(), address));
         // Another claim from this address has already succeeded.
-        if old_address == node.address {
+        if old_address == address {
             return;
         }
         tracing::info!(
-            "{} moved to {}: its old address {old_address} no longer responds",
-            node.name,
-            node.address
+            "{name} moved to {address}: its old address {old_address} no longer responds"
         );
         self.accept_alive(step, slot, node.clone(), &node.alive(incarnation));
         if incarnation > old_incarnation {

@@ -80,19 +80,15 @@ impl Probes {
     pub(super) fn deadline(&self) -> Time {
         let indirect_at = self.running.as_ref().and_then(|probe| probe.indirect_at);
         let expires = self.relayed.front().map(|relayed| relayed.expires);
-        [indirect_at, expires]
-            .into_iter()
-            .flatten()
-            .fold(self.next, Time::min)
+        let others = [indirect_at, expires].into_iter().flatten();
+        others.fold(self.next, Time::min)
     }
 
     /// Extends all running deadlines by `time`.
     pub(super) fn postpone(&mut self, time: Duration) {
         self.next += time;
-        if let Some(indirect_at) = self
-            .running
-            .as_mut()
-            .and_then(|probe| probe.indirect_at.as_mut())
+        if let Some(probe) = &mut self.running
+            && let Some(indirect_at) = &mut probe.indirect_at
         {
             *indirect_at += time;
         }
@@ -140,13 +136,9 @@ impl Probes {
         let first = self.relayed.front()?.sequence;
         // Sequence numbers wrap, so search by distance from the oldest.
         let distance = sequence.wrapping_sub(first);
-        let index = (self.relayed)
-            .binary_search_by_key(&distance, |relayed| relayed.sequence.wrapping_sub(first))
-            .ok()?;
-        let relayed = self
-            .relayed
-            .get_mut(index)
-            .filter(|relayed| !relayed.acked)?;
+        let distance_of = |relayed: &RelayedPing| relayed.sequence.wrapping_sub(first);
+        let found = self.relayed.binary_search_by_key(&distance, distance_of);
+        let relayed = self.relayed.get_mut(found.ok()?).filter(|it| !it.acked)?;
         relayed.acked = true;
         Some((relayed.requester_sequence, relayed.reply_to))
     }
@@ -155,11 +147,8 @@ impl Probes {
 impl Swim {
     /// Runs the probe timers that are due.
     pub(super) fn probe_tick(&mut self, step: &mut StepContext<'_>) {
-        while let Some(&relayed) = self
-            .probes
-            .relayed
-            .front()
-            .filter(|relayed_ping| relayed_ping.expires <= step.now)
+        while let Some(&relayed) = self.probes.relayed.front()
+            && relayed.expires <= step.now
         {
             self.probes.relayed.pop_front();
             // The nack confirms to the requester that its path to this node works (Lifeguard).

@@ -34,28 +34,26 @@ impl Swim {
         };
         let alive = Alive { address, ..*alive };
         let known = self.members.by_name(alive.node);
-        let own = known.is_some_and(|(slot, _)| slot == LOCAL_SLOT);
+        let is_self = known.is_some_and(|(slot, _)| slot == LOCAL_SLOT);
         // A delayed alive message must not make a leaving node refute its own departure.
-        if own && self.leaving != LeavePhase::NotLeaving {
+        if is_self && self.leaving != LeavePhase::NotLeaving {
             return;
         }
         let mut moved = false;
-        if let Some((_, record)) = known {
+        if let Some((slot, record)) = known {
             moved = record.node.address != address;
-            if !moved && !own && alive.incarnation <= record.incarnation {
+            if !moved && !is_self && alive.incarnation <= record.incarnation {
                 return; // Nothing new. This is the most common case.
             }
+            if !self.is_plausible(step.now, slot, "alive", alive.incarnation) {
+                return;
+            }
         } else if alive.incarnation == 0 || alive.incarnation > MAX_CLAIMED_INCARNATION {
-            // A node starts at incarnation 1, and must be left space to refute.
-            return;
-        }
-        if let Some((slot, _)) = known
-            && !self.is_plausible(step.now, slot, "alive", alive.incarnation)
-        {
+            // A node starts at incarnation 1, and needs higher incarnations to refute with.
             return;
         }
         let known = self.members.by_name(alive.node);
-        if own {
+        if is_self {
             return self.on_alive_about_self(step, &alive, moved);
         }
         let node = Node {
@@ -187,9 +185,7 @@ impl Swim {
         // nodes may be dropped.
         self.request_probe_round(step.now, accusation.node);
         self.broadcast(slot, &Message::Suspect(*accusation));
-        if let Some(record) = self.members.get_mut(slot) {
-            record.incarnation = accusation.incarnation;
-        }
+        self.members.set_incarnation(slot, accusation.incarnation);
         let bounds = SuspicionBounds::new(&self.config, self.members.len());
         let from = self.intern_name(accusation.from);
         let suspicion = Suspicion::new(step.now, from, bounds);
@@ -216,9 +212,7 @@ impl Swim {
             return self.refute(accusation.incarnation);
         }
         self.broadcast(slot, &Message::Dead(*accusation));
-        if let Some(record) = self.members.get_mut(slot) {
-            record.incarnation = accusation.incarnation;
-        }
+        self.members.set_incarnation(slot, accusation.incarnation);
         let state = if is_leave {
             SwimState::Left
         } else {
@@ -250,13 +244,13 @@ impl Swim {
     fn accused_record(
         &mut self,
         now: Time,
-        what: &'static str,
+        message_type: &'static str,
         accusation: &Accusation<'_>,
     ) -> Option<(Slot, &NodeRecord)> {
         let (slot, record) = self.members.by_name(accusation.node)?;
         if accusation.incarnation < record.incarnation
             || !is_valid_name(accusation.from)
-            || !self.is_plausible(now, slot, what, accusation.incarnation)
+            || !self.is_plausible(now, slot, message_type, accusation.incarnation)
         {
             return None;
         }
@@ -265,7 +259,13 @@ impl Swim {
 
     /// Whether an incarnation is plausible. All nodes must use the same rule: a claim that peers
     /// accept but the accused node ignores would never be refuted.
-    fn is_plausible(&mut self, now: Time, slot: Slot, what: &'static str, claimed: u32) -> bool {
+    fn is_plausible(
+        &mut self,
+        now: Time,
+        slot: Slot,
+        message_type: &'static str,
+        claimed: u32,
+    ) -> bool {
         let Some(record) = self.members.get(slot) else {
             return false;
         };
@@ -274,7 +274,7 @@ impl Swim {
         if claimed > limit {
             let name = record.node.name.clone();
             if self.may_log(now) {
-                tracing::warn!(node = %name, claimed, limit, "ignoring {what} message with an implausible incarnation");
+                tracing::warn!(node = %name, claimed, limit, "ignoring {message_type} message with an implausible incarnation");
             }
             return false;
         }
@@ -292,9 +292,7 @@ impl Swim {
     /// Advances this node's incarnation to one above `after` and broadcasts its state.
     pub(super) fn broadcast_alive(&mut self, after: u32) {
         let incarnation = after.saturating_add(1);
-        if let Some(record) = self.members.get_mut(LOCAL_SLOT) {
-            record.incarnation = incarnation;
-        }
+        self.members.set_incarnation(LOCAL_SLOT, incarnation);
         let own = self.own().clone();
         self.broadcast(LOCAL_SLOT, &Message::Alive(own.alive(incarnation)));
     }
@@ -353,9 +351,7 @@ impl Swim {
 
     /// Worsens the local health score.
     pub(super) fn degrade_health(&mut self, delta: u32) {
-        self.health_score = self
-            .health_score
-            .saturating_add(delta)
-            .min(MAX_HEALTH_SCORE);
+        let score = self.health_score.saturating_add(delta);
+        self.health_score = score.min(MAX_HEALTH_SCORE);
     }
 }

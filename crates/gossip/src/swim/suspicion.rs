@@ -28,8 +28,9 @@ impl SuspicionBounds {
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
+        let count = f64::from(u32::try_from(nodes.max(1)).unwrap_or(u32::MAX));
         // Truncate the scale to three decimals as peers do, so that all agree on the deadline.
-        let scale = (node_count_as_f64(nodes).log10().max(1.0) * 1_000.0).floor() / 1_000.0;
+        let scale = (count.log10().max(1.0) * 1_000.0).floor() / 1_000.0;
         let min = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
         let longest = min.saturating_mul(config.suspicion_max_multiplier.max(1));
         Self {
@@ -51,11 +52,6 @@ impl SuspicionBounds {
         let millis = self.max.saturating_sub(reduction).as_millis();
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).max(self.min)
     }
-}
-
-/// Converts a node count to a float of at least 1, for a logarithm.
-fn node_count_as_f64(nodes: usize) -> f64 {
-    f64::from(u32::try_from(nodes.max(1)).unwrap_or(u32::MAX))
 }
 
 /// A running suspicion of one node.

@@ -98,7 +98,7 @@ impl AgentTags {
     }
 
     fn common_tags(&self, role: &str) -> Tags {
-        let own = [
+        let base = [
             // Access control is off.
             ("acls", "0".to_owned()),
             ("build", BUILD.to_owned()),
@@ -109,7 +109,7 @@ impl AgentTags {
             ("segment", String::new()),
         ];
         let protocol = PROTOCOL.map(|(name, value)| (name, value.to_owned()));
-        let all = own.into_iter().chain(protocol);
+        let all = base.into_iter().chain(protocol);
         all.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
@@ -129,10 +129,9 @@ impl AgentTags {
         ];
         let extra = extra.into_iter();
         let extra = extra.filter_map(|(name, value)| Some((name.to_owned(), value?)));
-        self.common_tags(ROLE_SERVER)
-            .into_iter()
-            .chain(extra)
-            .collect()
+        let mut tags = self.common_tags(ROLE_SERVER);
+        tags.extend(extra);
+        tags
     }
 }
 

@@ -1,6 +1,7 @@
 //! Parses the tags of a server.
 
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 
 use herald_types::{Datacenter, Member, MemberStatus, NodeId};
 
@@ -103,15 +104,12 @@ impl Server {
         if Role::from_tags(tags) != Role::Server || !extra_tags_are_valid(tags) {
             return None;
         }
-        let port = tag_value(tags, "port")
-            .parse()
-            .ok()
-            .filter(|port| *port != 0)?;
+        let port: NonZeroU16 = tag_value(tags, "port").parse().ok()?;
         Some(Self {
             name: name.to_owned(),
             id: tag_value(tags, "id").parse().ok(),
             datacenter: tag_value(tags, "dc").parse().ok()?,
-            address: SocketAddr::new(ip, port),
+            address: SocketAddr::new(ip, port.get()),
             wan_join_port: parse_optional(tags, "wan_join_port")?,
             bootstrap: tags.contains_key("bootstrap"),
             expect: parse_optional(tags, "expect")?.unwrap_or(0),

@@ -71,7 +71,7 @@ fn consul_server_tags(changes: &[(&str, &str)]) -> Tags {
 }
 
 #[test]
-fn server_advertises_consul_tags_plus_its_own() {
+fn server_advertises_consul_tags_and_herald_tags() {
     let expected = [
         "acls=0",
         "bootstrap=1",
@@ -93,6 +93,7 @@ fn server_advertises_consul_tags_plus_its_own() {
     let own = agent(Some(server()));
     assert_eq!(pairs(&own.lan_tags()), expected);
     let wan = own.wan_tags().unwrap();
+    // The WAN tags lack the last entry, `wan_join_port`.
     assert_eq!(pairs(&wan), expected[..15]);
     assert_eq!(own.wan_name(), "n1.dc1");
 }
@@ -146,7 +147,8 @@ fn largest_tags_fit_the_meta_limit() {
             ..server()
         }))
     };
-    // A string's header is one byte up to length 31 and three beyond. The map's prefix takes four.
+    // In msgpack, a string has a one-byte header up to length 31 and a three-byte header beyond.
+    // The prefix before the map's entries takes four bytes.
     let bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
     let sum: usize = tags
@@ -238,7 +240,7 @@ fn member_with_malformed_tags_is_not_a_server() {
 }
 
 #[test]
-fn build_is_found_anywhere_and_ordered_numerically() {
+fn build_version_is_found_anywhere_in_the_text_and_ordered_numerically() {
     let build = |major, minor, patch| {
         Some(Build {
             major,
@@ -277,8 +279,8 @@ fn role_tag_is_parsed() {
 
 #[test]
 fn invalid_node_id_is_ignored() {
-    let with = |id: &str| node_id(&member("n1", [("id".to_owned(), id.to_owned())].into()));
-    assert_eq!(with(ID).map(|id| id.to_string()), Some(ID.to_owned()));
-    assert_eq!(with("7"), None);
+    let parse_id = |id: &str| node_id(&member("n1", [("id".to_owned(), id.to_owned())].into()));
+    assert_eq!(parse_id(ID).map(|id| id.to_string()), Some(ID.to_owned()));
+    assert_eq!(parse_id("7"), None);
     assert_eq!(node_id(&member("n1", Tags::new())), None);
 }

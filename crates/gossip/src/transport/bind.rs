@@ -42,15 +42,12 @@ pub(crate) struct PacketSocket {
 /// # Errors
 /// The port is in use, or the address does not belong to this machine.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
-    let mut attempts_left = if address.port() == 0 {
-        MAX_PORT_ATTEMPTS
-    } else {
-        1
-    };
+    let mut attempts = 0;
     loop {
-        attempts_left -= 1;
+        attempts += 1;
+        let may_retry = address.port() == 0 && attempts < MAX_PORT_ATTEMPTS;
         match bind_both(address) {
-            Err(error) if attempts_left > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
+            Err(error) if may_retry && error.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
     }

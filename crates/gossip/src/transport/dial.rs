@@ -81,13 +81,10 @@ fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
     if host.is_empty() {
         return Err(format!("address {target}: missing host"));
     }
-    match rest.strip_prefix(':') {
+    match rest.strip_prefix(':').map(str::parse::<u16>) {
         None if rest.is_empty() => Ok((host, port)),
-        Some(number) => match number.parse() {
-            Ok(number) if number != 0 => Ok((host, number)),
-            _ => Err(format!("address {target}: invalid port")),
-        },
-        None => Err(format!("address {target}: invalid port")),
+        Some(Ok(port @ 1..)) => Ok((host, port)),
+        _ => Err(format!("address {target}: invalid port")),
     }
 }
 
@@ -105,10 +102,7 @@ pub(super) fn go_error_text(error: &io::Error) -> String {
 fn lookup_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     // These two messages of the system resolver mean that the name does not exist.
-    if ["Name or service not known", "No address associated"]
-        .iter()
-        .any(|unknown| text.contains(unknown))
-    {
+    if text.contains("Name or service not known") || text.contains("No address associated") {
         return "no such host".to_owned();
     }
     go_error_text(error)

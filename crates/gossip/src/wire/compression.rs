@@ -94,7 +94,7 @@ pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
         .encode(content)
         .expect("each byte is a literal");
     out.push(kind::COMPRESSED);
-    let mut writer = Writer::old(out);
+    let mut writer = Writer::old_dialect(out);
     writer.map(2);
     writer.key("Algo").unsigned(LZW);
     writer.key("Buf").bytes(&compressed);
@@ -183,11 +183,11 @@ mod tests {
         assert!(out.len() - 1 < payload.len());
         assert_eq!(out[1], kind::COMPRESSED);
         let compressed = read_compressed(&out[2..]).unwrap();
-        let mut space = Vec::new();
+        let mut buffer = Vec::new();
         let bytes = Decompressor::new()
-            .decompress(compressed, &mut space, payload.len())
+            .decompress(compressed, &mut buffer, payload.len())
             .unwrap();
-        assert_eq!(&space[..bytes], payload);
+        assert_eq!(&buffer[..bytes], payload);
         Some(out)
     }
 
@@ -216,14 +216,14 @@ mod tests {
         let mut out = Vec::new();
         append_stream(&[7; 10_000], &mut out);
         let compressed = read_compressed(&out[1..]).unwrap();
-        let mut inflater = Decompressor::new();
+        let mut decompressor = Decompressor::new();
         for space in [0, 5, 20_000] {
-            let bytes = inflater.decompress(compressed, &mut vec![0; space], 10_000);
+            let bytes = decompressor.decompress(compressed, &mut vec![0; space], 10_000);
             assert_eq!(bytes, Ok(10_000));
             let mut space = vec![0; space];
             let beyond = MessageError("compressed data inflates beyond the limit");
             assert_eq!(
-                inflater.decompress(compressed, &mut space, 9_999),
+                decompressor.decompress(compressed, &mut space, 9_999),
                 Err(beyond)
             );
         }
@@ -262,9 +262,9 @@ mod tests {
             let mut out = Vec::new();
             append_stream(&payload, &mut out);
             let compressed = read_compressed(&out[1..]).unwrap();
-            let mut space = Vec::new();
-            let bytes = Decompressor::new().decompress(compressed, &mut space, 6_000).unwrap();
-            prop_assert_eq!(&space[..bytes], &payload);
+            let mut buffer = Vec::new();
+            let bytes = Decompressor::new().decompress(compressed, &mut buffer, 6_000).unwrap();
+            prop_assert_eq!(&buffer[..bytes], &payload);
         }
     }
 }

@@ -120,9 +120,8 @@ impl PingSource<'_> {
 
     /// Writes the source fields, which are adjacent in key order. An empty name is omitted.
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
-        writer
-            .key("SourceAddr")
-            .ip(self.address.ip().to_canonical());
+        let ip = self.address.ip().to_canonical();
+        writer.key("SourceAddr").ip(ip);
         if !self.node.is_empty() {
             writer.key("SourceNode").string(self.node);
         }

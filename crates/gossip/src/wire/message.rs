@@ -148,7 +148,7 @@ impl<'a> Message<'a> {
     /// Appends the type byte and body to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind());
-        let writer = &mut Writer::old(out);
+        let writer = &mut Writer::old_dialect(out);
         match self {
             Self::Ping(ping) => ping.encode(writer),
             Self::IndirectPing(ping) => ping.encode(writer),
@@ -280,16 +280,16 @@ impl<'a> Accusation<'a> {
 impl<'a> Alive<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         read_map!(reader {
-            b"Incarnation" => incarnation = reader.unsigned()?,
-            b"Node" => node = name_or_empty(reader)?,
-            b"Addr" => ip = reader.bytes()?,
-            b"Port" => port = reader.unsigned()?,
-            b"Meta" => meta_bytes = reader.bytes()?,
-            b"Vsn" => spoken = read_versions(reader)?,
+        b"Incarnation" => incarnation = reader.unsigned()?,
+        b"Node" => node = name_or_empty(reader)?,
+        b"Addr" => ip = reader.bytes()?,
+        b"Port" => port = reader.unsigned()?,
+        b"Meta" => meta_bytes = reader.bytes()?,
+            b"Vsn" => versions = read_versions(reader)?,
         });
-        let spoken = spoken.ok_or(MessageError("alive message without versions"))?;
-        // A node with an empty version range cannot be talked to.
-        let Versions([min, max, ..]) = spoken;
+        let versions = versions.ok_or(MessageError("alive message without versions"))?;
+        // No peer can communicate with a node whose version range is empty.
+        let Versions([min, max, ..]) = versions;
         if min == 0 || max == 0 || min > max {
             return Err(MessageError("bad protocol versions"));
         }
@@ -298,7 +298,7 @@ impl<'a> Alive<'a> {
             node: require_name(node)?,
             address: decode_address(ip, port)?,
             meta: validate_meta(meta_bytes)?,
-            versions: spoken,
+            versions,
         })
     }
 

@@ -135,11 +135,8 @@ impl PacketCodec {
             0 => 0,
             bytes => 2 + bytes,
         };
-        let encryption = if self.keyring.load().is_some() {
-            ENCRYPTION_OVERHEAD
-        } else {
-            0
-        };
+        let keyring = self.keyring.load();
+        let encryption = keyring.as_ref().map_or(0, |_| ENCRYPTION_OVERHEAD);
         label + encryption + CHECKSUM_BYTES
     }
 }
@@ -162,22 +159,16 @@ pub(super) fn append_label(label: &[u8], out: &mut Vec<u8>) {
     }
 }
 
+/// Verifies and removes the label header. A packet has one if and only if the pool has a label.
 fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], DropReason> {
-    let Some(labelled) = datagram.strip_prefix(&[kind::LABEL]) else {
-        return if label.is_empty() {
-            Ok(datagram)
-        } else {
-            Err(DropReason::Label)
-        };
+    let content = match datagram {
+        [kind::LABEL, ..] if label.is_empty() => None,
+        [kind::LABEL, length, rest @ ..] if usize::from(*length) == label.len() => {
+            rest.strip_prefix(label)
+        }
+        _ => label.is_empty().then_some(datagram),
     };
-    let (bytes, labelled) = labelled.split_first().ok_or(DropReason::Label)?;
-    let (packet_label, content) = labelled
-        .split_at_checked((*bytes).into())
-        .ok_or(DropReason::Label)?;
-    if packet_label.is_empty() || packet_label != label {
-        return Err(DropReason::Label);
-    }
-    Ok(content)
+    content.ok_or(DropReason::Label)
 }
 
 /// Verifies and removes the checksum, if any. Peers accept one only at this position, not inside
@@ -232,28 +223,22 @@ fn open_compound(
     mut decompression: Option<&mut Decompression>,
     handle: &mut dyn FnMut(Message<'_>),
 ) -> Result<(), DropReason> {
-    const TABLE: DropReason = DropReason::Malformed("lengths of a compound are truncated");
-    let (parts, body) = body.split_first().ok_or(TABLE)?;
-    let (lengths, mut bodies) = body
-        .split_at_checked(2 * usize::from(*parts))
-        .ok_or(TABLE)?;
+    const SHORT_TABLE: DropReason = DropReason::Malformed("lengths of a compound are truncated");
+    const SHORT_PART: DropReason = DropReason::Malformed("parts of a compound are truncated");
+    let (parts, body) = body.split_first().ok_or(SHORT_TABLE)?;
+    let table_bytes = 2 * usize::from(*parts);
+    let (lengths, mut bodies) = body.split_at_checked(table_bytes).ok_or(SHORT_TABLE)?;
     let (lengths, _) = lengths.as_chunks();
     let mut outcome = Ok(());
     for length in lengths {
         let length = u16::from_be_bytes(*length).into();
         let Some((part, rest)) = bodies.split_at_checked(length) else {
-            return outcome.and(Err(DropReason::Malformed(
-                "parts of a compound are truncated",
-            )));
+            return outcome.and(Err(SHORT_PART));
         };
         bodies = rest;
-        // `and` keeps the first error, while its argument still decodes the remaining parts.
-        outcome = outcome.and(open_layer(
-            part,
-            decompression.as_deref_mut(),
-            false,
-            handle,
-        ));
+        let opened = open_layer(part, decompression.as_deref_mut(), false, handle);
+        // Keep the first error, but still decode the remaining parts.
+        outcome = outcome.and(opened);
     }
     outcome
 }
@@ -277,11 +262,8 @@ fn append_content(
         None => out.extend_from_slice(payload),
     }
     if checksum {
-        let (head, content) = out.split_at_mut(content_at);
-        let sum = crc32fast::hash(content).to_be_bytes();
-        if let Some(buffer) = head.get_mut(start + 1..) {
-            buffer.copy_from_slice(&sum);
-        }
+        let sum = crc32fast::hash(&out[content_at..]);
+        out[start + 1..content_at].copy_from_slice(&sum.to_be_bytes());
     }
 }
 

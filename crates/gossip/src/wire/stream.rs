@@ -120,7 +120,7 @@ impl<'a> StreamMessage<'a> {
 
     /// Appends the plaintext content to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let writer = &mut Writer::old(out);
+        let writer = &mut Writer::old_dialect(out);
         match self {
             Self::PushPull(state) => state.encode(writer),
             Self::User(bytes) => {
@@ -199,9 +199,8 @@ impl<'a> PushPull<'a> {
         writer.map(3);
         writer.key("Join").boolean(self.join);
         writer.key("Nodes").unsigned(self.nodes.len() as u64);
-        writer
-            .key("UserStateLen")
-            .unsigned(self.user_state.len() as u64);
+        let user_bytes = self.user_state.len() as u64;
+        writer.key("UserStateLen").unsigned(user_bytes);
         for node in &self.nodes {
             node.encode(writer);
         }
@@ -218,7 +217,7 @@ impl<'a> PushPullNode<'a> {
             b"Meta" => meta_bytes = reader.bytes()?,
             b"Incarnation" => incarnation = reader.unsigned()?,
             b"State" => state: u8 = reader.unsigned()?,
-            b"Vsn" => spoken = read_versions(reader)?,
+            b"Vsn" => versions = read_versions(reader)?,
         });
         if state > MAX_STATE {
             return Err(MessageError("state of a node is unknown"));
@@ -229,7 +228,7 @@ impl<'a> PushPullNode<'a> {
             meta: validate_meta(meta_bytes)?,
             incarnation,
             state,
-            versions: spoken.unwrap_or(Versions([0; 6])),
+            versions: versions.unwrap_or(Versions([0; 6])),
         })
     }
 

@@ -86,12 +86,8 @@ impl AddressFilter {
     }
 
     fn is_allowed(&self, ip: IpAddr) -> bool {
-        !is_blocked(ip, is_local_address)
-            || self
-                .allowed
-                .load()
-                .iter()
-                .any(|network| network.contains(ip))
+        let is_exempt = || self.allowed.load().iter().any(|it| it.contains(ip));
+        !is_blocked(ip, is_local_address) || is_exempt()
     }
 }
 
@@ -104,17 +100,13 @@ fn is_blocked(ip: IpAddr, is_local: impl Fn(IpAddr) -> bool) -> bool {
 fn is_local_address(ip: IpAddr) -> bool {
     // An IPv4-mapped address is listed on its interface as plain IPv4.
     let ip = ip.to_canonical();
-    let has = |storage: SockaddrStorage| match ip {
-        IpAddr::V4(ip) => storage
-            .as_sockaddr_in()
-            .is_some_and(|local| local.ip() == ip),
-        IpAddr::V6(ip) => storage
-            .as_sockaddr_in6()
-            .is_some_and(|local| local.ip() == ip),
+    let has_ip = |storage: SockaddrStorage| {
+        let ipv4 = storage.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+        let ipv6 = storage.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
+        ipv4.or(ipv6) == Some(ip)
     };
     let interfaces = nix::ifaddrs::getifaddrs();
-    interfaces
-        .is_ok_and(|mut interfaces| interfaces.any(|interface| interface.address.is_some_and(has)))
+    interfaces.is_ok_and(|mut all| all.any(|it| it.address.is_some_and(has_ip)))
 }
 
 #[cfg(test)]
@@ -162,12 +154,12 @@ mod tests {
 
     #[test]
     fn own_link_local_addresses_are_allowed_except_metadata() {
-        let open = |ip: &str, local| !is_blocked(ip.parse().unwrap(), |_| local);
+        let is_allowed = |ip: &str, local| !is_blocked(ip.parse().unwrap(), |_| local);
         for ip in ["169.254.20.10", "::ffff:169.254.20.10", "fe80::1"] {
-            assert!(open(ip, true) && !open(ip, false), "{ip}");
+            assert!(is_allowed(ip, true) && !is_allowed(ip, false), "{ip}");
         }
         for ip in ["169.254.169.254", "169.254.170.23", "fd00:ec2::23"] {
-            assert!(!open(ip, true), "{ip}");
+            assert!(!is_allowed(ip, true), "{ip}");
         }
         for (ip, local) in [
             ("127.0.0.1", true),
@@ -191,8 +183,8 @@ mod tests {
 
     #[test]
     fn only_blocked_addresses_are_removed() {
-        let [closed, open] = ["169.254.169.254:80", "127.0.0.1:80"].map(|a| a.parse().unwrap());
-        let admitted = AddressFilter::default().retain_allowed(vec![closed, open]);
-        assert_eq!(admitted, Ok(vec![open]));
+        let [blocked, allowed] = ["169.254.169.254:80", "127.0.0.1:80"].map(|a| a.parse().unwrap());
+        let admitted = AddressFilter::default().retain_allowed(vec![blocked, allowed]);
+        assert_eq!(admitted, Ok(vec![allowed]));
     }
 }

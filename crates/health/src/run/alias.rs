@@ -52,10 +52,8 @@ pub(super) async fn run(
 ) -> RunResult {
     let on_timeout = |limit| format!("the alias target could not be looked up within {limit:?}");
     let deadline = Deadline::after(LOOKUP_TIMEOUT);
-    match deadline
-        .within_or_else(resolver.resolve(node, service), on_timeout)
-        .await?
-    {
+    let lookup = resolver.resolve(node, service);
+    match deadline.within_or_else(lookup, on_timeout).await? {
         AliasTarget::Known(checks) => Ok(worst_result(&checks, max_bytes)),
         AliasTarget::Unknown(message) => Err(message),
     }

@@ -39,20 +39,14 @@ pub(super) fn parse_target(text: &str) -> Result<Target, String> {
 }
 
 /// Connects to peers.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct Dialer {
+    #[default(Arc::new(Semaphore::new(MAX_LOOKUPS)))]
     lookups: Arc<Semaphore>,
     pub(super) filter: AddressFilter,
 }
 
 impl Dialer {
-    pub(super) fn new() -> Self {
-        Self {
-            lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)),
-            filter: AddressFilter::default(),
-        }
-    }
-
     /// Resolves `target` to the addresses that checks may reach, in resolver order. Never returns
     /// an empty list. The caller applies the timeout.
     pub(super) async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
@@ -73,10 +67,8 @@ impl Dialer {
             let resolved = (host.as_str(), port).to_socket_addrs();
             resolved.map(|resolved| resolved.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
-        let resolved = tokio::task::spawn_blocking(lookup)
-            .await
-            .map_err(|error| failed(error.to_string()))?;
-        match resolved {
+        let resolved = tokio::task::spawn_blocking(lookup).await;
+        match resolved.map_err(|error| failed(error.to_string()))? {
             Ok(resolved) if !resolved.is_empty() => Ok(resolved),
             // An OS error is a local failure, not a missing name, so report it as such.
             Err(error) if error.raw_os_error().is_some() => Err(failed(format_io_error(&error))),
@@ -92,9 +84,8 @@ impl Dialer {
         deadline: Deadline,
     ) -> Result<TcpStream, String> {
         let on_timeout = |_| format!("dial tcp {target}: i/o timeout");
-        let addresses = deadline
-            .within_or_else(self.resolve_allowed(target), on_timeout)
-            .await?;
+        let lookup = self.resolve_allowed(target);
+        let addresses = deadline.within_or_else(lookup, on_timeout).await?;
         let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
             let remaining = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
@@ -140,7 +131,10 @@ mod tests {
     #[tokio::test]
     async fn unknown_name_reports_no_such_host() {
         let target = parse_target("no-such-host.invalid:80").unwrap();
-        let error = Dialer::new().resolve_allowed(&target).await.unwrap_err();
+        let error = Dialer::default()
+            .resolve_allowed(&target)
+            .await
+            .unwrap_err();
         assert_eq!(error, "dial tcp: lookup no-such-host.invalid: no such host");
     }
 
@@ -149,7 +143,10 @@ mod tests {
         // The resolver accepts an IPv4 address written as one integer.
         for host in ["169.254.169.254", "2852039166"] {
             let target = parse_target(&format!("{host}:80")).unwrap();
-            let error = Dialer::new().resolve_allowed(&target).await.unwrap_err();
+            let error = Dialer::default()
+                .resolve_allowed(&target)
+                .await
+                .unwrap_err();
             assert!(
                 error.starts_with("dial tcp 169.254.169.254:80: "),
                 "{error}"

@@ -24,9 +24,8 @@ const MAX_JSON_BYTES: usize = 256 * 1024;
 const MAX_ERROR_BYTES: usize = 1_024;
 
 pub(super) async fn run(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
-    run.deadline
-        .within_or_else(exec(run, container, args), timeout_message)
-        .await
+    let result = exec(run, container, args);
+    run.deadline.within_or_else(result, timeout_message).await
 }
 
 async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
@@ -50,22 +49,16 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
     let state = read_json(send_request(socket, &format!("/exec/{id}/json"), None).await?).await?;
     let code = state.get("ExitCode").and_then(Value::as_i64);
     let code = code.ok_or("the container engine returned no exit code")?;
-    Ok(report(
-        status_from_exit_code(Some(code)),
-        output.tail.into_string(),
-    ))
+    let status = status_from_exit_code(Some(code));
+    Ok(report(status, output.tail.into_string()))
 }
 
 /// Sends one request on a new connection: POST if there is a body, otherwise GET. An error status
 /// fails with the engine's message, if it has one.
 async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<Body, String> {
-    let dial_error = |error| {
-        format!(
-            "dial unix {}: {}",
-            socket.display(),
-            format_io_error(&error)
-        )
-    };
+    let name = socket.display();
+    let dial_error =
+        |error: std::io::Error| format!("dial unix {name}: {}", format_io_error(&error));
     let stream = UnixStream::connect(socket).await.map_err(dial_error)?;
     let (request, body) = match body {
         Some(body) => (Request::post(path), body.to_string()),

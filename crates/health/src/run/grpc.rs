@@ -32,21 +32,13 @@ pub(super) async fn run(
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let failed = |error| format!("gRPC check {target}: {error}");
     let parsed = parse_target(address).map_err(failed)?;
-    let (sender, connection) = http2::open(run, &parsed, tls_options)
-        .await
-        .map_err(failed)?;
-    let scheme = if tls_options.is_some() {
-        "https"
-    } else {
-        "http"
-    };
+    let opened = http2::open(run, &parsed, tls_options).await;
+    let (sender, connection) = opened.map_err(failed)?;
+    let scheme = tls_options.map_or("http", |_| "https");
     let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
     // An h2 request makes progress only while its connection is polled too.
-    let status = match run
-        .await_response(drive(call, connection))
-        .await
-        .map_err(failed)?
-    {
+    let response = run.await_response(drive(call, connection)).await;
+    let status = match response.map_err(failed)? {
         SERVING => return Ok(passing(format!("gRPC check {target}: success"))),
         0 => "UNKNOWN",
         2 => "NOT_SERVING",
@@ -76,11 +68,9 @@ async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<
 async fn read_response(response: ResponseFuture) -> Result<u64, String> {
     let to_message = |error: h2::Error| error.to_string();
     let (head, mut body) = response.await.map_err(to_message)?.into_parts();
-    if head.status != StatusCode::OK {
-        return Err(format!(
-            "the server responded with HTTP status {}",
-            head.status
-        ));
+    let status = head.status;
+    if status != StatusCode::OK {
+        return Err(format!("the server responded with HTTP status {status}"));
     }
     // A trailers-only response has its gRPC status in the headers.
     check_grpc_status(&head.headers)?;

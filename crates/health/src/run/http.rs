@@ -7,6 +7,7 @@ use hyper::header::{
     HeaderValue, LOCATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE, USER_AGENT,
 };
 use hyper::{Method, Request, Response, StatusCode};
+use percent_encoding::percent_decode_str;
 use url::{Position, Url};
 
 use herald_client::address::Target;
@@ -63,9 +64,8 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
             return Ok(evaluate(run, check, response).await);
         };
         let location = String::from_utf8_lossy(location.as_bytes());
-        request = request
-            .redirect(response.status(), &location)
-            .map_err(failed)?;
+        let redirected = request.redirect(response.status(), &location);
+        request = redirected.map_err(failed)?;
     }
     let label = RequestLabel(request.method, redact_url(request.url.as_str()));
     Err(format!("{label}: stopped after {MAX_REDIRECTS} redirects"))
@@ -81,9 +81,8 @@ async fn send(
     let tls_options = TlsOptions::new(check.tls_skip_verify, name, Alpn::Http1);
     let tls_options = (request.url.scheme() == "https").then_some(tls_options);
     let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
-    let stream = run
-        .connect(&request.target()?, tls_options, on_timeout)
-        .await?;
+    let target = request.target()?;
+    let stream = run.connect(&target, tls_options, on_timeout).await?;
     let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
     run.await_response(sent).await
 }
@@ -118,10 +117,8 @@ async fn evaluate(
     // The status determines the result. If the body times out, show what has arrived.
     run.deadline.within(reading).await;
     let (method, status_line) = (&check.method, status_line.trim_end());
-    let (url, body) = (
-        redact_url(&check.url),
-        truncate_lossy(&body, run.max_output_bytes),
-    );
+    let url = redact_url(&check.url);
+    let body = truncate_lossy(&body, run.max_output_bytes);
     let output = format!("HTTP {method} {url}: {status_line} Output: {body}");
     report(status, output)
 }
@@ -249,33 +246,11 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
 
 /// Encodes the URL's user name and password as Basic credentials (RFC 7617 §2).
 fn basic_auth(url: &Url) -> HeaderValue {
-    let decode = |part: &str| decode_percent(part.as_bytes());
-    let mut pair = decode(url.username());
+    let mut pair: Vec<u8> = percent_decode_str(url.username()).collect();
     pair.push(b':');
-    pair.extend(decode(url.password().unwrap_or_default()));
+    pair.extend(percent_decode_str(url.password().unwrap_or_default()));
     let value = format!("Basic {}", data_encoding::BASE64.encode(&pair));
     HeaderValue::try_from(value).expect("base64 is a valid header value")
-}
-
-/// Decodes `%XX` escapes (RFC 3986 §2.1).
-fn decode_percent(bytes: &[u8]) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let mut decoded = Vec::with_capacity(bytes.len());
-    let mut rest = bytes;
-    while let [first, tail @ ..] = rest {
-        let pair = match tail {
-            [high, low, ..] if *first == b'%' => digit(high).zip(digit(low)),
-            _ => None,
-        };
-        let byte = pair.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
-        // A `%` that starts no valid escape is left unchanged.
-        decoded.push(byte.unwrap_or(*first));
-        rest = match byte {
-            Some(_) => tail.get(2..).unwrap_or_default(),
-            None => tail,
-        };
-    }
-    decoded
 }
 
 #[cfg(test)]
@@ -349,8 +324,8 @@ mod tests {
 
     #[test]
     fn check_may_set_any_header_except_framing() {
-        let mut phrase = check("http://web:8080/");
-        phrase.header = [
+        let mut http_check = check("http://web:8080/");
+        http_check.header = [
             ("host", vec!["other"]),
             ("X-A", vec!["1", "2"]),
             ("Content-Length", vec!["99"]),
@@ -361,15 +336,15 @@ mod tests {
             (name.to_owned(), values)
         })
         .into();
-        let headers = build_headers(&phrase, &Url::parse(&phrase.url).unwrap()).unwrap();
+        let headers = build_headers(&http_check, &Url::parse(&http_check.url).unwrap()).unwrap();
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
         assert_eq!(value("host"), Some("other"));
         assert_eq!(value("accept"), Some("application/json"));
         assert_eq!(value("user-agent"), Some("Consul Health Check"));
         assert_eq!(value("content-length"), None);
         assert_eq!(headers.get_all("x-a").iter().count(), 2);
-        phrase.header = vec![("a b".to_owned(), vec![])];
-        assert!(CheckRequest::new(&phrase).is_err());
+        http_check.header = vec![("a b".to_owned(), vec![])];
+        assert!(CheckRequest::new(&http_check).is_err());
     }
 
     #[test]

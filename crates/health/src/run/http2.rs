@@ -48,9 +48,8 @@ pub(super) async fn ping(
     let pinger = connection.ping_pong();
     let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
     let pong = drive(pinger.ping(h2::Ping::opaque()), connection);
-    let pong = run
-        .await_response(pong.map_err(|error| error.to_string()))
-        .await;
+    let pong = pong.map_err(|error| error.to_string());
+    let pong = run.await_response(pong).await;
     pong.map_err(|error| format!("HTTP2 ping failed: {error}"))?;
     Ok(passing("HTTP2 ping was successful"))
 }

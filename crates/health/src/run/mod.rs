@@ -87,10 +87,8 @@ impl Deadline {
         work: impl Future<Output = Result<T, String>>,
         on_timeout: impl FnOnce(Duration) -> String,
     ) -> Result<T, String> {
-        let timeout = self.timeout;
-        self.within(work)
-            .await
-            .unwrap_or_else(|| Err(on_timeout(timeout)))
+        let outcome = self.within(work).await;
+        outcome.unwrap_or_else(|| Err(on_timeout(self.timeout)))
     }
 }
 
@@ -120,9 +118,8 @@ impl RunContext<'_> {
             return Ok(Box::new(stream));
         };
         let handshake = self.runner.tls.handshake(stream, &target.host, tls_options);
-        Ok(Box::new(
-            self.deadline.within_or_else(handshake, on_timeout).await?,
-        ))
+        let stream = self.deadline.within_or_else(handshake, on_timeout).await?;
+        Ok(Box::new(stream))
     }
 
     /// Awaits the peer's response until the deadline.
@@ -139,7 +136,7 @@ impl CheckRunner {
     /// Creates a runner.
     pub fn new(config: RunnerConfig) -> Self {
         Self {
-            dialer: Dialer::new(),
+            dialer: Dialer::default(),
             tls: CheckTls::new(config.roots),
             docker_socket: config.docker_socket,
         }

@@ -20,10 +20,8 @@ pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
         Some(signal) if output.is_empty() => format!("ended by signal {signal}"),
         _ => output,
     };
-    Ok(report(
-        status_from_exit_code(status.code().map(i64::from)),
-        output,
-    ))
+    let code = status.code().map(i64::from);
+    Ok(report(status_from_exit_code(code), output))
 }
 
 /// Checks an operating system service by querying the service manager.

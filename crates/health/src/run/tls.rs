@@ -80,10 +80,8 @@ impl CheckTls {
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| format!("tls: server name {name:?}: {error}"))?;
         let connector = TlsConnector::from(self.config(options)?);
-        let stream = connector
-            .connect(name, stream)
-            .await
-            .map_err(|error| format!("tls: {}", explain_handshake_error(&error)))?;
+        let failed = |error: std::io::Error| format!("tls: {}", explain_handshake_error(&error));
+        let stream = connector.connect(name, stream).await.map_err(failed)?;
         let negotiated = stream.get_ref().1.alpn_protocol();
         // HTTP/2 over TLS must be negotiated by ALPN (RFC 9113 §3.2).
         if options.protocol == Alpn::Http2 && negotiated != Some(b"h2") {
@@ -108,9 +106,8 @@ impl CheckTls {
         } else {
             Trust::Named(Arc::new(self.root_store()?))
         };
-        let mut config = trust
-            .client_config(None)
-            .map_err(|error| format!("tls: {error}"))?;
+        let config = trust.client_config(None);
+        let mut config = config.map_err(|error| format!("tls: {error}"))?;
         config.alpn_protocols = match options.protocol {
             Alpn::Any => Vec::new(),
             Alpn::Http1 => vec![b"http/1.1".to_vec()],

@@ -22,11 +22,8 @@ pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
     let parsed = parse_target(target).map_err(reword)?;
     let on_timeout = |_| format!("dial udp {parsed}: i/o timeout");
     let lookup = run.runner.dialer.resolve_allowed(&parsed);
-    let addresses = run
-        .deadline
-        .within_or_else(lookup, on_timeout)
-        .await
-        .map_err(reword)?;
+    let resolved = run.deadline.within_or_else(lookup, on_timeout).await;
+    let addresses = resolved.map_err(reword)?;
     let unknown = || format!("dial udp {target}: no such host");
     let address = *addresses.first().ok_or_else(unknown)?;
     let probed = probe(address, run.deadline).await;

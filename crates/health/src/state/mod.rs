@@ -77,6 +77,16 @@ pub struct CheckActions {
     pub run: Option<Instant>,
 }
 
+impl CheckActions {
+    /// Creates actions that only publish a result.
+    fn publish(status: Status, output: Box<str>) -> Self {
+        Self {
+            report: Some(CheckResult { status, output }),
+            ..Self::default()
+        }
+    }
+}
+
 /// The state machine of one check. It is pure: its driver (`herald-local`) passes in the time, and
 /// queries when to call it next.
 #[derive(Debug)]
@@ -238,12 +248,9 @@ impl CheckMachine {
 
     /// Returns when [`CheckInput::Timer`] is next due, if ever.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let runs = self.runs.next.into_iter().chain(self.runs.early);
-        self.expires
-            .into_iter()
-            .chain(self.reap_at())
-            .chain(runs)
-            .min()
+        let RunState { next, early, .. } = self.runs;
+        let deadlines = [self.expires, self.reap_at(), next, early];
+        deadlines.into_iter().flatten().min()
     }
 
     /// If a run should start now, marks it as in flight and returns the time at which it was due.
@@ -255,10 +262,7 @@ impl CheckMachine {
             return (!in_flight).then_some(due);
         }
         let due = self.runs.next.take_if(|at| *at <= now)?;
-        let interval = self
-            .limits
-            .interval
-            .filter(|interval| !interval.is_zero())?;
+        let interval = self.limits.interval.filter(|it| !it.is_zero())?;
         let overdue = now.saturating_duration_since(due);
         // Count from `due` rather than `now`, so that a late timer does not shift the schedule.
         let intervals = overdue.as_nanos() / interval.as_nanos() + 1;
@@ -304,13 +308,7 @@ impl CheckMachine {
             _ => return CheckActions::default(),
         };
         self.set_status(now, new_status);
-        CheckActions {
-            report: Some(CheckResult {
-                status: new_status,
-                ..report
-            }),
-            ..CheckActions::default()
-        }
+        CheckActions::publish(new_status, report.output)
     }
 
     fn apply_report(&mut self, now: Instant, report: &CheckResult) -> CheckActions {
@@ -318,13 +316,7 @@ impl CheckMachine {
         self.last_output.clone_from(&output);
         self.expires = self.limits.ttl.and_then(|ttl| now.checked_add(ttl));
         self.set_status(now, report.status);
-        CheckActions {
-            report: Some(CheckResult {
-                status: report.status,
-                output,
-            }),
-            ..CheckActions::default()
-        }
+        CheckActions::publish(report.status, output)
     }
 
     /// Turns the check critical if its TTL has elapsed. The next report restarts the TTL.

@@ -1,7 +1,11 @@
+//! Tests of a check's state machine: TTLs, the run schedule, status thresholds, and reaping
+//! (deregistering a service whose check has been critical for too long).
+
 use super::*;
 use herald_base::clock;
 
-const LIMITS: CheckLimits = CheckLimits {
+/// The limits of a TTL check.
+const TTL_LIMITS: CheckLimits = CheckLimits {
     ttl: Some(Duration::from_secs(10)),
     reap_after: Some(Duration::from_secs(30)),
     max_output_bytes: 16,
@@ -22,7 +26,7 @@ fn seconds(count: u64) -> Duration {
 #[test]
 fn report_restarts_ttl() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Critical));
+    let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Critical));
     let passing = report(Status::Passing, "hi");
     let actions = check.handle(start + seconds(9), CheckInput::Report(passing.clone()));
     assert_eq!(actions.report, Some(passing));
@@ -34,7 +38,7 @@ fn report_restarts_ttl() {
 #[test]
 fn expired_ttl_turns_critical() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let actions = check.handle(start + seconds(10), CheckInput::Timer);
     assert_eq!(
         actions.report,
@@ -54,10 +58,10 @@ fn expired_ttl_turns_critical() {
 #[test]
 fn a_service_critical_for_too_long_is_removed() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let critical = || CheckInput::Report(report(Status::Critical, ""));
     check.handle(start + seconds(5), critical());
-    // A second critical report does not restart the count.
+    // A second critical report does not restart the 30 s until the service is removed.
     check.handle(start + seconds(14), critical());
     check.handle(start + seconds(24), CheckInput::Timer);
     assert_eq!(check.next_deadline(), Some(start + seconds(35)));
@@ -71,9 +75,9 @@ fn a_service_critical_for_too_long_is_removed() {
 }
 
 #[test]
-fn late_timer_counts_from_expiry() {
+fn time_in_critical_counts_from_ttl_expiry_even_if_the_timer_is_late() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let actions = check.handle(start + seconds(40), CheckInput::Timer);
     assert_eq!(actions.report.unwrap().status, Status::Critical);
     assert!(actions.reap);
@@ -82,14 +86,14 @@ fn late_timer_counts_from_expiry() {
 #[test]
 fn redefinition_preserves_time_in_critical() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Critical));
+    let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Critical));
     let reap_after = Some(seconds(20));
     check.redefine(
         start + seconds(5),
         CheckLimits {
             ttl: None,
             reap_after,
-            ..LIMITS
+            ..TTL_LIMITS
         },
     );
     assert_eq!(check.next_deadline(), Some(start + seconds(20)));
@@ -98,12 +102,12 @@ fn redefinition_preserves_time_in_critical() {
 #[test]
 fn check_without_result_does_not_reap() {
     let start = clock::now();
-    let unseen = CheckLimits {
+    let no_ttl = CheckLimits {
         ttl: None,
-        ..LIMITS
+        ..TTL_LIMITS
     };
-    assert_eq!(CheckMachine::new(start, unseen, None).next_deadline(), None);
-    let mut check = CheckMachine::new(start, LIMITS, None);
+    assert_eq!(CheckMachine::new(start, no_ttl, None).next_deadline(), None);
+    let mut check = CheckMachine::new(start, TTL_LIMITS, None);
     check.handle(start + seconds(10), CheckInput::Timer);
     assert_eq!(check.next_deadline(), Some(start + seconds(40)));
 }
@@ -113,7 +117,7 @@ fn overflowing_limits_never_fire() {
     let endless = CheckLimits {
         ttl: Some(Duration::MAX),
         reap_after: Some(Duration::MAX),
-        ..LIMITS
+        ..TTL_LIMITS
     };
     let check = CheckMachine::new(clock::now(), endless, Some(Status::Critical));
     assert_eq!(check.next_deadline(), None);
@@ -122,7 +126,7 @@ fn overflowing_limits_never_fire() {
 #[test]
 fn long_output_is_capped() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, LIMITS, Some(Status::Passing));
+    let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let long = report(Status::Passing, &"x".repeat(20));
     let shown = check
         .handle(start, CheckInput::Report(long))
@@ -134,34 +138,36 @@ fn long_output_is_capped() {
     );
 }
 
-const RUN: CheckLimits = CheckLimits {
+/// The limits of a check that runs every 10 s.
+const INTERVAL_LIMITS: CheckLimits = CheckLimits {
     interval: Some(Duration::from_secs(10)),
     ..CheckLimits::NONE
 };
 
-/// Returns the start time of each run, in seconds, if every run lasts `takes` seconds.
-fn runs_until(check: &mut CheckMachine, start: Instant, end: u64, takes: u64) -> Vec<u64> {
+/// Simulates `end` seconds in which every run lasts `run_seconds`. Returns the second at which each
+/// run starts.
+fn runs_until(check: &mut CheckMachine, start: Instant, end: u64, run_seconds: u64) -> Vec<u64> {
     let mut started = Vec::new();
-    let mut ends = None;
+    let mut current_run_end = None;
     for second in 0..=end {
         let now = start + seconds(second);
-        if ends == Some(second) {
+        if current_run_end == Some(second) {
             check.handle(now, CheckInput::Finished(report(Status::Passing, "")));
-            ends = None;
+            current_run_end = None;
         }
         if check.next_deadline().is_some_and(|at| at <= now)
             && check.handle(now, CheckInput::Timer).run.is_some()
         {
-            assert_eq!(ends, None, "runs must not overlap");
+            assert_eq!(current_run_end, None, "runs must not overlap");
             started.push(second);
-            ends = Some(second + takes);
+            current_run_end = Some(second + run_seconds);
         }
     }
     started
 }
 
-/// Returns the status published after each result: `+` passing, `!` warning, `-` critical, and `.`
-/// if nothing is published.
+/// Feeds `results` to a check, one symbol per run, and returns the status published after each run.
+/// `+` is passing, `!` is warning, `-` is critical, and `.` means that nothing was published.
 fn published(limits: CheckLimits, initial: Status, results: &str) -> String {
     let now = clock::now();
     let mut check = CheckMachine::new(now, limits, Some(initial));
@@ -185,7 +191,7 @@ fn published(limits: CheckLimits, initial: Status, results: &str) -> String {
 #[test]
 fn runs_once_per_interval_after_initial_delay() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, RUN, None);
+    let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     assert_eq!(check.next_deadline(), None);
     check.start_schedule(start, seconds(3));
     assert_eq!(runs_until(&mut check, start, 40, 1), [3, 13, 23, 33]);
@@ -194,7 +200,7 @@ fn runs_once_per_interval_after_initial_delay() {
 #[test]
 fn runs_do_not_overlap() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, RUN, None);
+    let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(0));
     assert_eq!(runs_until(&mut check, start, 60, 15), [0, 20, 40, 60]);
 }
@@ -202,7 +208,7 @@ fn runs_do_not_overlap() {
 #[test]
 fn missed_runs_are_skipped() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, RUN, None);
+    let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(5));
     let late = check.handle(start + seconds(47), CheckInput::Timer);
     assert_eq!(late.run, Some(start + seconds(5)));
@@ -210,9 +216,9 @@ fn missed_runs_are_skipped() {
 }
 
 #[test]
-fn an_abandoned_run_is_followed_by_the_next() {
+fn schedule_continues_after_an_abandoned_run() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, RUN, None);
+    let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(0));
     assert!(check.handle(start, CheckInput::Timer).run.is_some());
     assert_eq!(
@@ -230,7 +236,7 @@ fn an_abandoned_run_is_followed_by_the_next() {
 #[test]
 fn run_now_starts_immediately_or_after_run_in_flight() {
     let start = clock::now();
-    let mut check = CheckMachine::new(start, RUN, None);
+    let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(9));
     check.run_now(start);
     assert!(check.handle(start, CheckInput::Timer).run.is_some());
@@ -242,7 +248,10 @@ fn run_now_starts_immediately_or_after_run_in_flight() {
 
 #[test]
 fn without_thresholds_every_result_is_published() {
-    assert_eq!(published(RUN, Status::Critical, "+-!+--"), "+-!+--");
+    assert_eq!(
+        published(INTERVAL_LIMITS, Status::Critical, "+-!+--"),
+        "+-!+--"
+    );
 }
 
 #[test]
@@ -250,9 +259,10 @@ fn thresholds_count_consecutive_results() {
     let limits = CheckLimits {
         success_before_passing: 2,
         failures_before_critical: 3,
-        ..RUN
+        ..INTERVAL_LIMITS
     };
-    // A result below the threshold that matches the current status still updates the output.
+    // Before the threshold is reached, a result is published only if it has the current status, so
+    // that the output is updated.
     assert_eq!(published(limits, Status::Critical, "+-++"), ".-.+");
     assert_eq!(published(limits, Status::Passing, "--+--+---"), "..+..+..-");
     assert_eq!(published(limits, Status::Passing, "---!!"), "..-.!");
@@ -263,7 +273,7 @@ fn a_check_may_warn_before_it_turns_critical() {
     let limits = CheckLimits {
         failures_before_warning: 2,
         failures_before_critical: 4,
-        ..RUN
+        ..INTERVAL_LIMITS
     };
     assert_eq!(published(limits, Status::Passing, "-----+"), ".!!--+");
 }
@@ -274,7 +284,7 @@ fn time_in_critical_counts_from_published_status() {
     let limits = CheckLimits {
         reap_after: Some(seconds(5)),
         failures_before_critical: 2,
-        ..RUN
+        ..INTERVAL_LIMITS
     };
     let mut check = CheckMachine::new(start, limits, Some(Status::Passing));
     let bad = || CheckInput::Finished(report(Status::Critical, ""));
@@ -291,8 +301,8 @@ fn run_output_is_not_truncated_again() {
     let mut check = CheckMachine::new(
         start,
         CheckLimits {
-            interval: RUN.interval,
-            ..LIMITS
+            interval: INTERVAL_LIMITS.interval,
+            ..TTL_LIMITS
         },
         None,
     );

@@ -218,9 +218,7 @@ impl ForegroundProcess {
 
     /// Cleans up after the group leader has exited.
     async fn finish(&mut self, status: ExitStatus) -> WaitOutcome {
-        let signal = status
-            .signal()
-            .and_then(|number| Signal::try_from(number).ok());
+        let signal = status.signal().and_then(|it| Signal::try_from(it).ok());
         // While the child has the terminal, ^C and ^\ reach only its group.
         let is_from_keyboard = |signal: &Signal| {
             matches!(signal, SIGINT | SIGQUIT) && self.loan.is_some() && !self.was_signalled

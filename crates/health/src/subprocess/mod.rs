@@ -83,9 +83,7 @@ pub enum ProcessEvent {
 
 /// Returns the arguments that run `script` in the user's shell.
 pub fn shell_command(script: &str) -> Vec<String> {
-    let shell = std::env::var("SHELL")
-        .ok()
-        .filter(|error| !error.is_empty());
+    let shell = std::env::var("SHELL").ok().filter(|path| !path.is_empty());
     let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
     vec![shell, "-c".to_owned(), script.to_owned()]
 }
@@ -101,15 +99,13 @@ impl Subprocess {
         };
         let to_error = |error: io::Error| {
             // Only a bare name is looked up in `$PATH`.
-            let missing = error.kind() == io::ErrorKind::NotFound && !name.contains('/');
-            if missing {
-                format!("exec: {name:?}: executable file not found in $PATH")
-            } else {
-                let reason = format_io_error(&error);
-                // `format_io_error` words errors for sockets, so remove its prefix.
-                let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
-                format!("fork/exec {name}: {reason}")
+            if error.kind() == io::ErrorKind::NotFound && !name.contains('/') {
+                return format!("exec: {name:?}: executable file not found in $PATH");
             }
+            let reason = format_io_error(&error);
+            // `format_io_error` words errors for sockets, so remove its prefix.
+            let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
+            format!("fork/exec {name}: {reason}")
         };
         let (read, write) = io::pipe().map_err(to_error)?;
         let pipe = Receiver::from_owned_fd(read.into()).map_err(to_error)?;
@@ -215,10 +211,8 @@ impl Drop for Subprocess {
             ProcessGroup::led_by(id).signal(Signal::SIGKILL);
         }
         if let Some(pipe) = self.pipe.take() {
-            warn_if_unsupported(
-                "reading the output of a program's daemon",
-                drain::discard(pipe),
-            );
+            let drained = drain::discard(pipe);
+            warn_if_unsupported("reading the output of a program's daemon", drained);
         }
     }
 }
@@ -230,10 +224,8 @@ fn kill_if_stopped_by_terminal(child: &Child) -> bool {
         return false;
     };
     // Without `WEXITED` this reports only stops, and leaves reaping to tokio.
-    let status = waitid(
-        Id::Pid(group.0),
-        WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG,
-    );
+    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG;
+    let status = waitid(Id::Pid(group.0), flags);
     let is_stopped = matches!(
         status,
         Ok(WaitStatus::Stopped(_, Signal::SIGTTIN | Signal::SIGTTOU))

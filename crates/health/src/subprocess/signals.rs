@@ -111,11 +111,6 @@ pub(super) fn suspend() {
 /// Returns the ignored signals as a bit mask, with signal 1 in the lowest bit. Reads `/proc`,
 /// because `sigaction` would need unsafe code.
 fn ignored_mask() -> Option<u64> {
-    Some(
-        procfs::process::Process::myself()
-            .ok()?
-            .status()
-            .ok()?
-            .sigign,
-    )
+    let process = procfs::process::Process::myself().ok()?;
+    Some(process.status().ok()?.sigign)
 }

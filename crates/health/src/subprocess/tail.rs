@@ -21,9 +21,7 @@ impl TailBuffer {
 
     /// Appends output. The buffer holds at most twice the limit, plus the latest chunk.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.total = self
-            .total
-            .saturating_add(bytes.len().try_into().unwrap_or(u64::MAX));
+        self.total = self.total.saturating_add(bytes.len() as u64);
         self.buffer.extend_from_slice(bytes);
         // Trim only at twice the limit, so that the copying is amortised.
         if self.buffer.len() > self.max_bytes.saturating_mul(2) {
@@ -37,12 +35,8 @@ impl TailBuffer {
         let is_complete = u64::try_from(self.max_bytes).unwrap_or(u64::MAX) >= self.total;
         // Drop a partial UTF-8 character at the start.
         let is_continuation = |byte: &u8| !is_complete && byte & 0b1100_0000 == 0b1000_0000;
-        let start = self
-            .buffer
-            .iter()
-            .take(3)
-            .take_while(|byte| is_continuation(byte))
-            .count();
+        let head = self.buffer.iter().take(3);
+        let start = head.take_while(|byte| is_continuation(byte)).count();
         let end = truncate_lossy(self.buffer.get(start..).unwrap_or_default(), self.max_bytes);
         if is_complete {
             return end;

@@ -1,6 +1,5 @@
 //! `/v1/catalog`: catalog reads, and registration that bypasses the agents.
 
-use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 
@@ -9,16 +8,14 @@ use herald_api::methods::catalog::{
     ListDatacenters, ListNodes, ListServices, NodeServiceList, NodeServices, ServiceNodes,
 };
 use herald_api::methods::register::{Deregister, Register};
-use herald_api::wire::{DeregisterRequest, RegisterError, RegisterRequest};
+use herald_api::wire::{DeregisterRequest, RegisterRequest};
 use herald_base::document::{Dialect, Fields};
 use herald_store::catalog::Deregistration;
 use herald_types::{Consistency, Failover, NodeName, RequestContext, SERF_HEALTH, Status};
 
-use super::agent::rejection_log::Caller;
 use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{ApiBody, ApiJson, RawBody};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, ApiJson, Call, RawBody};
 use crate::json::{self, Json};
 use crate::read::{Get, lookup_local};
 use crate::routes::Routes;
@@ -52,25 +49,19 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: a field is invalid. 429: the catalog is full, or too many writes are queued. 500: there is
 /// no leader, or no quorum was reached in time; the write may still be committed.
-async fn register(
-    State(app): State<SharedApp>,
-    caller: Caller,
-    Context(context): Context,
-    body: Result<RawBody, ApiError>,
-) -> Result<Json<bool>, ApiError> {
-    // The body is decoded inside the rejection log, so that unreadable requests are logged too.
-    let register = |body| apply_registration(&app, context, body);
-    let registered =
-        app.rejection_log
-            .run_registration("registration of node", caller, body, register);
-    registered.await
+async fn register(call: Call, body: ApiResult<RawBody>) -> ApiResult<Json<bool>> {
+    // `run_registration` decodes the body, so that it can also log requests that fail to decode.
+    let register = |body| apply_registration(&call.app, call.context, body);
+    let log = &call.app.rejection_log;
+    log.run_registration("registration of node", call.caller, body, register)
+        .await
 }
 
 async fn apply_registration(
     app: &SharedApp,
     mut context: RequestContext,
     body: RegisterRequest<'static>,
-) -> Result<Json<bool>, ApiError> {
+) -> ApiResult<Json<bool>> {
     let (datacenter, registration) = body.validate()?;
     // Reject invalid failover metadata now, while the client can still receive the error.
     if let Some(service) = &registration.service {
@@ -79,9 +70,8 @@ async fn apply_registration(
     }
     // For this endpoint the datacenter comes from the body, not from `?dc`.
     context.datacenter = datacenter;
-    app.api
-        .write(&context, Register::from(registration))
-        .await?;
+    let method = Register::from(registration);
+    app.api.write(&context, method).await?;
     Ok(Json(true))
 }
 
@@ -98,17 +88,15 @@ async fn apply_registration(
 /// # Errors
 /// 400: a field is invalid. 500: there is no leader, or no quorum was reached in time.
 async fn deregister(
-    State(app): State<SharedApp>,
-    Context(mut context): Context,
+    mut call: Call,
     ApiJson(body): ApiJson<DeregisterRequest<'static>>,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Response> {
     let (datacenter, deregistration) = body.validate()?;
-    context.datacenter = datacenter;
+    call.context.datacenter = datacenter;
     // Look up the owner first, while the entry still exists.
-    let owner = live_owner(&app, &context, &deregistration).await;
-    app.api
-        .write(&context, Deregister::with_owner(None, deregistration))
-        .await?;
+    let owner = live_owner(&call, &deregistration).await;
+    let method = Deregister::with_owner(None, deregistration);
+    call.write(method).await?;
     let mut response = Json(true).into_response();
     if let Some(owner) = owner.and_then(|name| HeaderValue::from_str(name.as_str()).ok()) {
         response.headers_mut().insert(OWNER, owner);
@@ -117,24 +105,17 @@ async fn deregister(
 }
 
 /// Returns the node that has the entry to be removed, if its agent is alive.
-async fn live_owner(
-    app: &SharedApp,
-    context: &RequestContext,
-    deregistration: &Deregistration,
-) -> Option<NodeName> {
+async fn live_owner(call: &Call, deregistration: &Deregistration) -> Option<NodeName> {
     let name = deregistration.node();
     // The header is only a hint, so a stale read is good enough.
     let context = RequestContext {
         consistency: Consistency::Stale,
 
-        ..context.clone()
+        ..call.context.clone()
     };
     // If this read fails, the removal is still attempted and reports its own error.
-    let state = app
-        .api
-        .fetch_catalog(&context, CatalogSubset::Node(name))
-        .await
-        .ok()?;
+    let subset = CatalogSubset::Node(name);
+    let state = call.app.api.fetch_catalog(&context, subset).await.ok()?;
     let entry = state.catalog.node(name)?;
     let exists = match deregistration {
         Deregistration::Node(_) => true,
@@ -149,14 +130,14 @@ async fn live_owner(
 /// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists all nodes.
 ///
 /// Answer: list of `Node`.
-async fn nodes(get: Get) -> Result<Response, ApiError> {
+async fn nodes(get: Get) -> ApiResult<Response> {
     get.serve::<ListNodes>(&get.datacenter_request()?).await
 }
 
 /// `GET /v1/catalog/services?filter&node-meta&cached`: Lists all service names with their tags.
 ///
 /// Answer: map of list of string.
-async fn services(get: Get) -> Result<Response, ApiError> {
+async fn services(get: Get) -> ApiResult<Response> {
     let get = get.cacheable()?;
     get.serve_with::<ListServices>(&get.datacenter_request()?, |mut rows| {
         json::to_vec(&rows.next().unwrap_or_default())
@@ -168,7 +149,7 @@ async fn services(get: Get) -> Result<Response, ApiError> {
 /// service, regardless of health.
 ///
 /// Answer: list of `ServiceNode`.
-async fn service(get: Get) -> Result<Response, ApiError> {
+async fn service(get: Get) -> ApiResult<Response> {
     let get = get.cacheable()?;
     get.serve::<ServiceNodes>(&get.service_request()?).await
 }
@@ -176,7 +157,7 @@ async fn service(get: Get) -> Result<Response, ApiError> {
 /// `GET /v1/catalog/connect/:service`: Returns an empty list, because herald has no service mesh.
 ///
 /// Answer: list of `ServiceNode`.
-async fn connect(get: Get) -> Result<Response, ApiError> {
+async fn connect(get: Get) -> ApiResult<Response> {
     // Run the read anyway, so that the response has an index and blocking queries work.
     get.serve_with::<ServiceNodes>(&get.service_request()?, |_| Ok(json::EMPTY_LIST.into()))
         .await
@@ -187,7 +168,7 @@ async fn connect(get: Get) -> Result<Response, ApiError> {
 /// Returns `null` for an unknown node.
 ///
 /// Answer: optional `NodeServices`.
-async fn node(get: Get) -> Result<Response, ApiError> {
+async fn node(get: Get) -> ApiResult<Response> {
     get.serve::<NodeServices>(&get.node_request()?).await
 }
 
@@ -196,7 +177,7 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 /// The list is `[]` for a node without services, and `null` for an unknown node.
 ///
 /// Answer: `NodeServiceList`.
-async fn node_services(get: Get) -> Result<Response, ApiError> {
+async fn node_services(get: Get) -> ApiResult<Response> {
     let response = get.serve_with::<NodeServiceList>(&get.node_request()?, |mut rows| {
         let mut list = rows.next().unwrap_or_default();
         if list.node.is_some() {
@@ -215,12 +196,6 @@ impl ApiBody for RegisterRequest<'_> {
 impl ApiBody for DeregisterRequest<'_> {
     const DIALECT: Dialect = Dialect::LenientBody;
     const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
-}
-
-impl From<RegisterError> for ApiError {
-    fn from(error: RegisterError) -> Self {
-        Self::bad_request(error.to_string())
-    }
 }
 
 #[cfg(test)]
@@ -265,7 +240,7 @@ mod tests {
         "HTTP",
     ];
 
-    fn parse_registration(body: &str) -> Result<Registration, ApiError> {
+    fn parse_registration(body: &str) -> ApiResult<Registration> {
         let body = decode_body::<RegisterRequest<'_>>(body.as_bytes())?;
         Ok(body.validate().map(|(_, registration)| registration)?)
     }

@@ -14,7 +14,7 @@ use herald_api::wire::{DatacenterRequest, ServiceDumpRequest, decode, encode};
 use herald_api::{MethodError, ReadMeta, RowIter};
 use herald_types::{Consistency, MemberStatus};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, ApiResult};
 use crate::json;
 use crate::read::Get;
 use crate::reply::without_consistency_header;
@@ -39,20 +39,20 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// The filter selects instances, as in `/v1/health/service`.
 ///
 /// Answer: list of `ServiceSummary`.
-async fn services(get: Get) -> Result<Response, ApiError> {
+async fn services(get: Get) -> ApiResult<Response> {
     let request = ServiceDumpRequest {
         options: get.datacenter_request()?.options,
         ..ServiceDumpRequest::default()
     };
     let result =
-        get.serve_with::<ServiceDump>(&request, |row| json::list(ServiceSummary::all(row)));
+        get.serve_with::<ServiceDump>(&request, |rows| json::list(ServiceSummary::all(rows)));
     result.await.map(without_consistency_header)
 }
 
 /// `GET /v1/internal/ui/nodes?filter`: Lists all nodes with their services and checks.
 ///
 /// Answer: list of `NodeInfo`.
-async fn nodes(get: Get) -> Result<Response, ApiError> {
+async fn nodes(get: Get) -> ApiResult<Response> {
     let result = get.serve::<NodeDump>(&get.datacenter_request()?).await;
     result.map(without_consistency_header)
 }
@@ -63,24 +63,23 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 ///
 /// # Errors
 /// 404: there is no such node; the response still has an index.
-async fn node(get: Get) -> Result<Response, ApiError> {
+async fn node(get: Get) -> ApiResult<Response> {
     let result = get.read::<NodeInfo>(&get.node_request()?).await?;
     let encode = |mut rows: RowIter<'_, NodeInfo>| match rows.next() {
         Some(row) => json::to_vec(&row).map(json::body_response),
         None => Ok(StatusCode::NOT_FOUND.into_response()),
     };
-    get.respond(result, encode)
-        .await
-        .map(without_consistency_header)
+    let response = get.respond(result, encode).await;
+    response.map(without_consistency_header)
 }
 
 /// `GET /v1/internal/ui/catalog-overview`: Counts nodes, instances and checks by status.
 ///
 /// Answer: `CatalogSummary`.
-async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
+async fn catalog_overview(get: Get) -> ApiResult<Response> {
     let request = DatacenterRequest::default();
-    let result = get.serve_with::<NodeDump>(&request, |row| {
-        json::to_vec(&CatalogSummary::from_nodes(row))
+    let result = get.serve_with::<NodeDump>(&request, |rows| {
+        json::to_vec(&CatalogSummary::from_nodes(rows))
     });
     result.await.map(without_consistency_header)
 }
@@ -93,7 +92,7 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
 /// bootstrapped. A blocking query does not wake if only the Raft voters change.
 ///
 /// Answer: `Overview`.
-async fn overview(get: Get) -> Result<Response, ApiError> {
+async fn overview(get: Get) -> ApiResult<Response> {
     let (app, context) = (&get.app, &get.context);
     let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
     // Servers of a remote datacenter are members of the WAN pool only.
@@ -106,15 +105,12 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
         // leader.
         let peers = app.api.lookup::<Peers>(context).await;
         if peers.map_err(ApiError::from_read)?.is_empty() {
-            return respond(
-                &Overview::before_bootstrap(datacenter, &members()),
-                ReadMeta::NEVER_CONTACTED,
-            );
+            let overview = Overview::before_bootstrap(datacenter, &members());
+            return respond(&overview, ReadMeta::NEVER_CONTACTED);
         }
     }
-    let result = get
-        .read::<GetOverview>(&DatacenterRequest::default())
-        .await?;
+    let request = DatacenterRequest::default();
+    let result = get.read::<GetOverview>(&request).await?;
     // The row borrows from the state, which must not be held during calls to other servers.
     // Encoding and decoding the row makes an independent copy.
     let meta = result.meta;
@@ -131,11 +127,8 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     let voters = app.api.voters(context, &members).await?;
     let failed = members.iter().filter(|member| {
         // The WAN pool also contains the servers of other datacenters.
-        let is_in_datacenter = member
-            .tags
-            .get("dc")
-            .is_some_and(|it| it == datacenter.as_str());
-        is_in_datacenter && member.status == MemberStatus::Failed
+        let tag = member.tags.get("dc");
+        tag.is_some_and(|tag| tag == datacenter.as_str()) && member.status == MemberStatus::Failed
     });
     respond(&overview.with_voters(voters, failed.count() as u64), meta)
 }
@@ -144,7 +137,7 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
 /// that are up, and the reason if it is unhealthy.
 ///
 /// Answer: list of `ServiceHealth`.
-async fn service_health(get: Get) -> Result<Response, ApiError> {
+async fn service_health(get: Get) -> ApiResult<Response> {
     get.serve::<ListServices>(&DatacenterRequest::default())
         .await
 }
@@ -153,14 +146,14 @@ async fn service_health(get: Get) -> Result<Response, ApiError> {
 /// up, and the reason if it is unhealthy.
 ///
 /// Answer: list of `NodeHealth`.
-async fn node_health(get: Get) -> Result<Response, ApiError> {
+async fn node_health(get: Get) -> ApiResult<Response> {
     get.serve::<ListNodes>(&DatacenterRequest::default()).await
 }
 
 /// `GET /v1/internal/ui/locks`: Lists locked keys with the sessions that hold them.
 ///
 /// Answer: list of `LockHolder`.
-async fn locks(get: Get) -> Result<Response, ApiError> {
+async fn locks(get: Get) -> ApiResult<Response> {
     get.serve::<ListLocks>(&DatacenterRequest::default()).await
 }
 
@@ -179,7 +172,7 @@ async fn locks(get: Get) -> Result<Response, ApiError> {
 /// - `limit`: Maximum number of changes, up to 10,000; 100 by default.
 ///
 /// Answer: list of `Change`.
-async fn history(get: Get) -> Result<Response, ApiError> {
+async fn history(get: Get) -> ApiResult<Response> {
     let param = |name| get.query.get(name).unwrap_or_default().into();
     let request = HistoryRequest {
         service: param("service"),

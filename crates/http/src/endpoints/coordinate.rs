@@ -1,7 +1,6 @@
 //! `/v1/coordinate`: network coordinates, from which round-trip times between nodes are estimated.
 
 use axum::body::HttpBody as _;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
@@ -11,10 +10,8 @@ use herald_api::methods::coordinate::{
 };
 use herald_base::document::{Dialect, Fields};
 
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{ApiBody, ApiJson, Token};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, ApiJson, Call, LocalCall};
 use crate::json::{EMPTY_LIST, Json};
 use crate::query::{Query, quote_truncated};
 use crate::read::{Get, lookup_local};
@@ -35,11 +32,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// herald servers return them in the same order as `/v1/catalog/datacenters`.
 ///
 /// Answer: list of `DatacenterRecord`.
-async fn datacenters(
-    app: State<SharedApp>,
-    token: Token,
-) -> Result<Json<Vec<DatacenterRecord>>, ApiError> {
-    lookup_local::<ListDatacenters>(app, token).await
+async fn datacenters(call: LocalCall) -> ApiResult<Json<Vec<DatacenterRecord>>> {
+    lookup_local::<ListDatacenters>(call).await
 }
 
 /// `GET /v1/coordinate/nodes`: Lists the network coordinates of all nodes.
@@ -48,7 +42,7 @@ async fn datacenters(
 ///   is set.
 ///
 /// Answer: list of `LocationRecord`.
-async fn nodes(get: Get) -> Result<Response, ApiError> {
+async fn nodes(get: Get) -> ApiResult<Response> {
     let response = if has_segment(&get.query)? {
         // Run the read anyway, so that the response has an index and blocking queries work.
         get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into()))
@@ -68,11 +62,11 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 ///
 /// # Errors
 /// 404: the node has no known coordinate.
-async fn node(get: Get) -> Result<Response, ApiError> {
-    let (request, in_segment) = (get.node_request()?, has_segment(&get.query)?);
+async fn node(get: Get) -> ApiResult<Response> {
+    let (request, names_segment) = (get.node_request()?, has_segment(&get.query)?);
     let response = get.serve::<GetNode>(&request).await?;
     // The rows are already encoded, so an empty list is recognised by its length.
-    if in_segment || response.body().size_hint().exact() == Some(EMPTY_LIST.len() as u64) {
+    if names_segment || response.body().size_hint().exact() == Some(EMPTY_LIST.len() as u64) {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
     Ok(reply::without_consistency_header(response))
@@ -83,7 +77,7 @@ async fn node(get: Get) -> Result<Response, ApiError> {
 ///
 /// # Errors
 /// 400: the query has a filter, which these endpoints do not support.
-fn has_segment(query: &Query) -> Result<bool, ApiError> {
+fn has_segment(query: &Query) -> ApiResult<bool> {
     if let Some(filter) = query.get_non_empty("filter").map(quote_truncated) {
         let text = format!("query parameter filter={filter} is not supported by this read");
         return Err(ApiError::bad_request(text));
@@ -121,15 +115,14 @@ impl ApiBody for CoordinateUpdate<'_> {
 /// 400: a field is missing or invalid. 429: too many updates are queued. 500: the coordinate is
 /// incompatible with the others, or a client agent cannot reach a server.
 async fn update(
-    State(app): State<SharedApp>,
-    Context(mut context): Context,
+    mut call: Call,
     ApiJson(body): ApiJson<CoordinateUpdate<'static>>,
-) -> Result<StatusCode, ApiError> {
+) -> ApiResult<()> {
     let (datacenter, location) = body.validate()?;
     // `?dc` takes precedence over the datacenter in the body.
-    context.datacenter = context.datacenter.or(datacenter);
-    app.api.write(&context, Update(location)).await?;
-    Ok(StatusCode::OK)
+    call.context.datacenter = call.context.datacenter.or(datacenter);
+    call.write(Update(location)).await?;
+    Ok(())
 }
 
 #[cfg(test)]

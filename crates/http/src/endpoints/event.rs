@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
 use serde::Serialize;
@@ -16,13 +15,11 @@ use herald_gossip::serf::SerfError;
 use herald_local::events::{Event, EventError};
 use herald_types::Index;
 
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{PathTail, RawBody};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Call, RawBody};
 use crate::json::Json;
-use crate::query::Query;
+use crate::reply;
 use crate::routes::Routes;
-use crate::{SharedApp, reply};
 
 /// The index of an empty event list. Clients treat 0 as "no index" and would never block.
 const EMPTY_LIST_INDEX: u64 = 1;
@@ -78,22 +75,16 @@ impl<'a> EventResponse<'a> {
 /// # Errors
 /// 400: the name is missing, a filter is invalid, or the event exceeds 512 bytes. 500: the agent is
 /// stopping; nothing was sent.
-async fn fire(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-    PathTail(name): PathTail,
-    RawBody(payload): RawBody,
-) -> Result<Response, ApiError> {
-    let filter = |name| query.get(name).unwrap_or_default();
+async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
+    let filter = |name| call.query.get(name).unwrap_or_default();
     let [node, service, tag] = ["node", "service", "tag"].map(filter);
-    let event = Event::new(&name, &payload, node, service, tag)?;
+    let event = Event::new(&call.tail, &payload, node, service, tag)?;
     // This agent is not in a remote datacenter's LAN pool, so a server there broadcasts the event.
-    if app.api.is_remote(&context) {
-        let payload = event.encode();
-        app.api.write(&context, EventFire { name, payload }).await?;
+    if call.app.api.is_remote(&call.context) {
+        let (name, payload) = (call.tail.clone(), event.encode());
+        call.write(EventFire { name, payload }).await?;
     } else {
-        let fired = event.fire(&app.membership()?.lan).await;
+        let fired = event.fire(&call.app.membership()?.lan).await;
         fired.map_err(|error| fire_error(&error))?;
     }
     Ok(Json(EventResponse::new(&event)).into_response())
@@ -110,14 +101,11 @@ async fn fire(
 ///
 /// # Errors
 /// 500: the agent is stopping.
-async fn list(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-) -> Result<Response, ApiError> {
-    let name_filter = query.get_non_empty("name");
+async fn list(call: Call) -> ApiResult<Response> {
+    let (app, context) = (&call.app, &call.context);
+    let name_filter = call.query.get_non_empty("name");
     // Computed once, so that events with other names do not extend the wait.
-    let deadline = clock::now() + app.api.wait_time(&context);
+    let deadline = clock::now() + app.api.wait_time(context);
     let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
     let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut recent = app.events.recent();
@@ -129,11 +117,8 @@ async fn list(
             .iter()
             .filter(|event| name_filter.is_none_or(|name| event.name == name));
         let matching: Vec<&Arc<Event>> = matching.collect();
-        let index = Index(
-            matching
-                .last()
-                .map_or(EMPTY_LIST_INDEX, |event| event.index()),
-        );
+        let last = matching.last();
+        let index = Index(last.map_or(EMPTY_LIST_INDEX, |event| event.index()));
         // The index is not monotonic, so only equality means that nothing is new.
         if context.index == Some(index) && !timed_out {
             let next = async {
@@ -144,7 +129,7 @@ async fn list(
             };
             tokio::select! {
                 () = app.stopping.cancelled() => {
-                    return Err(ApiError::internal("agent is stopping").with_retry_after().with_connection_close());
+                    return Err(ApiError::stopping().with_connection_close());
                 }
                 next = tokio::time::timeout_at(deadline, next) => timed_out = next.is_err(),
             }
@@ -152,11 +137,8 @@ async fn list(
             // list.
             continue;
         }
-        let matching: Vec<_> = matching
-            .into_iter()
-            .map(|event| EventResponse::new(event))
-            .collect();
-        let mut response = Json(matching).into_response();
+        let rows = matching.into_iter().map(|event| EventResponse::new(event));
+        let mut response = Json(rows.collect::<Vec<_>>()).into_response();
         reply::set_index_header(response.headers_mut(), index);
         return Ok(response);
     }

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 
 use herald_api::methods::health::ServiceNodes;
@@ -12,12 +11,11 @@ use herald_api::wire::json::time;
 use herald_dns::explain::{Explanation, Question};
 use herald_types::{Consistency, RequestContext};
 
-use crate::error::ApiError;
-use crate::extract::Context;
+use crate::App;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::Call;
 use crate::json::Json;
-use crate::query::Query;
 use crate::routes::Routes;
-use crate::{App, SharedApp};
 
 /// How long a client agent waits for a server to supply check timestamps.
 const CHECK_TIMES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,22 +34,17 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: the name or the type is invalid. 404: DNS is disabled on this agent.
-async fn explain(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-) -> Result<Response, ApiError> {
+async fn explain(call: Call) -> ApiResult<Response> {
+    let (app, context, query) = (call.app, call.context, call.query);
     // The explanation is about this agent's own DNS server, so it cannot be forwarded.
     app.api.require_local(&context)?;
     let name = query.get("name").unwrap_or_default();
     let record_type = query.get_non_empty("type").unwrap_or("A");
     let question = Question::parse(name, record_type)
         .map_err(|error| ApiError::bad_request(format!("query parameter {error}")))?;
-    let explainer = app.explainer.clone().ok_or_else(|| {
-        ApiError::not_found(
-            "this agent does not answer DNS (ports.dns), so there is nothing to explain",
-        )
-    })?;
+    let no_dns = "this agent does not answer DNS (ports.dns), so there is nothing to explain";
+    let explainer = app.explainer.clone();
+    let explainer = explainer.ok_or_else(|| ApiError::not_found(no_dns))?;
     // This examines every instance of the service, which can be expensive.
     let job = app.encode_limiter.run(move || {
         let runtime = tokio::runtime::Handle::current();
@@ -89,12 +82,8 @@ async fn add_check_times(
         index: None,
         ..context
     };
-    let result = app
-        .api
-        .read::<ServiceNodes>(&context, &request)
-        .await
-        .ok()?;
-    let times = result.encode(&app.encode_limiter, |rows| {
+    let result = app.api.read::<ServiceNodes>(&context, &request).await;
+    let times = result.ok()?.encode(&app.encode_limiter, |rows| {
         let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
         // Check IDs are only unique within a node.
         let times = checks.map(|it| ((it.node.into(), it.id.into()), time(&it.since)));
@@ -103,10 +92,8 @@ async fn add_check_times(
     let times: HashMap<(String, String), _> = times.await.ok()?;
     for instance in instances {
         if let Some(check) = &mut instance.check {
-            check.since = times
-                .get(&(instance.node.clone(), check.id.clone()))
-                .cloned()
-                .flatten();
+            let key = (instance.node.clone(), check.id.clone());
+            check.since = times.get(&key).cloned().flatten();
         }
     }
     Some(())

@@ -5,7 +5,7 @@ use axum::response::Response;
 use herald_api::methods::health::{ChecksInState, NodeChecks, ServiceChecks, ServiceNodes};
 use herald_api::wire::StateRequest;
 
-use crate::error::ApiError;
+use crate::error::ApiResult;
 use crate::read::Get;
 use crate::routes::Routes;
 
@@ -24,7 +24,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// - `passing`: Returns only instances whose checks are all passing.
 ///
 /// Answer: list of `CheckServiceNode`.
-async fn service(get: Get) -> Result<Response, ApiError> {
+async fn service(get: Get) -> ApiResult<Response> {
     let get = get.cacheable()?;
     get.serve::<ServiceNodes>(&get.service_request()?).await
 }
@@ -32,14 +32,14 @@ async fn service(get: Get) -> Result<Response, ApiError> {
 /// `GET /v1/health/node/:node?filter`: Lists the checks of a node and of its services.
 ///
 /// Answer: list of `HealthCheck`.
-async fn node(get: Get) -> Result<Response, ApiError> {
+async fn node(get: Get) -> ApiResult<Response> {
     get.serve::<NodeChecks>(&get.node_request()?).await
 }
 
 /// `GET /v1/health/checks/:service?filter&near&node-meta`: Lists the checks of a service.
 ///
 /// Answer: list of `HealthCheck`.
-async fn checks(get: Get) -> Result<Response, ApiError> {
+async fn checks(get: Get) -> ApiResult<Response> {
     get.serve::<ServiceChecks>(&get.service_request()?).await
 }
 
@@ -48,7 +48,7 @@ async fn checks(get: Get) -> Result<Response, ApiError> {
 /// The state is `passing`, `warning`, `critical` or `any`.
 ///
 /// Answer: list of `HealthCheck`.
-async fn state(get: Get) -> Result<Response, ApiError> {
+async fn state(get: Get) -> ApiResult<Response> {
     // Reuse the common parsing of `filter`, `near` and `node-meta`.
     let common = get.datacenter_request()?;
     let request = StateRequest {

@@ -2,10 +2,7 @@
 //! pools.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Serialize;
@@ -14,23 +11,18 @@ use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, keyring_errors, mu
 use herald_base::document::{Dialect, Fields};
 use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
-use herald_types::RequestContext;
 
-use crate::error::ApiError;
-use crate::extract::{ApiBody, ApiJson, Token};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, ApiJson, Call, LocalCall};
 use crate::json::Json;
 use crate::query::{Query, parse_bool, quote_truncated};
 use crate::routes::Routes;
-use crate::{App, SharedApp};
 
 /// Adds this group's route.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let methods = get(list).post(install).put(make_primary).delete(remove);
-    routes.methods(
-        "/v1/operator/keyring",
-        methods,
-        "OPTIONS,GET,POST,PUT,DELETE",
-    )
+    let allow = "OPTIONS,GET,POST,PUT,DELETE";
+    routes.methods("/v1/operator/keyring", methods, allow)
 }
 
 /// The keyring state reported by the members of one pool.
@@ -89,7 +81,7 @@ impl KeyBody {
     ///
     /// # Errors
     /// 400: the key is invalid.
-    fn validate(&self) -> Result<Vec<u8>, ApiError> {
+    fn validate(&self) -> ApiResult<Vec<u8>> {
         match self.text.parse::<Key>() {
             Ok(key) => Ok(key.as_bytes().to_owned()),
             Err(error) => Err(ApiError::bad_request(format!("Bad request: {error}"))),
@@ -101,11 +93,9 @@ impl KeyBody {
 ///
 /// # Errors
 /// 400: the relay factor is not a number from 0 to 5, or `local-only` is not a boolean.
-fn query_options(query: &Query) -> Result<KeyQueryOptions, ApiError> {
-    let relay_factor = match query.get_non_empty("relay-factor") {
-        None => 0,
-        Some(text) => relay_factor(text)?,
-    };
+fn query_options(query: &Query) -> ApiResult<KeyQueryOptions> {
+    let text = query.get_non_empty("relay-factor");
+    let relay_factor = text.map_or(Ok(0), relay_factor)?;
     KeyQueryOptions::new(relay_factor, local_only(query)?).map_err(out_of_range)
 }
 
@@ -113,7 +103,7 @@ fn query_options(query: &Query) -> Result<KeyQueryOptions, ApiError> {
 ///
 /// # Errors
 /// 400: an option is invalid, or `local-only` is set.
-fn change_options(query: &Query) -> Result<KeyQueryOptions, ApiError> {
+fn change_options(query: &Query) -> ApiResult<KeyQueryOptions> {
     let options = query_options(query)?;
     if local_only(query)? {
         let text = "Bad request: local-only is only allowed when listing keys";
@@ -122,20 +112,17 @@ fn change_options(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     Ok(options)
 }
 
-fn local_only(query: &Query) -> Result<bool, ApiError> {
+fn local_only(query: &Query) -> ApiResult<bool> {
     let Some(text) = query.get_non_empty("local-only") else {
         return Ok(false);
     };
     parse_bool(text).ok_or_else(|| {
-        let text = format!(
-            "Bad request: Error parsing local-only: {}",
-            quote_truncated(text)
-        );
-        ApiError::bad_request(text)
+        let text = quote_truncated(text);
+        ApiError::bad_request(format!("Bad request: Error parsing local-only: {text}"))
     })
 }
 
-fn relay_factor(text: &str) -> Result<u8, ApiError> {
+fn relay_factor(text: &str) -> ApiResult<u8> {
     let number: i64 = text.parse().map_err(|_| {
         ApiError::bad_request(format!(
             // Imitates Consul, which passes on the error text of Go's `strconv`.
@@ -162,16 +149,12 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 ///
 /// # Errors
 /// 400: a parameter is invalid. 500: the agent is not a server, or not all members responded.
-async fn list(
-    State(app): State<SharedApp>,
-    Token(token): Token,
-    query: Query,
-) -> Result<Response, ApiError> {
-    let results = app
-        .query_keyring(token, &KeyOperation::List, query_options(&query)?)
-        .await?;
+async fn list(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    let options = query_options(&call.query)?;
+    let results = query_keyring(&call, &KeyOperation::List, options).await?;
     // Only local failures fail the request. Remote ones are reported in `Error`.
-    let local_count = results.partition_point(|pool| pool.datacenter == *app.api.datacenter());
+    let local_dc = call.app.api.datacenter();
+    let local_count = results.partition_point(|pool| pool.datacenter == *local_dc);
     require_success(&results[..local_count], false)?;
     let pools: Vec<_> = results.iter().map(PoolResponse::new).collect();
     Ok(Json(pools).into_response())
@@ -184,14 +167,8 @@ async fn list(
 /// # Errors
 /// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
 /// some may have.
-async fn install(
-    State(app): State<SharedApp>,
-    Token(token): Token,
-    query: Query,
-    ApiJson(body): ApiJson<KeyBody>,
-) -> Result<StatusCode, ApiError> {
-    let operation = KeyOperation::Install(body.validate()?);
-    app.change_keyring(token, &operation, &query).await
+async fn install(LocalCall(call): LocalCall, ApiJson(body): ApiJson<KeyBody>) -> ApiResult<()> {
+    change_keyring(&call, &KeyOperation::Install(body.validate()?)).await
 }
 
 /// `PUT /v1/operator/keyring?relay-factor`: Makes an installed key the primary key, which all
@@ -203,13 +180,10 @@ async fn install(
 /// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
 /// some may have.
 async fn make_primary(
-    State(app): State<SharedApp>,
-    Token(token): Token,
-    query: Query,
+    LocalCall(call): LocalCall,
     ApiJson(body): ApiJson<KeyBody>,
-) -> Result<StatusCode, ApiError> {
-    let operation = KeyOperation::Use(body.validate()?);
-    app.change_keyring(token, &operation, &query).await
+) -> ApiResult<()> {
+    change_keyring(&call, &KeyOperation::Use(body.validate()?)).await
 }
 
 /// `DELETE /v1/operator/keyring?relay-factor`: Removes a gossip key from all members.
@@ -219,76 +193,48 @@ async fn make_primary(
 /// # Errors
 /// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
 /// some may have.
-async fn remove(
-    State(app): State<SharedApp>,
-    Token(token): Token,
-    query: Query,
-    ApiJson(body): ApiJson<KeyBody>,
-) -> Result<StatusCode, ApiError> {
-    let operation = KeyOperation::Remove(body.validate()?);
-    app.change_keyring(token, &operation, &query).await
+async fn remove(LocalCall(call): LocalCall, ApiJson(body): ApiJson<KeyBody>) -> ApiResult<()> {
+    change_keyring(&call, &KeyOperation::Remove(body.validate()?)).await
 }
 
-impl App {
-    async fn change_keyring(
-        &self,
-        token: Option<Arc<str>>,
-        operation: &KeyOperation,
-        query: &Query,
-    ) -> Result<StatusCode, ApiError> {
-        let results = self
-            .query_keyring(token, operation, change_options(query)?)
-            .await?;
-        // Across datacenters, the operator needs to know where a failed change did take effect.
-        let has_remote = results
-            .iter()
-            .any(|pool| pool.datacenter != *self.api.datacenter());
-        require_success(&results, has_remote)?;
-        Ok(StatusCode::OK)
-    }
+/// Applies a key change in all pools, and fails if any pool reports an error.
+async fn change_keyring(call: &Call, operation: &KeyOperation) -> ApiResult<()> {
+    let results = query_keyring(call, operation, change_options(&call.query)?).await?;
+    // Across datacenters, the operator needs to know where a failed change did take effect.
+    let local_dc = call.app.api.datacenter();
+    let has_remote = results.iter().any(|pool| pool.datacenter != *local_dc);
+    require_success(&results, has_remote)
+}
 
-    /// Runs a keyring operation on the members of all pools.
-    async fn query_keyring(
-        &self,
-        token: Option<Arc<str>>,
-        operation: &KeyOperation,
-        options: KeyQueryOptions,
-    ) -> Result<Vec<PoolKeys>, ApiError> {
-        // Only servers are members of the WAN pool.
-        if !self.control.description().server {
-            let text = "keyring operations must run against a server node";
-            return Err(ApiError::internal(text));
-        }
-        let membership = self.membership()?;
-        let context = RequestContext {
-            token,
-            ..RequestContext::default()
-        };
-        Ok(self
-            .api
-            .query_keyring(&context, membership, operation, options)
-            .await)
+/// Runs a keyring operation on the members of all pools.
+async fn query_keyring(
+    call: &Call,
+    operation: &KeyOperation,
+    options: KeyQueryOptions,
+) -> ApiResult<Vec<PoolKeys>> {
+    // Only servers are members of the WAN pool.
+    if !call.app.control.description().server {
+        let text = "keyring operations must run against a server node";
+        return Err(ApiError::internal(text));
     }
+    let (api, membership) = (&call.app.api, call.app.membership()?);
+    let results = api.query_keyring(&call.context, membership, operation, options);
+    Ok(results.await)
 }
 
 /// Fails if any pool reported an error, with one line per error. If `list_successes` is set, a
 /// final line names the pools that succeeded.
-fn require_success(results: &[PoolKeys], list_successes: bool) -> Result<(), ApiError> {
+fn require_success(results: &[PoolKeys], list_successes: bool) -> ApiResult<()> {
     let lines = keyring_errors(results);
     if lines.is_empty() {
         return Ok(());
     }
     let mut text = multi_error(&lines);
-    let succeeded: Vec<_> = results
-        .iter()
-        .filter(|pool| pool.error.is_none())
-        .map(PoolKeys::pool_name)
-        .collect();
+    let succeeded = results.iter().filter(|pool| pool.error.is_none());
+    let succeeded: Vec<_> = succeeded.map(PoolKeys::pool_name).collect();
     if list_successes && !succeeded.is_empty() {
-        text = format!(
-            "{text}The change was applied in: {}\n",
-            succeeded.join(", ")
-        );
+        let pools = succeeded.join(", ");
+        text = format!("{text}The change was applied in: {pools}\n");
     }
     Err(ApiError::internal(text))
 }
@@ -372,7 +318,7 @@ mod tests {
             "Bad request: Error parsing local-only: \"x\""
         );
         let change = change_options(&Query::parse("local-only=1").unwrap());
-        assert_eq!(change.unwrap_err().status(), StatusCode::BAD_REQUEST);
+        assert_eq!(change.unwrap_err().status().as_u16(), 400);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! `/v1/kv`: the KV store and its locks.
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
@@ -13,12 +12,10 @@ use herald_api::methods::kv::{self, Apply, ApplyRequest, KeyRecord, KeyRequest, 
 use herald_api::wire::Blob;
 use herald_api::{RowIter, Write as _};
 use herald_store::kv::Verb;
-use herald_types::{RequestContext, duration};
+use herald_types::duration;
 
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{PathTail, RawBody};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Call, RawBody};
 use crate::json::{self, Json};
 use crate::query::{Query, parse_bool};
 use crate::read::Get;
@@ -49,7 +46,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 404: there is no such key; the response still has an index.
-async fn read(get: Get) -> Result<Response, ApiError> {
+async fn read(get: Get) -> ApiResult<Response> {
     let (query, prefix) = (&get.query, get.tail.as_str());
     let request = KeyRequest {
         key: prefix.into(),
@@ -127,19 +124,14 @@ fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// # Errors
 /// 400: the key or a parameter is invalid. 413: the value is too large. 429: the store is full.
 /// 500: the session of `acquire` does not exist, or there is no leader.
-async fn write(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-    PathTail(key): PathTail,
-    RawBody(value): RawBody,
-) -> Result<Response, ApiError> {
+async fn write(call: Call, RawBody(value): RawBody) -> ApiResult<Response> {
+    let (query, key) = (&call.query, &call.tail);
     let conditions = [
         ("acquire", Verb::Lock),
         ("cas", Verb::Cas),
         ("release", Verb::Unlock),
     ];
-    let verb = select_verb(&query, &conditions)?.unwrap_or(Verb::Set);
+    let verb = select_verb(query, &conditions)?.unwrap_or(Verb::Set);
     let session = query.get("acquire").or_else(|| query.get("release"));
     let entry = KeyRecord {
         key: key.as_str().into(),
@@ -149,18 +141,15 @@ async fn write(
         session: session.unwrap_or_default().into(),
         ..KeyRecord::default()
     };
-    let succeeded = apply(&app, &context, verb, entry).await?;
-    // A bare `false` does not say whether the lock is held or only delayed. The header does.
-    if verb == Verb::Lock
-        && !succeeded
-        && let Some(remaining) = app
-            .api
-            .remaining_lock_delay_or_session_ttls(&context, &key)
-            .await
-            .into_values()
-            .next()
-    {
-        return Ok(([(LOCK_DELAY, duration::format(remaining))], Json(false)).into_response());
+    let succeeded = apply(&call, verb, entry).await?;
+    // A bare `false` does not say whether another session holds the lock or a lock-delay is in
+    // effect. In the second case, the response gets a header with the remaining delay.
+    if verb == Verb::Lock && !succeeded {
+        let api = &call.app.api;
+        let delays = api.remaining_lock_delay_or_session_ttls(&call.context, key);
+        if let Some(remaining) = delays.await.into_values().next() {
+            return Ok(([(LOCK_DELAY, duration::format(remaining))], Json(false)).into_response());
+        }
     }
     Ok(Json(succeeded).into_response())
 }
@@ -177,34 +166,24 @@ async fn write(
 ///
 /// # Errors
 /// 400: the key or a parameter is invalid. 500: there is no leader.
-async fn delete(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-    PathTail(key): PathTail,
-) -> Result<Json<bool>, ApiError> {
+async fn delete(call: Call) -> ApiResult<Json<bool>> {
+    let query = &call.query;
     let conditions = [("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)];
     // Other flags are true whenever they are present, but `?recurse=false` must not delete a whole
     // tree.
     let recurse_disabled = query.get("recurse").and_then(parse_bool) == Some(false);
-    let verb = select_verb(&query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
+    let verb = select_verb(query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
+    let verb = verb.unwrap_or(Verb::Delete);
     let entry = KeyRecord {
-        key: key.into(),
+        key: call.tail.as_str().into(),
         modify_index: query.number("cas")?,
         ..KeyRecord::default()
     };
-    apply(&app, &context, verb.unwrap_or(Verb::Delete), entry)
-        .await
-        .map(Json)
+    apply(&call, verb, entry).await.map(Json)
 }
 
 /// Applies a write and returns whether it took effect.
-async fn apply(
-    app: &SharedApp,
-    context: &RequestContext,
-    verb: Verb,
-    entry: KeyRecord<'_>,
-) -> Result<bool, ApiError> {
+async fn apply(call: &Call, verb: Verb, entry: KeyRecord<'_>) -> ApiResult<bool> {
     // An empty prefix is valid: it deletes every key.
     if entry.key.is_empty() && verb != Verb::DeleteTree {
         return Err(ApiError::bad_request("Missing key name"));
@@ -212,12 +191,12 @@ async fn apply(
     let name = <&str>::from(verb).into();
     let method = Apply::new(ApplyRequest { entry, verb: name })?;
     // A write without a condition always reports `true`.
-    Ok(app.api.write(context, method).await? || !verb.has_condition())
+    Ok(call.write(method).await? || !verb.has_condition())
 }
 
 /// Returns the verb whose parameter is in the query. Fails if the query has more than one of the
 /// parameters.
-fn select_verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiError> {
+fn select_verb(query: &Query, choices: &[(&str, Verb)]) -> ApiResult<Option<Verb>> {
     let present = choices.iter().filter(|(name, _)| query.has(name));
     let choice = present.at_most_one().map_err(|present| {
         let mut pairs = present.map(|(name, _)| {

@@ -1,8 +1,6 @@
 //! `/v1/operator/raft` and `/v1/operator/catalog`: Raft membership, and a digest for comparing the
 //! servers' catalogs.
 
-use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::delete;
 use serde::Serialize;
@@ -11,26 +9,23 @@ use herald_api::methods::status::{Configuration, RaftServers};
 use herald_gossip::tags;
 use herald_types::{Member, MemberStatus, NodeId};
 
+use crate::App;
 use crate::control::ClusterServer;
-use crate::error::ApiError;
-use crate::extract::Context;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::Call;
 use crate::json::Json;
 use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
-use crate::{App, SharedApp};
 
 /// Maximum number of servers that a client agent suggests in its error.
 const MAX_SUGGESTED_SERVERS: usize = 3;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
+    let peer = delete(remove_peer);
     routes
         .read("/v1/operator/raft/configuration", configuration)
-        .methods(
-            "/v1/operator/raft/peer",
-            delete(remove_peer),
-            "OPTIONS,DELETE",
-        )
+        .methods("/v1/operator/raft/peer", peer, "OPTIONS,DELETE")
         .read("/v1/operator/catalog/digest", digest)
 }
 
@@ -47,11 +42,9 @@ struct DigestResponse {
 ///
 /// # Errors
 /// 500: no server responds.
-async fn configuration(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-) -> Result<Json<RaftServers>, ApiError> {
-    Ok(Json(app.api.lookup::<Configuration>(&context).await?))
+async fn configuration(call: Call) -> ApiResult<Json<RaftServers>> {
+    let servers = call.app.api.lookup::<Configuration>(&call.context).await?;
+    Ok(Json(servers))
 }
 
 /// `DELETE /v1/operator/raft/peer`: Removes a server from the Raft configuration.
@@ -64,17 +57,11 @@ async fn configuration(
 /// # Errors
 /// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
 /// or this server is not the leader.
-async fn remove_peer(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-) -> Result<StatusCode, ApiError> {
-    app.api.require_local(&context)?;
-    let selector = PeerSelector::from_query(&query)?;
-    let id = selector.find(&app.cluster_servers()?)?;
-    let removed = app.control.remove_server(id).await;
-    removed.map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(StatusCode::OK)
+async fn remove_peer(call: Call) -> ApiResult<()> {
+    call.app.api.require_local(&call.context)?;
+    let selector = PeerSelector::from_query(&call.query)?;
+    let id = selector.find(&cluster_servers(&call.app)?)?;
+    Ok(call.app.control.remove_server(id).await?)
 }
 
 /// `GET /v1/operator/catalog/digest`: Returns a checksum of this server's catalog.
@@ -87,13 +74,10 @@ async fn remove_peer(
 /// # Errors
 /// 500: this is a client agent, or the agent is stopping. 503: too many large responses are being
 /// encoded.
-async fn digest(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-) -> Result<Response, ApiError> {
+async fn digest(Call { app, context, .. }: Call) -> ApiResult<Response> {
     app.api.require_local(&context)?;
     // Called only to reject the request on a client agent.
-    app.cluster_servers()?;
+    cluster_servers(&app)?;
     let state = app.api.local_state(&context)?;
     // Hashing the whole catalog is slow, so it runs off the runtime and under the encode limit.
     let work = move || DigestResponse {
@@ -115,7 +99,7 @@ impl PeerSelector {
     ///
     /// # Errors
     /// 400: neither or both are given.
-    fn from_query(query: &Query) -> Result<Self, ApiError> {
+    fn from_query(query: &Query) -> ApiResult<Self> {
         match (query.get_non_empty("id"), query.get_non_empty("address")) {
             (Some(id), None) => Ok(Self::Id(id.to_owned())),
             (None, Some(address)) => Ok(Self::Address(address.to_owned())),
@@ -133,7 +117,7 @@ impl PeerSelector {
     ///
     /// # Errors
     /// 500, as in Consul: there is no such server.
-    fn find(&self, servers: &[ClusterServer]) -> Result<NodeId, ApiError> {
+    fn find(&self, servers: &[ClusterServer]) -> ApiResult<NodeId> {
         let (what, text) = match self {
             Self::Id(text) => ("id", text),
             Self::Address(text) => ("address", text),
@@ -144,26 +128,22 @@ impl PeerSelector {
             Self::Id(id) => server.id.to_string().eq_ignore_ascii_case(id),
             Self::Address(address) => server.address.to_string() == *address,
         });
-        let server = found.ok_or_else(|| {
+        found.map(|server| server.id).ok_or_else(|| {
             let text = quote_truncated(text);
             ApiError::internal(format!(
                 "{what} {text} was not found in the Raft configuration"
             ))
-        })?;
-        Ok(server.id)
+        })
     }
 }
 
-impl App {
-    /// Returns the servers of the cluster.
-    ///
-    /// # Errors
-    /// 500: this is a client agent.
-    fn cluster_servers(&self) -> Result<Vec<ClusterServer>, ApiError> {
-        let servers = self.control.servers();
-        servers
-            .ok_or_else(|| ApiError::internal(not_a_server_message(&self.control.members(false))))
-    }
+/// Returns the servers of the cluster.
+///
+/// # Errors
+/// 500: this is a client agent.
+fn cluster_servers(app: &App) -> ApiResult<Vec<ClusterServer>> {
+    let not_a_server = || ApiError::internal(not_a_server_message(&app.control.members(false)));
+    app.control.servers().ok_or_else(not_a_server)
 }
 
 /// Builds a client agent's error message, which suggests servers that can handle the request.

@@ -1,7 +1,6 @@
 //! `/v1/query`: prepared queries, which select instances by a stored definition.
 
-use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use axum::routing;
 use serde::Serialize;
@@ -14,10 +13,8 @@ use herald_api::wire::{QueryMeta, QuerySource, Text, record};
 use herald_base::document::{Dialect, Fields};
 use herald_types::Consistency;
 
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{ApiBody, ApiJson, PathTail};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, ApiJson, Call};
 use crate::json::{self, Json};
 use crate::query::quote_truncated;
 use crate::read::Get;
@@ -26,13 +23,10 @@ use crate::routes::Routes;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
+    let all = routing::get(list).post(create);
     let by_id = routing::get(show).put(update).delete(delete);
     routes
-        .methods(
-            "/v1/query",
-            routing::get(list).post(create),
-            "OPTIONS,GET,POST",
-        )
+        .methods("/v1/query", all, "OPTIONS,GET,POST")
         .methods("/v1/query/{tail}", by_id, "OPTIONS,GET,PUT,DELETE")
         .read("/v1/query/{tail}/execute", execute)
         .read("/v1/query/{tail}/explain", explain)
@@ -46,7 +40,7 @@ impl ApiBody for PreparedQuery<'_> {
 /// `GET /v1/query`: Lists all prepared queries.
 ///
 /// Answer: list of `PreparedQuery`.
-async fn list(get: Get) -> Result<Response, ApiError> {
+async fn list(get: Get) -> ApiResult<Response> {
     get.serve::<query::List>(&get.datacenter_request()?).await
 }
 
@@ -59,11 +53,10 @@ async fn list(get: Get) -> Result<Response, ApiError> {
 /// 400: the definition is invalid, its name is taken, or its session is unknown.
 /// 429: there are too many queries.
 async fn create(
-    State(app): State<SharedApp>,
-    Context(context): Context,
+    call: Call,
     ApiJson(query): ApiJson<PreparedQuery<'static>>,
-) -> Result<Json<Value>, ApiError> {
-    let id = app.api.write(&context, Apply::create(query)?).await?;
+) -> ApiResult<Json<Value>> {
+    let id = call.write(Apply::create(query)?).await?;
     Ok(Json(json!({"ID": id})))
 }
 
@@ -73,13 +66,12 @@ async fn create(
 ///
 /// # Errors
 /// 404: no query has this ID.
-async fn show(get: Get) -> Result<Response, ApiError> {
-    let id = get.required_tail("query ID")?.into();
-    get.serve::<query::Get>(&QueryIdRequest {
-        id,
+async fn show(get: Get) -> ApiResult<Response> {
+    let request = QueryIdRequest {
+        id: get.required_tail("query ID")?.into(),
         ..QueryIdRequest::default()
-    })
-    .await
+    };
+    get.serve::<query::Get>(&request).await
 }
 
 /// `PUT /v1/query/:id?dc`: Replaces a prepared query.
@@ -89,29 +81,20 @@ async fn show(get: Get) -> Result<Response, ApiError> {
 /// # Errors
 /// 400: no query has this ID, the definition is invalid, its name is taken, or its session is
 /// unknown.
-async fn update(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    PathTail(id): PathTail,
-    ApiJson(mut query): ApiJson<PreparedQuery<'static>>,
-) -> Result<StatusCode, ApiError> {
-    // The ID in the path wins over any in the body.
-    query.id = id.into();
-    app.api.write(&context, Apply::update(query)?).await?;
-    Ok(StatusCode::OK)
+async fn update(call: Call, ApiJson(mut query): ApiJson<PreparedQuery<'static>>) -> ApiResult<()> {
+    // The ID in the path takes precedence over an ID in the body.
+    query.id = call.tail.clone().into();
+    call.write(Apply::update(query)?).await?;
+    Ok(())
 }
 
 /// `DELETE /v1/query/:id?dc`: Deletes a prepared query.
 ///
 /// # Errors
 /// 400: no query has this ID.
-async fn delete(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    PathTail(id): PathTail,
-) -> Result<StatusCode, ApiError> {
-    app.api.write(&context, Apply::delete(&id)).await?;
-    Ok(StatusCode::OK)
+async fn delete(call: Call) -> ApiResult<()> {
+    call.write(Apply::delete(&call.tail)).await?;
+    Ok(())
 }
 
 /// `GET /v1/query/:name/execute?cached`: Executes the prepared query with this name or ID.
@@ -129,7 +112,7 @@ async fn delete(
 ///
 /// # Errors
 /// 400: a parameter is invalid, or the ID belongs to a template. 404: no query has this name or ID.
-async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
     let get = get.cacheable()?;
     let (app, context) = (&get.app, &get.context);
     // For `?near=_ip`. The first entry is the original client; the others are proxies.
@@ -138,6 +121,7 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
         .and_then(|all| all.to_str().ok()?.split(',').next()?.trim().parse().ok());
     let client = forwarded.or(context.source).map(|ip| ip.to_string());
     let limit = get.query.get_non_empty("limit").unwrap_or("0");
+    let near = get.query.get("near").unwrap_or_default();
     let query_source = |node: Text<'static>, ip: Option<String>| QuerySource {
         datacenter: app.api.datacenter().as_str().into(),
         ip: ip.unwrap_or_default().into(),
@@ -147,25 +131,18 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
     let request = ExecuteRequest {
         name: get.required_tail("query name")?.into(),
         limit: limit.parse().map_err(|_| {
-            ApiError::bad_request(format!(
-                "Bad limit: {} is not an integer",
-                quote_truncated(limit)
-            ))
+            let limit = quote_truncated(limit);
+            ApiError::bad_request(format!("Bad limit: {limit} is not an integer"))
         })?,
         connect: get.query.flag("connect")?,
-        source: query_source(
-            get.query.get("near").unwrap_or_default().to_owned().into(),
-            client,
-        ),
+        source: query_source(near.to_owned().into(), client),
         agent: query_source(app.local.node_name().to_string().into(), None),
         ..ExecuteRequest::default()
     };
     let consistency = get.reported_consistency();
     // Copied out here, because the encoder may run on another thread and cannot borrow `app`.
-    let local_dc = app
-        .api
-        .translates_wan_addresses()
-        .then(|| app.api.datacenter().clone());
+    let translates = app.api.translates_wan_addresses();
+    let local_dc = translates.then(|| app.api.datacenter().clone());
     let outcome = app.api.execute_query(
         context,
         &request,
@@ -197,10 +174,9 @@ record! {
 ///
 /// # Errors
 /// 400: the ID belongs to a template. 404: no query has this name or ID.
-async fn explain(get: Get) -> Result<Response, ApiError> {
-    let name = get.required_tail("query name")?.into();
+async fn explain(get: Get) -> ApiResult<Response> {
     let request = ExecuteRequest {
-        name,
+        name: get.required_tail("query name")?.into(),
         ..ExecuteRequest::default()
     };
     let outcome = get.read::<query::Explain>(&request).await?;

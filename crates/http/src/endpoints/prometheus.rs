@@ -12,7 +12,7 @@ use herald_api::wire::{CheckServiceNode, Map, ServiceDumpRequest, Text, record};
 use herald_local::Health;
 use herald_types::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, ApiResult};
 use crate::json;
 use crate::read::Get;
 use crate::routes::Routes;
@@ -40,7 +40,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// - `passing`: Returns only instances whose checks are all passing.
 ///
 /// Answer: list of `TargetGroup`.
-async fn targets(get: Get) -> Result<Response, ApiError> {
+async fn targets(get: Get) -> ApiResult<Response> {
     let service_names: Vec<_> = get.query.get_all("service").map(Text::from).collect();
     if service_names.iter().any(|name| name.is_empty()) {
         return Err(ApiError::bad_request("Missing service name"));

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
@@ -12,14 +11,13 @@ use herald_api::methods::session::{
     self, Apply, ApplyRequest, Renew, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
 };
 use herald_api::wire::{ServiceRequest, Text, nanoseconds};
-use herald_api::{HealthFilter, MethodError, Read, RowIter, Write as _};
+use herald_api::{HealthFilter, MethodError, RowIter, Write as _};
 use herald_base::document::{self, Dialect, Field, Fields, Value};
 use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
 
 use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{ApiBody, PathTail, RawBody, read_body};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, Call, RawBody, read_body};
 use crate::json::{self, Json};
 use crate::query::escape_truncated;
 use crate::read::Get;
@@ -62,13 +60,11 @@ impl ApiBody for SessionBody {
                 ..ServiceCheck::default()
             })
         };
+        let name = fields.get("Name");
+        let delay = fields.get_with("LockDelay", lock_delay);
         let session = SessionRecord {
-            name: fields.get("Name"),
-            lock_delay: nanoseconds(
-                fields
-                    .get_with("LockDelay", lock_delay)
-                    .or(Some(DEFAULT_LOCK_DELAY)),
-            ),
+            name,
+            lock_delay: nanoseconds(delay.or(Some(DEFAULT_LOCK_DELAY))),
             behavior: fields.get("Behavior"),
             ttl: fields.get("TTL"),
             node_checks: fields.get::<Option<_>>("NodeChecks").or(default_checks),
@@ -98,7 +94,7 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
 
 /// Parses a session creation body. The body may be empty, and `null` for a list of checks means an
 /// empty list.
-fn read_session(bytes: &[u8]) -> Result<SessionBody, ApiError> {
+fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
     // The reader treats `null` as a missing field, which would bring back the default check.
@@ -127,24 +123,21 @@ fn read_session(bytes: &[u8]) -> Result<SessionBody, ApiError> {
 /// # Errors
 /// 400: a field is invalid, the node or a check does not exist, or a check is critical. 429: there
 /// are too many sessions. 500: the `TTL` is out of range, or there is no leader.
-async fn create(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    RawBody(body): RawBody,
-) -> Result<Json<serde_json::Value>, ApiError> {
+async fn create(call: Call, RawBody(body): RawBody) -> ApiResult<Json<serde_json::Value>> {
+    let (app, context) = (&call.app, &call.context);
     let SessionBody { node, mut session } = read_session(&body)?;
     session.node = match node {
         Some(node) => node,
-        None if app.api.is_remote(&context) => healthy_server(&app, &context).await?.into(),
+        None if app.api.is_remote(context) => healthy_server(app, context).await?.into(),
         None => app.local.node_name().to_string().into(),
     };
     let verb = "create".into();
     let method = Apply::new(ApplyRequest { verb, session })?;
-    Ok(Json(json!({"ID": app.api.write(&context, method).await?})))
+    Ok(Json(json!({"ID": call.write(method).await?})))
 }
 
 /// Returns the name of a healthy server in a remote datacenter, where this agent's node is unknown.
-async fn healthy_server(app: &SharedApp, context: &RequestContext) -> Result<String, ApiError> {
+async fn healthy_server(app: &SharedApp, context: &RequestContext) -> ApiResult<String> {
     let request = ServiceRequest {
         service_name: SERVERS_SERVICE.into(),
         health_filter: HealthFilter::Passing as i64,
@@ -173,18 +166,14 @@ async fn healthy_server(app: &SharedApp, context: &RequestContext) -> Result<Str
 ///
 /// # Errors
 /// 400: the ID is missing. 500: there is no leader.
-async fn destroy(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    PathTail(id): PathTail,
-) -> Result<Json<bool>, ApiError> {
+async fn destroy(call: Call) -> ApiResult<Json<bool>> {
     let session = SessionRecord {
-        id: require_id(&id)?.into(),
+        id: call.required_tail("session")?.into(),
         ..SessionRecord::default()
     };
     let verb = "destroy".into();
     let method = Apply::new(ApplyRequest { verb, session })?;
-    app.api.write(&context, method).await?;
+    call.write(method).await?;
     Ok(Json(true))
 }
 
@@ -194,50 +183,35 @@ async fn destroy(
 ///
 /// # Errors
 /// 400: the ID is missing. 404: the session no longer exists. 500: there is no leader.
-async fn renew(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    PathTail(id): PathTail,
-) -> Result<Response, ApiError> {
-    let method = Renew::new(SessionRequest::new(require_id(&id)?))?;
-    let reply = app.api.write(&context, method).await?;
+async fn renew(call: Call) -> ApiResult<Response> {
+    let id = call.required_tail("session")?;
+    let method = Renew::new(SessionRequest::new(id))?;
+    let reply = call.write(method).await?;
     let reply: RenewReply<'_> = reply.decode().map_err(MethodError::from)?;
     // An empty reply means the session is gone. Clients rely on the 404 to learn that.
-    match reply.sessions.filter(|it| !it.is_empty()) {
-        Some(sessions) => Ok(Json(sessions).into_response()),
-        None => Err(ApiError::not_found(format!(
-            "Session id '{}' not found",
-            escape_truncated(&id)
-        ))),
-    }
-}
-
-fn require_id(id: &str) -> Result<&str, ApiError> {
-    let id = Some(id).filter(|id| !id.is_empty());
-    id.ok_or_else(|| ApiError::bad_request("Missing session"))
+    let Some(sessions) = reply.sessions.filter(|it| !it.is_empty()) else {
+        let text = format!("Session id '{}' not found", escape_truncated(id));
+        return Err(ApiError::not_found(text));
+    };
+    Ok(Json(sessions).into_response())
 }
 
 /// `GET /v1/session/info/:id`: Returns a session, or an empty list if it no longer exists.
 ///
 /// Answer: list of `SessionRecord`.
-async fn info(get: Get) -> Result<Response, ApiError> {
+async fn info(get: Get) -> ApiResult<Response> {
     let request = SessionRequest::new(get.required_tail("session")?);
-    serve_read::<session::Get>(&get, &request).await
+    let response = get.serve::<session::Get>(&request).await;
+    response.map(reply::without_consistency_header)
 }
 
 /// `GET /v1/session/node/:node`: Lists the sessions of a node.
 ///
 /// Answer: list of `SessionRecord`.
-async fn node(get: Get) -> Result<Response, ApiError> {
-    serve_read::<session::NodeSessions>(&get, &get.node_request()?).await
-}
-
-fn serve_read<'a, M: Read>(
-    get: &'a Get,
-    request: &M::Request<'_>,
-) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
-    let response = get.serve::<M>(request);
-    async { response.await.map(reply::without_consistency_header) }
+async fn node(get: Get) -> ApiResult<Response> {
+    let request = get.node_request()?;
+    let response = get.serve::<session::NodeSessions>(&request).await;
+    response.map(reply::without_consistency_header)
 }
 
 /// `GET /v1/session/list`: Lists all sessions.
@@ -246,17 +220,14 @@ fn serve_read<'a, M: Read>(
 /// the leader knows this, so a `stale` read omits it.
 ///
 /// Answer: list of `SessionRecord`.
-async fn list(get: Get) -> Result<Response, ApiError> {
-    let result = get
-        .read::<session::List>(&SessionRequest::default())
-        .await?;
+async fn list(get: Get) -> ApiResult<Response> {
+    let request = SessionRequest::default();
+    let result = get.read::<session::List>(&request).await?;
     let mut time_left = HashMap::new();
     if get.context.consistency != Consistency::Stale {
-        time_left = get
-            .app
-            .api
-            .remaining_lock_delay_or_session_ttls(&get.context, "")
-            .await;
+        let api = &get.app.api;
+        let session_ttls = api.remaining_lock_delay_or_session_ttls(&get.context, "");
+        time_left = session_ttls.await;
     }
     let encode = move |rows: RowIter<'_, session::List>| {
         let rows = rows.map(|row| SessionRecord {
@@ -265,7 +236,6 @@ async fn list(get: Get) -> Result<Response, ApiError> {
         });
         json::list(rows).map(json::body_response)
     };
-    get.respond(result, encode)
-        .await
-        .map(reply::without_consistency_header)
+    let response = get.respond(result, encode).await;
+    response.map(reply::without_consistency_header)
 }

@@ -1,13 +1,10 @@
 //! `/v1/status`: the Raft leader and peers. A server responds even without a leader.
 
-use axum::extract::State;
-
 use herald_api::Lookup;
 use herald_api::methods::status::{Leader, Peers};
 
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
+use crate::error::ApiResult;
+use crate::extract::Call;
 use crate::json::Json;
 use crate::routes::Routes;
 
@@ -24,9 +21,6 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 }
 
 /// Serves a lookup on a server of the requested datacenter.
-async fn lookup_in_datacenter<M: Lookup>(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-) -> Result<Json<M::Reply>, ApiError> {
-    Ok(Json(app.api.lookup::<M>(&context).await?))
+async fn lookup_in_datacenter<M: Lookup>(call: Call) -> ApiResult<Json<M::Reply>> {
+    Ok(Json(call.app.api.lookup::<M>(&call.context).await?))
 }

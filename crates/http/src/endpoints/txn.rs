@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Serialize;
@@ -17,10 +16,8 @@ use herald_api::{MethodError, Write as _};
 use herald_base::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
 use herald_types::Consistency;
 
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{ApiBody, RawBody, read_body};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, Call, RawBody, read_body};
 use crate::routes::Routes;
 use crate::server::response_budget::OverBudget;
 use crate::{json, reply};
@@ -64,25 +61,17 @@ fn read_operations(bytes: &[u8]) -> Result<TxnBody, Problem> {
 /// 400: the body is malformed. 409: operations failed; `Errors` lists them, and nothing changed.
 /// 413: the body or a value is too large, or there are too many operations. 429: the store is full.
 /// 500: there is no leader.
-async fn transact(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    RawBody(body): RawBody,
-) -> Result<Response, ApiError> {
+async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
+    let (app, context) = (&call.app, &call.context);
     let TxnBody(operations) = read_operations(&body).map_err(|problem| {
-        ApiError::bad_request(format!(
-            "Failed to parse body: {}",
-            problem.to_http_message()
-        ))
+        let message = problem.to_http_message();
+        ApiError::bad_request(format!("Failed to parse body: {message}"))
     })?;
     // The server also validates the value sizes. But a client agent could not distinguish the
     // server's rejection from other errors, and so could not respond with 413.
     for operation in operations.iter().filter_map(|it| it.key.as_ref()) {
-        validate_size(
-            &operation.entry.key,
-            &operation.entry.value.0,
-            app.api.limits(),
-        )?;
+        let entry = &operation.entry;
+        validate_size(&entry.key, &entry.value.0, app.api.limits())?;
     }
     let writes = operations.iter().any(TxnOperation::writes);
     let mut request = TxnRequest {
@@ -91,20 +80,18 @@ async fn transact(
     };
     // A read-only transaction is sent like a write, but its consistency travels in the request.
     let reply = if writes {
-        app.api.write(&context, Apply::new(request)?).await?
+        call.write(Apply::new(request)?).await?
     } else {
         request.options.allow_stale = context.consistency == Consistency::Stale;
         request.options.require_consistent = context.consistency == Consistency::Consistent;
-        app.api.write(&context, ReadOnly::new(request)?).await?
+        call.write(ReadOnly::new(request)?).await?
     };
     // The reply is still encoded, so estimate its row count from its size.
     let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
     // The transaction has already run. If the encode limiter rejects the response, the error must
     // say so, or the client might repeat the transaction.
-    let responded = app
-        .encode_limiter
-        .run_sized(rows, move || respond(&reply, writes))
-        .await;
+    let encode = move || respond(&reply, writes);
+    let responded = app.encode_limiter.run_sized(rows, encode).await;
     responded.map_err(|error| results_unavailable(writes, &error.to_string()))?
 }
 
@@ -121,7 +108,7 @@ struct ReadReply<'a> {
     consistency_level: &'static str,
 }
 
-fn respond(reply: &Encoded, writes: bool) -> Result<Response, ApiError> {
+fn respond(reply: &Encoded, writes: bool) -> ApiResult<Response> {
     let reply: TxnReply<'_> = reply.decode().map_err(MethodError::from)?;
     let mut response;
     if writes {

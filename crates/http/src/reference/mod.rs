@@ -1,7 +1,8 @@
 //! Generates `docs/openapi.json` and the tables of `docs/http.md`.
 //!
-//! The router lists the operations, and each handler's comment describes one (`operation`). Schemas
-//! are derived from the record types and the body readers (`schemas`).
+//! The router lists the operations, and each handler's doc comment describes its operation; the
+//! `operation` module parses these comments. The `schemas` module derives schemas from the record
+//! types and from the code that decodes request bodies.
 
 mod operation;
 mod schemas;
@@ -11,7 +12,7 @@ use std::collections::BTreeSet;
 use itertools::Itertools as _;
 use serde_json::{Value as Json, json};
 
-use herald_api::wire::schema::Named;
+use herald_api::wire::schema::NamedSchemas;
 use herald_base::document::page::{assert_file, assert_sections, table};
 use herald_types::duration;
 
@@ -40,14 +41,14 @@ wan: `1` selects the WAN pool instead of the LAN pool.";
 /// The parameters of every read of the replicated state.
 const READ_PARAMETERS: [&str; 6] = ["dc", "index", "wait", "stale", "max_stale", "consistent"];
 
-/// The response headers of those reads.
+/// The response headers of every read of the replicated state.
 const READ_HEADERS: &str = "\
 X-Consul-Index: Index of the returned state; pass it as `index` in the next blocking query.
 X-Consul-KnownLeader: Whether the responding server knows of a leader.
 X-Consul-LastContact: Milliseconds since that server last heard from the leader.
 X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Omitted for coordinate, KV and session reads.";
 
-/// The errors of those reads.
+/// The errors that any read of the replicated state can return.
 const READ_ERRORS: &str = "\
 400: a parameter is invalid, or the datacenter cannot be reached.
 500: there is no leader, no server responds, or the agent is stopping.
@@ -59,7 +60,7 @@ fn documented_operations_match_routes() {
         .iter()
         .flat_map(|(add, _)| add(Routes::default()).listed);
     let mut served = BTreeSet::new();
-    // A path with a variable is routed twice, with and without it.
+    // A path that ends in a variable has a second route without the variable. Skip that route.
     for (path, allowed) in routes.filter(|(path, _)| !path.ends_with('/')) {
         let methods = allowed.split(',').filter(|method| *method != "OPTIONS");
         let path = path.replace("{*", "{");
@@ -76,7 +77,7 @@ fn documented_operations_match_routes() {
     let mismatched = served.symmetric_difference(&documented).collect_vec();
     assert!(
         mismatched.is_empty(),
-        "only routed or only described: {mismatched:?}"
+        "operations that lack either a route or a description: {mismatched:?}"
     );
 }
 
@@ -131,6 +132,7 @@ fn http_reference_is_current() {
     assert_sections("http.md", &parts);
 }
 
+/// Returns the Markdown table of request limits.
 fn limits(config: &Config) -> String {
     let (count, time) = (|count: usize| count.to_string(), duration::format);
     let rows = [
@@ -173,9 +175,10 @@ fn limits(config: &Config) -> String {
     table(["what", "limit", "status when exceeded"], rows)
 }
 
-fn describe(operation: &Operation, named: &Named) -> Json {
+/// Returns the `OpenAPI` object for one operation.
+fn describe(operation: &Operation, named: &NamedSchemas) -> Json {
     let path = operation.path().replace(['{', '}'], "");
-    // Skip the empty segment and `v1`. The next one is the group, which becomes the tag.
+    // Skip the empty segment and `v1`. The following segment, such as `kv`, becomes the tag.
     let words = path.split('/').skip(2).collect_vec();
     let mut documented = json!({
         "operationId": format!("{}-{}", operation.method.to_lowercase(), words.join("-")),
@@ -222,7 +225,7 @@ fn parameters(operation: &Operation) -> Vec<Json> {
     variable.chain(specific).chain(shared).collect()
 }
 
-fn responses(operation: &Operation, named: &Named) -> Json {
+fn responses(operation: &Operation, named: &NamedSchemas) -> Json {
     let mut responses = json!({
         "200": {"description": "Success."},
         "default": {"description": "An error.", "content": schemas::content("text", named)},
@@ -269,6 +272,7 @@ fn is_header(label: &str) -> bool {
     label.starts_with("`X-")
 }
 
+/// Returns the name and description of each parameter and header specific to the operation.
 fn items(operation: &Operation) -> impl Iterator<Item = (&str, &str)> {
     operation.items.iter().flat_map(|item| pairs(item))
 }

@@ -15,7 +15,8 @@
 //! 400: the colour is unknown. 404: there is no such thing.
 //! ```
 //!
-//! Only the first sentence is required. Parameters after its `?` refer to the shared parameters.
+//! Only the first sentence is required. The names after the `?` in the path must be among the
+//! shared query parameters (`PARAMETERS` in the parent module).
 
 use itertools::Itertools as _;
 
@@ -25,10 +26,11 @@ use herald_base::document::page::sources;
 #[derive(Default)]
 pub(super) struct Operation {
     pub(super) method: String,
-    /// The path before its variable.
+    /// The part of the path before the variable, or the whole path if it has no variable.
     pub(super) prefix: String,
+    /// The name of the path variable, such as `name` in `/v1/things/:name`.
     pub(super) variable: Option<String>,
-    /// The path after its variable.
+    /// The part of the path after the variable.
     pub(super) suffix: String,
     /// Names of shared query parameters.
     pub(super) shared: Vec<String>,
@@ -36,11 +38,14 @@ pub(super) struct Operation {
     pub(super) details: Vec<String>,
     /// Query parameters and headers specific to this operation, as written in the comment.
     pub(super) items: Vec<String>,
+    /// The type of the request body, from the `Body:` line.
     pub(super) body: Option<String>,
+    /// The type of the response body, from the `Answer:` line.
     pub(super) response: Option<String>,
     /// Error status codes with their descriptions.
     pub(super) errors: Vec<(String, String)>,
-    /// Whether the handler takes a `Get`, and so reads the replicated state.
+    /// Whether the handler has a parameter of type `Get`, which means that it reads the replicated
+    /// state.
     pub(super) reads_state: bool,
 }
 
@@ -90,7 +95,8 @@ impl Operation {
             reads_state: signature.contains("get: Get"),
             ..Self::default()
         };
-        // Each item becomes a paragraph of its own.
+        // Insert a blank line before each list item, `Body:` and `Answer:`, so that each becomes a
+        // paragraph.
         let starts = ["\n- ", "\nBody: ", "\nAnswer: "].iter();
         let text = starts.fold(text.to_owned(), |text, it| {
             text.replace(it, &format!("\n{it}"))
@@ -111,7 +117,7 @@ impl Operation {
     }
 }
 
-/// Splits `400: one reason. 404: another.` by status.
+/// Splits text such as `400: one reason. 404: another.` into pairs of status and description.
 fn statuses(text: &str) -> Vec<(String, String)> {
     let is_status = |word: &str| {
         word.strip_suffix(':')

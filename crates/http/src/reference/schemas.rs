@@ -7,7 +7,7 @@ use herald_api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
 use herald_api::methods::query::PreparedQuery;
 use herald_api::methods::session::SessionRecord;
 use herald_api::methods::txn::TxnReply;
-use herald_api::wire::schema::{Named, Schema as _, list, map, optional, reference};
+use herald_api::wire::schema::{NamedSchemas, Schema as _, list, map, optional, reference};
 use herald_api::wire::{self, DeregisterRequest, RegisterRequest};
 use herald_base::document::shape::Shape;
 use herald_base::document::{self, Dialect};
@@ -20,8 +20,8 @@ use crate::endpoints::txn::TxnBody;
 use crate::extract::ApiBody;
 
 /// Returns the schemas of request bodies, response rows and their nested records.
-pub(super) fn named_schemas() -> Named {
-    let mut named = Named::from([
+pub(super) fn named_schemas() -> NamedSchemas {
+    let mut named = NamedSchemas::from([
         ("CheckBody", body::<CheckBody>()),
         ("CoordinateUpdate", body::<CoordinateUpdate<'_>>()),
         ("DeregisterRequest", body::<DeregisterRequest<'_>>()),
@@ -56,7 +56,7 @@ pub(super) fn named_schemas() -> Named {
 }
 
 /// Builds an `OpenAPI` content map from a description such as `list of Node`.
-pub(super) fn content(type_description: &str, named: &Named) -> Json {
+pub(super) fn content(type_description: &str, named: &NamedSchemas) -> Json {
     match type_description {
         "text" => json!({"text/plain": {"schema": {"type": "string"}}}),
         "bytes" => json!({"application/octet-stream": {}}),
@@ -64,7 +64,7 @@ pub(super) fn content(type_description: &str, named: &Named) -> Json {
     }
 }
 
-fn schema(kind: &str, named: &Named) -> Json {
+fn schema(kind: &str, named: &NamedSchemas) -> Json {
     let inner = |rest: &str| schema(rest.trim_start_matches("of "), named);
     match kind.split_once(' ').unwrap_or((kind, "")) {
         ("list", rest) => list(&inner(rest)),
@@ -77,6 +77,7 @@ fn schema(kind: &str, named: &Named) -> Json {
     }
 }
 
+/// Returns the schema of the request body `T`, inferred from the code that decodes it.
 fn body<T: ApiBody>() -> Json {
     let mut schema = shape_schema(&Shape::infer(|it| {
         document::read(it, T::DIALECT, T::READER)

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_LENGTH;
-use axum::http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
 
-use super::metrics::{HttpMetrics, Limit};
-use crate::error::ApiError;
+use super::metrics::Limit;
+use crate::app::App;
+use crate::error::{ApiError, ApiResult};
 
 /// Maximum number of unread body bytes to discard after a handler returns.
 const MAX_DISCARD_BYTES: usize = 64 * 1024;
@@ -33,10 +35,9 @@ pub(crate) struct BodyBudget(Arc<Semaphore>);
 impl BodyBudget {
     /// Creates a budget of `max_bytes` bytes.
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self(Arc::new(Semaphore::new(
-            // `Semaphore::new` panics above this.
-            max_bytes.min(Semaphore::MAX_PERMITS),
-        )))
+        // `Semaphore::new` panics above `MAX_PERMITS`.
+        let permits = max_bytes.min(Semaphore::MAX_PERMITS);
+        Self(Arc::new(Semaphore::new(permits)))
     }
 }
 
@@ -44,23 +45,17 @@ impl BodyBudget {
 ///
 /// # Errors
 /// 413: the declared length exceeds the limit.
-pub(crate) fn validate_length(
-    headers: &HeaderMap,
-    BodyLimits { max_bytes, .. }: BodyLimits,
-    metrics: &HttpMetrics,
-) -> Result<(), ApiError> {
+pub(crate) fn validate_length(request: &Request, app: &App) -> ApiResult<()> {
+    let max_bytes = app.body_limits_for(request.uri()).max_bytes;
     // A chunked body declares no length; `collect` enforces the limit on it as it arrives.
-    let declared = headers
-        .get(CONTENT_LENGTH)
-        .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    let limit = u64::try_from(max_bytes).unwrap_or(u64::MAX);
-    match declared.filter(|bytes| *bytes > limit) {
-        None => Ok(()),
-        Some(bytes) => {
-            metrics.record_limit_hit(Limit::Body);
-            Err(too_large(&bytes.to_string(), max_bytes))
-        }
+    if let Some(value) = request.headers().get(CONTENT_LENGTH)
+        && let Ok(bytes) = value.to_str().unwrap_or_default().parse::<u64>()
+        && bytes > u64::try_from(max_bytes).unwrap_or(u64::MAX)
+    {
+        app.http_metrics.record_limit_hit(Limit::Body);
+        return Err(too_large(&bytes.to_string(), max_bytes));
     }
+    Ok(())
 }
 
 /// Reads a whole body. Memory grows with the bytes received, never with the declared length.
@@ -68,15 +63,11 @@ pub(crate) fn validate_length(
 /// # Errors
 /// 413: the body is too large. 408: it arrives too slowly. 503: the memory budget is exhausted.
 /// 400: the chunked encoding is malformed, or the client disconnected.
-pub(crate) async fn read(
-    body: Body,
-    limits: BodyLimits,
-    budget: &BodyBudget,
-    metrics: &HttpMetrics,
-) -> Result<Vec<u8>, ApiError> {
-    let collected = tokio::time::timeout(limits.timeout, collect(body, limits, budget, metrics));
+pub(crate) async fn read(request: Request, app: &App) -> ApiResult<Vec<u8>> {
+    let limits = app.body_limits_for(request.uri());
+    let collected = tokio::time::timeout(limits.timeout, collect(request.into_body(), limits, app));
     collected.await.unwrap_or_else(|_| {
-        metrics.record_limit_hit(Limit::BodyTime);
+        app.http_metrics.record_limit_hit(Limit::BodyTime);
         let text = format!("request body did not arrive within {:?}", limits.timeout);
         // The rest of the body is unread, so the connection cannot be reused.
         Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text).with_connection_close())
@@ -85,10 +76,7 @@ pub(crate) async fn read(
 
 /// Discards what a handler left unread of the body, so that the next request on the connection can
 /// be read. Returns whether the end was reached within the limits.
-pub(crate) async fn discard<B>(mut rest: B) -> bool
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-{
+pub(crate) async fn discard(mut rest: impl HttpBody<Data = Bytes> + Unpin) -> bool {
     if rest.is_end_stream() {
         return true;
     }
@@ -111,12 +99,8 @@ where
     read.unwrap_or(false)
 }
 
-async fn collect(
-    mut body: Body,
-    limits: BodyLimits,
-    budget: &BodyBudget,
-    metrics: &HttpMetrics,
-) -> Result<Vec<u8>, ApiError> {
+async fn collect(mut body: Body, limits: BodyLimits, app: &App) -> ApiResult<Vec<u8>> {
+    let (budget, metrics) = (&app.body_budget, &app.http_metrics);
     let mut bytes = Vec::new();
     let mut permit = None;
     while let Some(frame) = body.frame().await {

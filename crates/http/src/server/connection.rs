@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::Sleep;
 
@@ -101,19 +101,13 @@ impl<B: HttpBody> RequestBody<B> {
             phase,
         }
     }
-}
 
-impl<B> RequestBody<B> {
     /// Returns a second handle to the body, for discarding what a handler leaves unread.
     pub(crate) fn share(&self) -> Self {
         Self {
             body: Arc::clone(&self.body),
             phase: Arc::clone(&self.phase),
         }
-    }
-
-    fn body(&self) -> MutexGuard<'_, B> {
-        self.body.lock()
     }
 }
 
@@ -125,7 +119,7 @@ impl<B: HttpBody + Unpin> HttpBody for RequestBody<B> {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<hyper::body::Frame<B::Data>, B::Error>>> {
-        let mut body = self.body();
+        let mut body = self.body.lock();
         let frame = std::task::ready!(Pin::new(&mut *body).poll_frame(context));
         if frame.is_none() || body.is_end_stream() {
             self.phase.mark_received();
@@ -133,10 +127,10 @@ impl<B: HttpBody + Unpin> HttpBody for RequestBody<B> {
         Poll::Ready(frame)
     }
     fn is_end_stream(&self) -> bool {
-        self.body().is_end_stream()
+        self.body.lock().is_end_stream()
     }
     fn size_hint(&self) -> hyper::body::SizeHint {
-        self.body().size_hint()
+        self.body.lock().size_hint()
     }
 }
 

@@ -14,7 +14,7 @@ use axum::http::uri::Authority;
 use axum::http::{Method, Request, StatusCode, Uri, Version};
 
 use super::local_hostnames::LocalHostnames;
-use crate::error::ApiError;
+use crate::error::{ApiError, ApiResult};
 use crate::query::quote_truncated;
 
 /// The relation between a page's site and the target of its request (Fetch Metadata §2.3).
@@ -54,7 +54,7 @@ impl HostPolicy {
     /// 400: the `Host` header is missing where required, repeated or malformed (RFC 9112 §3.2).
     /// 403: an untrusted name was used on a loopback address, or a page of another site sent a
     /// write.
-    pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> Result<(), ApiError> {
+    pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> ApiResult<()> {
         let host = request_host(request)?;
         // Only loopback is protected: other addresses are legitimately reached under any DNS name.
         if let Some(host) = host.as_ref().map(Authority::host)
@@ -87,11 +87,7 @@ impl HostPolicy {
 
     /// Rejects cross-site writes. Reads are allowed, because browsers hide the response from the
     /// page. Clients other than browsers send no origin headers and always pass.
-    fn validate_origin<B>(
-        &self,
-        request: &Request<B>,
-        host: Option<&Authority>,
-    ) -> Result<(), ApiError> {
+    fn validate_origin<B>(&self, request: &Request<B>, host: Option<&Authority>) -> ApiResult<()> {
         if matches!(*request.method(), Method::GET | Method::HEAD) {
             return Ok(());
         }
@@ -108,16 +104,14 @@ impl HostPolicy {
         }
         // Without Fetch Metadata, fall back to the `Origin` header.
         let mut origins = headers.get_all(ORIGIN).iter();
-        match origins.find(|origin| !self.may_write(origin, host)) {
-            None => Ok(()),
-            Some(origin) => Err(ApiError::new(
-                StatusCode::FORBIDDEN,
-                format!(
-                    "a web page from {} may only read, unless its host is in http_config.allowed_hosts",
-                    quote_truncated(&String::from_utf8_lossy(origin.as_bytes()))
-                ),
-            )),
-        }
+        let Some(origin) = origins.find(|origin| !self.may_write(origin, host)) else {
+            return Ok(());
+        };
+        let text = format!(
+            "a web page from {} may only read, unless its host is in http_config.allowed_hosts",
+            quote_truncated(&String::from_utf8_lossy(origin.as_bytes()))
+        );
+        Err(ApiError::new(StatusCode::FORBIDDEN, text))
     }
 
     /// Returns whether a page from `origin` may write: it must match `host` or be an allowed host.
@@ -141,7 +135,7 @@ fn normalize(host: &str) -> String {
 ///
 /// # Errors
 /// 400: the `Host` header is missing, repeated or malformed.
-fn request_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
+fn request_host<B>(request: &Request<B>) -> ApiResult<Option<Authority>> {
     let mut fields = request.headers().get_all(HOST).iter();
     let field = match (fields.next(), fields.next()) {
         // `Host` is optional before HTTP/1.1.

@@ -35,11 +35,9 @@ impl Default for LocalHostnames {
 }
 
 impl LocalHostnames {
-    fn from_hosts_file(hosts_file: PathBuf) -> Self {
-        Self {
-            hosts_path: hosts_file,
-            cache: Mutex::default(),
-        }
+    fn from_hosts_file(hosts_path: PathBuf) -> Self {
+        let cache = Mutex::default();
+        Self { hosts_path, cache }
     }
 
     /// Returns whether `name`, which must be in lower case, belongs to this machine.
@@ -113,8 +111,8 @@ mod tests {
     #[test]
     fn hostname_is_known_without_hosts_file() {
         let names = LocalHostnames::from_hosts_file("/nonexistent".into());
-        let is_local = std::fs::read_to_string(HOSTNAME_PATH).unwrap();
-        assert!(names.contains(&is_local.trim().to_ascii_lowercase()));
+        let hostname = std::fs::read_to_string(HOSTNAME_PATH).unwrap();
+        assert!(names.contains(&hostname.trim().to_ascii_lowercase()));
         assert!(!names.contains("evil.example"));
     }
 }

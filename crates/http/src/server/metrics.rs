@@ -114,10 +114,9 @@ impl HttpMetrics {
         };
         self.requests.get_or_create(&labels).inc();
         let time = clock::now() - request.started_at;
-        let times = self
-            .durations
-            .get_or_create(&DurationLabels { group, waits });
-        times.observe(time.as_secs_f64());
+        let labels = DurationLabels { group, waits };
+        let durations = self.durations.get_or_create(&labels);
+        durations.observe(time.as_secs_f64());
     }
 
     /// Records that a limit was hit.

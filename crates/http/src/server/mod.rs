@@ -13,7 +13,6 @@ use std::borrow::Cow;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,8 +32,9 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use herald_base::activation::InheritedSockets;
-use herald_base::conn_limit::{self as clients, ConnectionLimiter, LimitReached};
+use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::log::OncePerAddress;
+use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
 
 use self::connection::{Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger};
@@ -83,23 +83,22 @@ pub(crate) async fn listen(
     Ok(listeners)
 }
 
-/// Accepts connections until the tasks stop.
+/// Accepts connections until the tasks stop. Returns the connection limiter, whose limit per client
+/// address can be changed at run time.
 pub(crate) fn serve(
     config: Config,
-    clients: Arc<ConnectionLimiter>,
     listeners: Vec<(SocketAddr, TcpListener)>,
     router: Router,
     metrics: HttpMetrics,
     tasks: &Tasks,
-) {
+) -> Arc<ConnectionLimiter> {
+    let clients = ConnectionLimiter::new(config.max_connections, Arc::default());
+    clients.set_limit(config.max_connections_per_client);
+    // Rejected connections hold file descriptors too, so keep them to a fraction of the limit.
+    let max_rejections = (config.max_connections / 4).clamp(1, MAX_PENDING_REJECTIONS);
     let server = Arc::new(Server {
-        clients,
-        // Rejected connections hold file descriptors too, so keep them to a fraction of the limit.
-        rejection_permits: Arc::new(Semaphore::new(
-            MAX_PENDING_REJECTIONS
-                .min(config.max_connections / 4)
-                .max(1),
-        )),
+        clients: Arc::clone(&clients),
+        rejection_permits: Arc::new(Semaphore::new(max_rejections)),
         rejection_log: OncePerAddress::default(),
         response_budget: ResponseBudget::new(config.max_response_bytes),
         router,
@@ -113,6 +112,7 @@ pub(crate) fn serve(
         let server = Arc::clone(&server);
         tasks.spawn(async move { server.accept(&listener).await });
     }
+    clients
 }
 
 struct Server {
@@ -145,15 +145,15 @@ impl Server {
     fn admit(self: &Arc<Self>, stream: TcpStream, client: SocketAddr) {
         self.metrics.record_accepted();
         match self.clients.try_acquire(client.ip()) {
-            Ok(connection) => {
-                let connection = OpenConnection {
-                    server: Arc::clone(self),
-                    _permit: connection,
-                };
-                self.metrics.open_connections.inc();
+            Ok(permit) => {
+                let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
+                let server = Arc::clone(self);
                 // The connection handles shutdown itself, so that a response in flight is still
                 // sent.
-                self.tasks.spawn_draining(connection.run(stream, client));
+                self.tasks.spawn_draining(async move {
+                    serve_connection(&server, stream, client).await;
+                    drop(guards);
+                });
             }
             Err(LimitReached::All) => self.reject(stream, client.ip(), Limit::Connections),
             Err(LimitReached::Client) => self.reject(stream, client.ip(), Limit::ClientConnections),
@@ -211,57 +211,40 @@ impl Server {
     }
 }
 
-/// An open connection, holding its permit under the connection limits.
-struct OpenConnection {
-    server: Arc<Server>,
-    _permit: clients::ConnectionPermit,
-}
-
-impl Drop for OpenConnection {
-    fn drop(&mut self) {
-        self.server.metrics.open_connections.dec();
-    }
-}
-
-impl OpenConnection {
-    async fn run(self, stream: TcpStream, client: SocketAddr) {
-        let server = &self.server;
-        let Ok(local) = stream.local_addr() else {
-            return; // The client is gone.
-        };
-        // Disable Nagle's algorithm, so that a response does not wait for the client to acknowledge
-        // the previous one.
-        drop(stream.set_nodelay(true));
-        let phase = Arc::new(Phase::new());
-        let timeouts = Timeouts {
-            idle: server.config.idle_timeout,
-            header: server.config.header_timeout,
-            write: server.config.write_timeout,
-        };
-        let timed_stream =
-            TimeoutStream::new(stream, Arc::clone(&phase), timeouts, server.metrics.clone());
-        let service = service_fn(|request: Request<Incoming>| {
-            // The guard moves into the response body, so that the idle timeout starts only after
-            // the response has been sent.
-            let guard = phase.start_request();
-            let request = request.map(|body| RequestBody::new(body, Arc::clone(&phase)));
-            Box::pin(async move {
-                let response = handle_request(server, request, client, local.ip()).await;
-                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guard)))
-            })
-        });
-        let mut connection = server
-            .builder()
-            .serve_connection(TokioIo::new(timed_stream), service);
-        // Poll without shutdown, so that the stream can be taken back for a 408 or a lingering
-        // close.
-        let outcome = tokio::select! {
-            result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
-            () = server.stopping.cancelled() => None,
-        };
-        let result = if let Some(result) = outcome {
-            result
-        } else {
+/// Serves the requests of one connection until it closes or the agent stops.
+async fn serve_connection(server: &Server, stream: TcpStream, client: SocketAddr) {
+    let Ok(local) = stream.local_addr() else {
+        return; // The client is gone.
+    };
+    // Disable Nagle's algorithm, so that a response does not wait for the client to acknowledge
+    // the previous one.
+    drop(stream.set_nodelay(true));
+    let phase = Arc::new(Phase::new());
+    let timeouts = Timeouts {
+        idle: server.config.idle_timeout,
+        header: server.config.header_timeout,
+        write: server.config.write_timeout,
+    };
+    let timed_stream =
+        TimeoutStream::new(stream, Arc::clone(&phase), timeouts, server.metrics.clone());
+    let service = service_fn(|request: Request<Incoming>| {
+        // The guard moves into the response body, so that the idle timeout starts only after
+        // the response has been sent.
+        let guard = phase.start_request();
+        let request = request.map(|body| RequestBody::new(body, Arc::clone(&phase)));
+        Box::pin(async move {
+            let response = handle_request(server, request, client, local.ip()).await;
+            Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guard)))
+        })
+    });
+    let mut connection = server
+        .builder()
+        .serve_connection(TokioIo::new(timed_stream), service);
+    // Poll without shutdown, so that the stream can be taken back for a 408 or a lingering
+    // close.
+    let result = tokio::select! {
+        result = poll_fn(|context| connection.poll_without_shutdown(context)) => result,
+        () = server.stopping.cancelled() => {
             // The agent is stopping: give the request in flight a grace period.
             Pin::new(&mut connection).graceful_shutdown();
             let remaining = poll_fn(|context| connection.poll_without_shutdown(context));
@@ -269,22 +252,22 @@ impl OpenConnection {
                 Ok(result) => result,
                 Err(_) => return,
             }
-        };
-        match result {
-            // hyper has already sent the 431.
-            Err(error) if error.is_parse_too_large() => {
-                server.metrics.record_limit_hit(Limit::Header);
-            }
-            // An I/O error or a timeout. Only a header timeout gets a response.
-            Err(error) if !error.is_parse() => {
-                let mut timed_stream = connection.into_parts().io.into_inner();
-                timed_stream.send_timeout_response().await;
-                return;
-            }
-            _ => {}
         }
-        linger(connection.into_parts().io.into_inner()).await;
+    };
+    match result {
+        // hyper has already sent the 431.
+        Err(error) if error.is_parse_too_large() => {
+            server.metrics.record_limit_hit(Limit::Header);
+        }
+        // An I/O error or a timeout. Only a header timeout gets a response.
+        Err(error) if !error.is_parse() => {
+            let mut timed_stream = connection.into_parts().io.into_inner();
+            timed_stream.send_timeout_response().await;
+            return;
+        }
+        _ => {}
     }
+    linger(connection.into_parts().io.into_inner()).await;
 }
 
 /// Handles one request. `local` is the address on which it arrived.
@@ -315,9 +298,8 @@ async fn handle_request(
             error.into_response()
         });
     }
-    server
-        .metrics
-        .record_response(timer, response.status().as_u16());
+    let status = response.status().as_u16();
+    server.metrics.record_response(timer, status);
     let is_closing = response.headers().contains_key(CONNECTION);
     // The connection can be reused only if the rest of the request body is consumed.
     if !is_closing && !body::discard(remaining).await {
@@ -360,20 +342,15 @@ pub(crate) fn moved_permanently(method: &Method, target: &str) -> Response<Body>
     let Ok(location) = HeaderValue::from_str(target) else {
         return ApiError::bad_request("request target is not a valid URL").into_response();
     };
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    response.headers_mut().insert(LOCATION, location);
-    // The same body as Go's `http.Redirect`.
-    if *method == Method::GET {
-        let link = format!(
-            "<a href=\"{}\">Moved Permanently</a>.\n\n",
-            escape_html(target)
-        );
-        *response.body_mut() = Body::from(link);
-        let html = HeaderValue::from_static("text/html; charset=utf-8");
-        response.headers_mut().insert(CONTENT_TYPE, html);
+    let (status, location) = (StatusCode::MOVED_PERMANENTLY, [(LOCATION, location)]);
+    if *method != Method::GET {
+        return (status, location).into_response();
     }
-    response
+    // The same body as Go's `http.Redirect`.
+    let target = escape_html(target);
+    let link = format!("<a href=\"{target}\">Moved Permanently</a>.\n\n");
+    let html = [(CONTENT_TYPE, "text/html; charset=utf-8")];
+    (status, location, html, Body::from(link)).into_response()
 }
 
 #[cfg(test)]

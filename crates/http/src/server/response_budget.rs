@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 
 use herald_base::conn_limit::quota::{QuotaPool, Reservation};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, ApiResult};
 
 /// Responses up to this size are exempt, because they fit in the socket buffer.
 const MAX_EXEMPT_BYTES: usize = 64 * 1024;
@@ -55,31 +55,22 @@ impl ResponseBudget {
     /// # Errors
     /// 503: the budget is exhausted; safe to retry. If the response has an [`OverBudget`]
     /// extension, its error is returned instead.
-    pub(crate) async fn reserve(
-        &self,
-        response: Response,
-        client: IpAddr,
-    ) -> Result<Response, ApiError> {
+    pub(crate) async fn reserve(&self, response: Response, client: IpAddr) -> ApiResult<Response> {
         // A stream has no known length and bounds its own buffer.
         let length = response.body().size_hint().exact().unwrap_or(0);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         if length <= MAX_EXEMPT_BYTES {
             return Ok(response);
         }
-        let reservation = self
-            .quotas
-            .for_address(client)
-            .try_reserve(length.min(self.max_client_bytes));
+        let charged = length.min(self.max_client_bytes);
+        let reservation = self.quotas.for_address(client).try_reserve(charged);
         let reservation = reservation.ok_or_else(|| {
             let reason = "too many large responses are waiting to be read";
-            match response.extensions().get::<OverBudget>() {
-                Some(OverBudget(error)) => error(reason),
-                None => ApiError::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    format!("{reason}, try again"),
-                )
-                .with_retry_after(),
+            if let Some(OverBudget(error)) = response.extensions().get::<OverBudget>() {
+                return error(reason);
             }
+            let text = format!("{reason}, try again");
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text).with_retry_after()
         })?;
         // Tie the reservation to the bytes rather than the body, because hyper drops the body
         // before it has written them all.
@@ -90,9 +81,7 @@ impl ResponseBudget {
             bytes: collected.to_bytes(),
             _reservation: reservation,
         };
-        Ok(Response::from_parts(
-            parts,
-            Body::from(Bytes::from_owner(reserved)),
-        ))
+        let body = Body::from(Bytes::from_owner(reserved));
+        Ok(Response::from_parts(parts, body))
     }
 }

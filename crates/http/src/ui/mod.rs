@@ -97,23 +97,19 @@ struct Asset {
 
 impl Console {
     async fn serve(&self, app: &SharedApp, headers: &HeaderMap, uri: Uri) -> Response {
-        let name = uri
-            .path()
-            .strip_prefix(&self.config.path)
-            .unwrap_or_default();
+        let name = uri.path().strip_prefix(&self.config.path);
+        let name = name.unwrap_or_default();
         let datacenter = app.api.datacenter().as_str();
         let files = self.files.get_or_init(|| self.load(datacenter));
         if let Some(file) = files.iter().find(|file| file.name == name) {
             return file.respond(headers);
         }
-        match translate_consul_path(name, datacenter) {
-            Some(route) => {
-                // Climb back to the console's root, where the route becomes the fragment.
-                let up = "../".repeat(name.matches('/').count());
-                moved_permanently(&Method::GET, &format!("./{up}#/{route}"))
-            }
-            None => unsupported::fallback(uri).await.into_response(),
-        }
+        let Some(route) = translate_consul_path(name, datacenter) else {
+            return unsupported::fallback(uri).await.into_response();
+        };
+        // Redirect to the console's root, with the route as the URL fragment.
+        let up = "../".repeat(name.matches('/').count());
+        moved_permanently(&Method::GET, &format!("./{up}#/{route}"))
     }
 
     fn load(&self, datacenter: &str) -> Vec<Asset> {

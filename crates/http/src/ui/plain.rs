@@ -3,12 +3,10 @@
 //! **Invariant**: all untrusted text goes through [`escape_html`], and the content security policy
 //! allows neither scripts nor inline styles, so a name like `<script>` is harmless.
 
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY};
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
@@ -18,12 +16,11 @@ use herald_api::methods::status::Leader;
 use herald_client::http::encode;
 use herald_store as store;
 use herald_store::catalog::{Instance, NodeEntry, ServiceEntry};
-use herald_types::{Consistency, Member, RequestContext, Status};
+use herald_types::{Consistency, Member, Status};
 
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Token;
-use crate::query::Query;
+use crate::app::run_blocking;
+use crate::error::ApiResult;
+use crate::extract::LocalCall;
 use crate::server::path::escape_html;
 
 /// Maximum number of rows in each table.
@@ -39,42 +36,28 @@ const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 ///
 /// # Errors
 /// 500: a client agent cannot reach a server.
-pub(super) async fn page(
-    State(app): State<SharedApp>,
-    Token(token): Token,
-    query: Query,
-    uri: Uri,
-) -> Result<Response, ApiError> {
+pub(super) async fn page(LocalCall(call): LocalCall, uri: Uri) -> ApiResult<Response> {
+    let (app, mut context, query) = (call.app, call.context, call.query);
     // A stale read, so that the page also works without a leader.
-    let context = RequestContext {
-        token,
-        consistency: Consistency::Stale,
-        ..RequestContext::default()
-    };
+    context.consistency = Consistency::Stale;
     let leader = app.api.lookup::<Leader>(&context).await?;
+    let node = &app.control.description().node;
     let page = Page {
         state: app.api.fetch_catalog(&context, CatalogSubset::All).await?,
         root: "../".repeat(uri.path().matches('/').count() - 1),
         name_filter: query.get("name").unwrap_or_default().to_ascii_lowercase(),
-        title: format!(
-            "{} in {}",
-            app.control.description().node,
-            app.api.datacenter()
-        ),
+        title: format!("{node} in {}", app.api.datacenter()),
         leader: Some(leader).filter(|address| !address.is_empty()),
         members: app.control.members(false),
     };
-    let stopping_error = |_| ApiError::internal("agent is stopping").with_retry_after();
     // Rendering walks the catalog, which may be large, so keep it off the async workers.
-    let html = tokio::task::spawn_blocking(move || page.render())
-        .await
-        .map_err(stopping_error)?;
-    let mut response = Body::from(html).into_response();
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HTML);
-    headers.insert(CONTENT_SECURITY_POLICY, CSP);
-    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    Ok(response)
+    let html = run_blocking(move || page.render()).await?;
+    let headers = [
+        (CONTENT_TYPE, HTML),
+        (CONTENT_SECURITY_POLICY, CSP),
+        (REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
+    ];
+    Ok((headers, Body::from(html)).into_response())
 }
 
 /// The data shown on the page.
@@ -91,10 +74,7 @@ struct Page {
 impl Page {
     fn render(&self) -> String {
         let title = escape_html(&self.title);
-        let leader = self
-            .leader
-            .as_deref()
-            .map_or("none".to_owned(), escape_html);
+        let leader = escape_html(self.leader.as_deref().unwrap_or("none"));
         format!(
             "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
@@ -118,15 +98,12 @@ impl Page {
 
     fn services(&self) -> String {
         let mut budget = MAX_INSTANCES;
-        let matching = self
-            .state
-            .catalog
-            .services()
-            .filter(|entry| self.matches_filter(entry.name.as_str()));
+        let services = self.state.catalog.services();
+        let matching = services.filter(|entry| self.matches_filter(entry.name.as_str()));
         let row = |entry: &Arc<ServiceEntry>| {
             let health = match budget.checked_sub(entry.len()) {
                 // Over budget: show unknown health, to bound the cost of one page.
-                None => [const { String::new() }; 3].map(|_| "?".to_owned()),
+                None => ["?"; 3].map(str::to_owned),
                 Some(rest) => {
                     budget = rest;
                     self.health(entry).map(|count| count.to_string())
@@ -170,11 +147,8 @@ impl Page {
     }
 
     fn nodes(&self) -> String {
-        let matching = self
-            .state
-            .catalog
-            .nodes()
-            .filter(|entry| self.matches_filter(entry.node.name.as_str()));
+        let nodes = self.state.catalog.nodes();
+        let matching = nodes.filter(|entry| self.matches_filter(entry.node.name.as_str()));
         let row = |entry: &Arc<NodeEntry>| {
             let checks = entry.checks().map(|entry| entry.check.status);
             let health = checks.max().unwrap_or(Status::Passing).as_str();
@@ -185,18 +159,13 @@ impl Page {
                 format!("<span class=\"{health}\">{health}</span>"),
             ]
         };
-        table(
-            "Nodes",
-            &["Node", "Address", "Services", "Worst check"],
-            matching.map(row),
-        )
+        let headings = ["Node", "Address", "Services", "Worst check"];
+        table("Nodes", &headings, matching.map(row))
     }
 
     fn members(&self) -> String {
-        let matching = self
-            .members
-            .iter()
-            .filter(|member| self.matches_filter(&member.name));
+        let members = self.members.iter();
+        let matching = members.filter(|member| self.matches_filter(&member.name));
         let row = |member: &Member| {
             let role = member.tags.get("role").map_or("", String::as_str);
             vec![
@@ -207,20 +176,16 @@ impl Page {
                 escape_html(if role == "consul" { "server" } else { "client" }),
             ]
         };
-        table(
-            "Members",
-            &["Member", "Address", "Status", "Role"],
-            matching.map(row),
-        )
+        let headings = ["Member", "Address", "Status", "Role"];
+        table("Members", &headings, matching.map(row))
     }
 }
 
 /// Returns the worst status among the checks of the instance and its node.
 fn worst_status(node: Option<&NodeEntry>, instance: &Instance) -> Status {
     let node_checks = node.into_iter().flat_map(NodeEntry::node_checks);
-    let statuses = node_checks
-        .chain(&instance.checks)
-        .map(|entry| entry.check.status);
+    let checks = node_checks.chain(&instance.checks);
+    let statuses = checks.map(|entry| entry.check.status);
     statuses.max().unwrap_or(Status::Passing)
 }
 
@@ -238,46 +203,21 @@ fn status_count(status: &str, count: &str) -> String {
 
 /// Renders a table from cells that are already HTML, with a note if it is truncated.
 fn table(title: &str, headings: &[&str], mut rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut html = String::new();
-    let mut shown = 0_usize;
-    let mut body = String::new();
-    for row in rows.by_ref().take(MAX_ROWS) {
-        shown += 1;
-        body.push_str("<tr>");
-        for cell in row {
-            append(&mut body, format_args!("<td>{cell}</td>"));
-        }
-        body.push_str("</tr>\n");
-    }
-    let mut head = String::new();
-    for name in headings {
-        append(&mut head, format_args!("<th>{name}</th>"));
-    }
+    let render_row =
+        |cells: Vec<String>| format!("<tr><td>{}</td></tr>\n", cells.join("</td><td>"));
+    let shown: Vec<_> = rows.by_ref().take(MAX_ROWS).map(render_row).collect();
     // Count the remaining rows for the heading.
-    let total = shown + rows.count();
-    append(
-        &mut html,
-        format_args!("<section><h2>{title} <small>{total}</small></h2>\n"),
-    );
-    if total == 0 {
-        html.push_str("<p>none</p>");
+    let total = shown.len() + rows.count();
+    let content = if total == 0 {
+        "<p>none</p>".to_owned()
     } else {
-        append(
-            &mut html,
-            format_args!("<table><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>"),
-        );
-    }
-    if total > shown {
-        append(
-            &mut html,
-            format_args!("<p>the first {shown} of {total}; filter by name to see others</p>"),
-        );
-    }
-    html.push_str("</section>\n");
-    html
-}
-
-fn append(html: &mut String, text: std::fmt::Arguments<'_>) {
-    html.write_fmt(text)
-        .expect("writing to a string does not fail");
+        let (head, body) = (headings.join("</th><th>"), shown.concat());
+        format!("<table><thead><tr><th>{head}</th></tr></thead><tbody>\n{body}</tbody></table>")
+    };
+    let note = if total > MAX_ROWS {
+        format!("<p>the first {MAX_ROWS} of {total}; filter by name to see others</p>")
+    } else {
+        String::new()
+    };
+    format!("<section><h2>{title} <small>{total}</small></h2>\n{content}{note}</section>\n")
 }

@@ -141,24 +141,19 @@ fn check_peers(
     others: &[GossipServer],
     responses: &BTreeMap<ServerId, PeerState>,
 ) -> Option<Decision> {
-    let find_in_state = |state| {
-        others
-            .iter()
-            .find(|it| responses.get(&it.id) == Some(&state))
-    };
-    if let Some(member) = find_in_state(PeerState::InCluster) {
+    let state_of = |id: ServerId| responses.get(&id).copied();
+    let find_in_state = |state| others.iter().find(|other| state_of(other.id) == state);
+    if let Some(member) = find_in_state(Some(PeerState::InCluster)) {
         let name = &member.peer.name;
         let text = format!("the cluster of {name} to add this server");
         return Some(Decision::Wait(text));
     }
-    if let Some(unreachable) = find_in_state(PeerState::Unreachable) {
+    if let Some(unreachable) = find_in_state(Some(PeerState::Unreachable)) {
         let Peer { name, address } = &unreachable.peer;
         let text = format!("{name} at {address} to report whether it is in a cluster");
         return Some(Decision::Wait(text));
     }
-    let unqueried = others
-        .iter()
-        .find(|other| !responses.contains_key(&other.id))?;
+    let unqueried = find_in_state(None)?;
     Some(Decision::Query(unqueried.id, unqueried.peer.address))
 }
 
@@ -204,13 +199,11 @@ impl<M: MemberSource> Driver<M> {
             let delay = match self.evaluate().await {
                 Decision::AlreadyMember => return,
                 Decision::Bootstrap(servers) => {
-                    match remaining_settle_time(&mut seen, &servers, clock::now()) {
-                        None => {
-                            self.bootstrap(servers).await;
-                            POLL_INTERVAL
-                        }
-                        Some(delay) => delay,
+                    let remaining = remaining_settle_time(&mut seen, &servers, clock::now());
+                    if remaining.is_none() {
+                        self.bootstrap(servers).await;
                     }
+                    remaining.unwrap_or(POLL_INTERVAL)
                 }
                 Decision::Misconfigured(conflict) => {
                     // Any decision other than `Bootstrap` restarts the settle time.
@@ -243,13 +236,8 @@ impl<M: MemberSource> Driver<M> {
         let mut responses = BTreeMap::new();
         loop {
             let discovering = clock::now() < self.discovery_deadline;
-            match decide(
-                &self.local,
-                &members,
-                &self.raft.status(),
-                &responses,
-                discovering,
-            ) {
+            let status = self.raft.status();
+            match decide(&self.local, &members, &status, &responses, discovering) {
                 Decision::Query(id, address) => {
                     responses.insert(id, self.query_peer(address).await);
                 }
@@ -293,14 +281,9 @@ fn remaining_settle_time(
     servers: &BTreeMap<ServerId, Peer>,
     now: Instant,
 ) -> Option<Duration> {
-    let since = match seen {
-        Some((same, since)) if same == servers => *since,
-        _ => {
-            *seen = Some((servers.clone(), now));
-            now
-        }
-    };
-    let remaining = SETTLE_TIME.saturating_sub(now.saturating_duration_since(since));
+    seen.take_if(|(previous, _)| *previous != *servers);
+    let (_, since) = seen.get_or_insert_with(|| (servers.clone(), now));
+    let remaining = SETTLE_TIME.saturating_sub(now.saturating_duration_since(*since));
     (servers.len() > 1 && !remaining.is_zero()).then_some(remaining)
 }
 

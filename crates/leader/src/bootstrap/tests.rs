@@ -2,7 +2,8 @@ use super::super::fixture::{as_consul, id, local_server, peer, server, with_stat
 use super::*;
 use herald_raft::Server;
 
-/// Returns the decision of a server without a cluster, once all peers have responded with `response`.
+/// Returns the decision of a server that is not in a cluster yet, after every peer that it queries
+/// has reported the state `response`.
 fn final_decision(local: &LocalServer, members: &[Member], response: PeerState) -> Decision {
     let mut responses = BTreeMap::new();
     loop {
@@ -17,6 +18,7 @@ fn final_decision(local: &LocalServer, members: &[Member], response: PeerState) 
     }
 }
 
+/// Returns the decision to bootstrap a cluster of these servers.
 fn bootstrap_with(numbers: &[u8]) -> Decision {
     let servers = numbers.iter().map(|number| (id(*number), peer(*number)));
     Decision::Bootstrap(servers.collect())
@@ -48,27 +50,31 @@ fn bootstrap_server_first_looks_for_join_targets() {
         has_join_addresses: true,
         ..local_server(1, 0)
     };
-    let early = |members: &[Member], responses, early| {
-        let responses = BTreeMap::from([(id(2), responses)]);
-        decide(&local, members, &Status::default(), &responses, early)
+    // `discovering` is true while other servers may still appear.
+    let decide_with = |members: &[Member], response, discovering| {
+        let responses = BTreeMap::from([(id(2), response)]);
+        decide(&local, members, &Status::default(), &responses, discovering)
     };
-    assert_waits_for(&early(&[], PeerState::NoCluster, true), "join addresses");
+    assert_waits_for(
+        &decide_with(&[], PeerState::NoCluster, true),
+        "join addresses",
+    );
     assert_eq!(
-        early(&[], PeerState::NoCluster, false),
+        decide_with(&[], PeerState::NoCluster, false),
         bootstrap_with(&[1])
     );
     let others = [server(1, 0), server(2, 0)];
-    for soon in [true, false] {
+    for discovering in [true, false] {
         assert_waits_for(
-            &early(&others, PeerState::InCluster, soon),
+            &decide_with(&others, PeerState::InCluster, discovering),
             "the cluster of s2",
         );
         assert_waits_for(
-            &early(&others, PeerState::Unreachable, soon),
+            &decide_with(&others, PeerState::Unreachable, discovering),
             "to report whether",
         );
         assert_eq!(
-            early(&others, PeerState::NoCluster, soon),
+            decide_with(&others, PeerState::NoCluster, discovering),
             bootstrap_with(&[1])
         );
     }
@@ -178,8 +184,8 @@ fn bootstrap_expect_mismatch_names_the_server() {
 
 #[test]
 fn bootstrap_flag_conflict_names_the_server() {
-    let alone = with_tag(server(3, 0), "bootstrap", "1");
-    let members = [server(1, 3), server(2, 3), alone];
+    let bootstrapper = with_tag(server(3, 0), "bootstrap", "1");
+    let members = [server(1, 3), server(2, 3), bootstrapper];
     let decision = final_decision(&local_server(1, 3), &members, PeerState::NoCluster);
     let Decision::Misconfigured(text) = decision else {
         panic!("{decision:?}");

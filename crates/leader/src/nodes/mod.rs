@@ -21,7 +21,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngExt;
 use tokio::time::Instant;
 
 use herald_base::clock;
@@ -58,10 +57,10 @@ const REJOIN_GRACE: Duration = Duration::from_secs(35);
 enum RoundError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    #[error("{refused} of {all} operations were rejected, the last one because: {reason}")]
+    #[error("{rejected} of {total} operations were rejected, the last one because: {reason}")]
     Rejected {
-        refused: usize,
-        all: usize,
+        rejected: usize,
+        total: usize,
         reason: StoreError,
     },
 }
@@ -232,7 +231,7 @@ impl<M: MemberSource> Reconciler<M> {
     /// Proposes the operations in batches. A rejected batch is retried node by node, so that one
     /// node cannot block the others.
     async fn propose(&self, operations: &[Operation]) -> Result<(), RoundError> {
-        let mut refused = 0;
+        let mut rejected = 0;
         let mut last = None;
         for batch in batches(operations) {
             if self.write(batch).await?.is_none() {
@@ -240,15 +239,15 @@ impl<M: MemberSource> Reconciler<M> {
             }
             for node_operations in batch.chunk_by(same_node) {
                 if let Some(reason) = self.write(node_operations).await? {
-                    refused += node_operations.len();
+                    rejected += node_operations.len();
                     last = Some(reason);
                 }
             }
         }
         last.map_or(Ok(()), |reason| {
             Err(RoundError::Rejected {
-                refused,
-                all: operations.len(),
+                rejected,
+                total: operations.len(),
                 reason,
             })
         })
@@ -256,7 +255,7 @@ impl<M: MemberSource> Reconciler<M> {
 
     /// Proposes one command. Returns the catalog's reason if it was rejected.
     async fn write(&self, operations: &[Operation]) -> Result<Option<StoreError>, ProposeError> {
-        let command = Command::new(rand::rng().random(), operations.to_vec());
+        let command = Command::new(rand::random(), operations.to_vec());
         // This leader's observations must not reach the log through its successor.
         let context = RequestContext {
             leader_only: true,
@@ -287,8 +286,8 @@ fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
 }
 
 /// Replaces `known` with `current`, and returns the names that are new.
-fn replace_and_diff(known: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
-    let before: BTreeSet<String> = std::mem::replace(known, now).into_iter().collect();
+fn replace_and_diff(known: &mut Vec<String>, current: Vec<String>) -> Vec<String> {
+    let before: BTreeSet<String> = std::mem::replace(known, current).into_iter().collect();
     let new = known.iter().filter(|name| !before.contains(*name));
     new.cloned().collect()
 }

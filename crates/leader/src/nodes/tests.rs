@@ -18,7 +18,8 @@ use crate::start;
 /// Longer than any test, so timers set to it never fire.
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// A pool whose members the test sets.
+/// A gossip pool whose members the test sets. Only members named `living…` answer pings, and every
+/// name except `copied…` counts as a former member.
 #[derive(Clone)]
 struct FakePool(Arc<Mutex<Arc<[Member]>>>, watch::Sender<u64>);
 
@@ -86,6 +87,8 @@ struct TestLeader {
     tasks: Tasks,
 }
 
+/// Starts a single-server cluster that reconciles its catalog with `pool`, on every change and
+/// every `interval`.
 async fn start_leader(interval: Duration, pool: &FakePool) -> TestLeader {
     let tasks = Tasks::new();
     let (writer, reader) = store::open_server();
@@ -104,6 +107,7 @@ impl TestLeader {
         self.reader.catalog().node(&name.parse().unwrap()).cloned()
     }
 
+    /// Returns the status of the node's `serfHealth` check.
     fn status(&self, name: &str) -> Option<Status> {
         let entry = self.node(name)?;
         let stored = entry.check(&"serfHealth".parse().unwrap())?;
@@ -156,6 +160,7 @@ async fn catalog_follows_member_changes() {
     leader.stop().await;
 }
 
+/// Returns copies of `members`, each with the status at the same position in `statuses`.
 fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
     let change = |(member, status): (&Member, &MemberStatus)| Member {
         status: *status,
@@ -178,7 +183,7 @@ async fn gossiped_failure_is_ignored_while_member_responds() {
 }
 
 #[tokio::test]
-async fn new_leader_verifies_earlier_gossip() {
+async fn new_leader_verifies_failures_and_leaves_gossiped_before_its_term() {
     use MemberStatus::{Failed, Left};
     let members = ["living1", "living2", "dead", "gone"].map(client);
     let leader = start_leader(NEVER, &FakePool::new(&members)).await;
@@ -197,7 +202,7 @@ async fn new_leader_verifies_earlier_gossip() {
 }
 
 #[tokio::test]
-async fn periodic_round_repairs_outside_changes() {
+async fn periodic_reconciliation_restores_a_deregistered_node() {
     let pool = FakePool::new(&[client("c1")]);
     let leader = start_leader(Duration::from_millis(20), &pool).await;
     leader
@@ -213,7 +218,7 @@ async fn periodic_round_repairs_outside_changes() {
 }
 
 #[tokio::test]
-async fn a_large_pool_takes_many_commands() {
+async fn large_pool_is_registered_in_several_commands() {
     let names = (0..1_000).map(|number| format!("c{number}"));
     let members: Vec<_> = names.map(|name| client(&name)).collect();
     let pool = FakePool::new(&members);
@@ -222,21 +227,22 @@ async fn a_large_pool_takes_many_commands() {
         .eventually(|leader| leader.node("c999").is_some())
         .await;
     assert_eq!(leader.reader.catalog().nodes().count(), 1_000);
-    // The first is at index 2.
+    // The first command has Raft index 2.
     let commands = leader.reader.applied().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));
     leader.stop().await;
 }
 
 #[tokio::test]
-async fn nothing_is_proposed_where_nothing_differs() {
+async fn unchanged_members_cause_no_writes() {
     let pool = FakePool::new(&[client("c1")]);
     let leader = start_leader(NEVER, &pool).await;
     leader
         .eventually(|leader| leader.node("c1").is_some())
         .await;
     let applied = leader.reader.applied();
-    // The second member's node proves that the previous round has run.
+    // Announce the same members again, then add `c2`. Once `c2` has a node, both notifications have
+    // been handled, and only `c2` may have caused a write.
     let members = pool.members();
     pool.set_members(&members);
     let more: Vec<_> = members.iter().cloned().chain([client("c2")]).collect();
@@ -259,7 +265,7 @@ async fn rejection_for_one_node_does_not_block_others() {
         leader.raft.clone(),
     );
     let node = |name: &str, check: Option<&str>| {
-        let of_service = check.map(|service| herald_types::Check {
+        let service_check = check.map(|service| herald_types::Check {
             service_id: Some(service.parse().unwrap()),
             ..entries::serf_health_check(true)
         });
@@ -270,7 +276,7 @@ async fn rejection_for_one_node_does_not_block_others() {
             },
             skip_node_update: true,
             service: None,
-            checks: of_service.into_iter().collect(),
+            checks: service_check.into_iter().collect(),
         }))
     };
     let operations = [node("a", None), node("b", Some("missing")), node("c", None)];
@@ -300,8 +306,8 @@ async fn failed_write_is_retried_with_backoff() {
     let mut reconciler = Reconciler::new(config(NEVER), counted, reader, proposer);
     // Act as a server that has not yet noticed that it lost leadership.
     tasks.spawn(async move { reconciler.lead().await });
-    // Backoffs of 100 ms, 200 ms, 400 ms …: eight rounds, the last after 12.7 s. The members are
-    // also read once when leadership starts.
+    // The backoff starts at 100 ms and doubles, so there are eight attempts, the last at 12.7 s.
+    // Each attempt reads the members, and they are read once more when leadership starts.
     tokio::time::sleep(Duration::from_secs(13)).await;
     assert_eq!(reads.load(std::sync::atomic::Ordering::Relaxed), 1 + 8);
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -343,7 +349,8 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
     leader.stop().await;
 }
 
-/// Nodes copied from a Consul catalog also have `serfHealth`.
+/// A node copied from a Consul catalog has a `serfHealth` check too, but was never a member of this
+/// pool, so it must stay.
 #[tokio::test]
 async fn only_former_members_are_reaped() {
     let pool = FakePool::new(&[]);
@@ -381,7 +388,7 @@ fn invalid_name_is_logged_once_while_present() {
 }
 
 #[test]
-fn batches_are_bounded_but_never_split_a_node() {
+fn batches_are_bounded_but_keep_operations_on_one_node_together() {
     let many = |name: &str, count: usize| vec![deregistration(name); count];
     let lengths = |operations: &[Operation]| -> Vec<usize> {
         batches(operations)
@@ -399,16 +406,18 @@ fn batches_are_bounded_but_never_split_a_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn isolation_outlasts_silence_by_grace_period() {
+/// A leader that hears no gossip considers itself isolated, and still does for a grace period after
+/// gossip resumes. `observe(is_silent)` returns whether the silence has just started.
+async fn isolation_ends_a_grace_period_after_gossip_resumes() {
     let mut isolation = Isolation::default();
     assert!(!isolation.observe(false) && !isolation.is_active());
     assert!(isolation.observe(true) && !isolation.observe(true));
     tokio::time::advance(Duration::from_secs(600)).await;
     assert!(!isolation.observe(true));
-    for (seconds, lasts) in [(0, true), (34, true), (1, false), (60, false)] {
+    for (seconds, is_isolated) in [(0, true), (34, true), (1, false), (60, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         assert!(!isolation.observe(false));
-        assert_eq!(isolation.is_active(), lasts);
+        assert_eq!(isolation.is_active(), is_isolated);
     }
     assert!(isolation.observe(true) && isolation.is_active());
 }

@@ -55,9 +55,9 @@ impl Verifier {
         let names: HashSet<_> = absent.clone().map(|it| it.name.as_str()).collect();
         self.distrusted.retain(|name| names.contains(name.as_str()));
         self.pings.retain(|name, _| names.contains(name.as_str()));
-        let misses = |member: &Member| self.pings.get(&member.name).map_or(0, |ping| ping.1);
+        let missed_pings = |member: &Member| self.pings.get(&member.name).map_or(0, |ping| ping.1);
         absent
-            .filter(|member| misses(member) < self.misses_needed(member, catalog))
+            .filter(|member| missed_pings(member) < self.misses_needed(member, catalog))
             .collect()
     }
 

@@ -95,9 +95,9 @@ pub(super) fn plan(
 /// server that does not run herald, or a member whose name differs from this node's only by case.
 fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presence<'a>> {
     let own_name = config.node.name.as_str();
-    let own = member.name == own_name;
+    let is_self = member.name == own_name;
     let same_ignoring_case = member.name.eq_ignore_ascii_case(own_name);
-    if !own && (same_ignoring_case || tags::is_non_herald_server(&member.tags)) {
+    if !is_self && (same_ignoring_case || tags::is_non_herald_server(&member.tags)) {
         return None;
     }
     let has_node = match Role::from_tags(&member.tags) {
@@ -108,11 +108,11 @@ fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presenc
     let is_local_dc = member.tags.get("dc").map(String::as_str) == Some(config.datacenter.as_str());
     Some(match member.status {
         _ if !(has_node && is_local_dc) => Presence::Untouched,
-        MemberStatus::Alive if own => Presence::Alive(member, config.node.id),
+        MemberStatus::Alive if is_self => Presence::Alive(member, config.node.id),
         MemberStatus::Alive => Presence::Alive(member, tags::node_id(member)),
         // Gossip that the leader itself has failed or left is ignored.
-        MemberStatus::Failed if !own => Presence::Failed,
-        MemberStatus::Left if !own => Presence::Left,
+        MemberStatus::Failed if !is_self => Presence::Failed,
+        MemberStatus::Left if !is_self => Presence::Left,
         _ => Presence::Untouched,
     })
 }

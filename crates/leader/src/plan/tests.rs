@@ -1,6 +1,7 @@
-//! Tests of the reconciliation plan, applied to a real catalog.
+//! Tests the operations that the leader plans to make the catalog match the gossip members, by
+//! applying them to a real catalog.
 //!
-//! Long, since each rule is shown with the members before and after it, and all share one leader.
+//! Long, since each test lists the members before and after a change, and all share one fixture.
 
 use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_store as store;
@@ -15,6 +16,7 @@ fn id(number: u8) -> NodeId {
     text.parse().unwrap()
 }
 
+/// Returns an alive member whose node ID and IP address both end in `number`.
 fn member(name: &str, number: u8, server: bool) -> Member {
     let server = server.then_some(ServerTags {
         port: 8300,
@@ -66,7 +68,7 @@ fn with_status(mut member: Member, status: MemberStatus) -> Member {
     member
 }
 
-/// The leader `s1`, its pool and a catalog.
+/// The leader `s1` with its catalog.
 struct Leader {
     config: ReconcilerConfig,
     writer: Writer,
@@ -95,6 +97,8 @@ impl Leader {
         }
     }
 
+    /// Returns the plan for `members`. If `reap` is true, every node that is missing from `members`
+    /// counts as a former member, and so may be removed.
     fn plan(&self, members: &[Member], reap: bool) -> Plan {
         plan(&self.config, members, &self.reader.catalog(), &|_| reap)
     }
@@ -221,7 +225,7 @@ fn server_service_follows_tag_changes() {
 }
 
 #[test]
-fn client_registered_consul_service_stays() {
+fn consul_service_registered_by_a_client_is_not_removed() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
     leader.reconcile(&members);
@@ -231,7 +235,7 @@ fn client_registered_consul_service_stays() {
 }
 
 #[test]
-fn agent_registered_node_fields_are_preserved() {
+fn node_fields_registered_by_the_agent_are_preserved() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
     leader.reconcile(&members);
@@ -257,15 +261,15 @@ fn agent_registered_node_fields_are_preserved() {
 #[test]
 fn node_address_follows_member_until_agent_registers() {
     let mut leader = Leader::new();
-    let at = |last| {
+    let members_with_host = |host| {
         let mut member = client("c1", 2);
-        member.address = [10, 0, 9, last].into();
+        member.address = [10, 0, 9, host].into();
         [server("s1", 1), member]
     };
     let address = |leader: &Leader| leader.entry("c1").unwrap().node.address.clone();
-    leader.reconcile(&at(1));
+    leader.reconcile(&members_with_host(1));
     leader.register_service("c1", "web");
-    leader.reconcile(&at(2));
+    leader.reconcile(&members_with_host(2));
     assert_eq!(address(&leader), Address::from_text("10.0.9.2"));
     assert_eq!(leader.service_ids("c1"), ["web"]);
     // An explicitly registered address is preserved.
@@ -280,7 +284,7 @@ fn node_address_follows_member_until_agent_registers() {
         service: None,
         checks: Vec::new(),
     })]);
-    leader.reconcile(&at(3));
+    leader.reconcile(&members_with_host(3));
     assert_eq!(address(&leader), Address::from_text("192.0.2.7"));
 }
 
@@ -306,8 +310,8 @@ fn a_member_that_fails_turns_critical_and_recovers() {
     let members = [server("s1", 1), client("c1", 2)];
     leader.reconcile(&members);
     leader.register_service("c1", "web");
-    let [own, other] = members.clone();
-    leader.reconcile(&[own, with_status(other, MemberStatus::Failed)]);
+    let [leader_member, other] = members.clone();
+    leader.reconcile(&[leader_member, with_status(other, MemberStatus::Failed)]);
     assert_eq!(leader.health("c1"), Some((Status::Critical, FAILED.into())));
     leader.reconcile(&members);
     assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
@@ -340,7 +344,7 @@ fn left_member_is_removed_but_leaving_member_stays() {
 fn the_leader_never_loses_its_own_node() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1)]);
-    let before = consul_server("s1", 1);
+    let as_consul = consul_server("s1", 1);
     for status in [
         MemberStatus::None,
         MemberStatus::Leaving,
@@ -348,7 +352,7 @@ fn the_leader_never_loses_its_own_node() {
         MemberStatus::Failed,
     ] {
         leader.reconcile(&[with_status(server("s1", 1), status)]);
-        leader.reconcile(&[with_status(before.clone(), status)]);
+        leader.reconcile(&[with_status(as_consul.clone(), status)]);
     }
     leader.reconcile(&[]);
     assert_eq!(leader.health("s1"), Some((Status::Passing, ALIVE.into())));
@@ -365,7 +369,8 @@ fn unknown_nodes_are_removed_if_they_were_members() {
         service: None,
         checks: Vec::new(),
     })]);
-    // Nothing is reaped before the pool can know its members.
+    // With `reap` off, as just after a start when the member list may be incomplete, nothing is
+    // removed.
     assert_eq!(leader.plan(&[server("s1", 1)], false).operations, []);
     leader.reconcile(&[server("s1", 1)]);
     assert_eq!(leader.names(), ["outside", "s1"]);
@@ -410,9 +415,9 @@ fn rebuilt_machine_takes_over_its_name_immediately() {
         let members = [server("s1", 1), client("c1", 2)];
         leader.reconcile(&members);
         leader.register_service("c1", "web");
-        let [own, old] = members;
-        leader.reconcile(&[own.clone(), with_status(old, status)]);
-        leader.reconcile(&[own, client("c1", 3)]);
+        let [leader_member, old] = members;
+        leader.reconcile(&[leader_member.clone(), with_status(old, status)]);
+        leader.reconcile(&[leader_member, client("c1", 3)]);
         let node = &leader.entry("c1").unwrap().node;
         assert_eq!(
             (node.id, &node.address),
@@ -492,7 +497,7 @@ fn a_member_without_an_id_gets_a_node_without_one() {
 }
 
 #[test]
-fn alive_member_wins_among_case_variants() {
+fn alive_member_wins_if_names_differ_only_in_case() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("C1", 2)]);
     let gone = with_status(client("C1", 2), MemberStatus::Left);
@@ -502,7 +507,7 @@ fn alive_member_wins_among_case_variants() {
 }
 
 #[test]
-fn case_variant_cannot_take_over_leader_node() {
+fn member_with_leader_name_in_other_case_cannot_change_its_node() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1)]);
     leader.reconcile(&[client("S1", 2), server("s1", 1)]);
@@ -515,15 +520,15 @@ fn case_variant_cannot_take_over_leader_node() {
 }
 
 #[test]
-fn rename_keeps_services_when_old_name_fails_late() {
+fn rename_keeps_services_if_new_name_joins_before_old_name_fails() {
     let mut leader = Leader::new();
-    let (own, old) = (server("s1", 1), client("old", 2));
-    leader.reconcile(&[own.clone(), old.clone()]);
+    let (leader_member, old) = (server("s1", 1), client("old", 2));
+    leader.reconcile(&[leader_member.clone(), old.clone()]);
     leader.register_service("old", "web");
     let new = client("new", 2);
-    leader.reconcile(&[own.clone(), old.clone(), new.clone()]);
+    leader.reconcile(&[leader_member.clone(), old.clone(), new.clone()]);
     assert_eq!(leader.entry("new").unwrap().node.id, None);
-    leader.reconcile(&[own, with_status(old, MemberStatus::Failed), new]);
+    leader.reconcile(&[leader_member, with_status(old, MemberStatus::Failed), new]);
     assert_eq!(leader.entry("new").unwrap().node.id, Some(id(2)));
     assert_eq!(leader.service_ids("new"), ["web"]);
     assert!(leader.entry("old").is_none());

@@ -42,9 +42,8 @@ impl FlapDamping {
         now: Instant,
     ) {
         self.flaps.retain(|_, flaps| {
-            flaps
-                .marked_at
-                .retain(|marked| now - *marked <= FLAP_WINDOW);
+            let is_recent = |marked: &Instant| now - *marked <= FLAP_WINDOW;
+            flaps.marked_at.retain(is_recent);
             !flaps.marked_at.is_empty()
         });
         let before = std::mem::replace(&mut self.unreachable, unreachable.cloned().collect());

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use rand::RngExt;
 use tokio::sync::broadcast::{self, error::RecvError};
 
 use herald_base::clock;
@@ -73,16 +72,11 @@ pub fn start_reachability(
 ) {
     // Subscribe before any task starts, so that no verdict is missed.
     let verdicts = pool.verdicts();
-    tasks.spawn(report_disconnects(
-        pool.clone(),
-        closed.resubscribe(),
-        Duration::ZERO,
-    ));
-    tasks.spawn(report_disconnects(
-        pool.clone(),
-        closed,
-        SECOND_REPORT_DELAY,
-    ));
+    let spawn_reporter = |closed, delay| {
+        tasks.spawn(report_disconnects(pool.clone(), closed, delay));
+    };
+    spawn_reporter(closed.resubscribe(), Duration::ZERO);
+    spawn_reporter(closed, SECOND_REPORT_DELAY);
     let tracker = ReachabilityTracker {
         config,
         pool,
@@ -107,9 +101,8 @@ async fn report_disconnects(
         // Several agents may share an address, so report all of them.
         for member in pool.members().iter() {
             if addresses.contains(&member.address.to_canonical()) {
-                let name = member.name.as_str().into();
-                pool.send_probe_input(FastProbeInput::Disconnected(name))
-                    .await;
+                let input = FastProbeInput::Disconnected(member.name.as_str().into());
+                pool.send_probe_input(input).await;
             }
         }
         tokio::time::sleep(MIN_REPORT_INTERVAL).await;
@@ -140,9 +133,8 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
 
     async fn step_down(&mut self) {
         // Stop probing: the next leader watches the marked nodes.
-        self.pool
-            .send_probe_input(FastProbeInput::Watch(Vec::new()))
-            .await;
+        let input = FastProbeInput::Watch(Vec::new());
+        self.pool.send_probe_input(input).await;
     }
 }
 
@@ -150,10 +142,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Reachability>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
             let mark = |it: &Reachability| Some((it.node.parse().ok()?, !it.reachable));
-            if !self
-                .write_marks(batch.iter().filter_map(mark).collect())
-                .await
-            {
+            let marks = batch.iter().filter_map(mark).collect();
+            if !self.write_marks(marks).await {
                 // Verdicts that queued up while this server had no leader are stale.
                 verdicts = verdicts.resubscribe();
             }
@@ -168,27 +158,27 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let unreachable: Vec<_> = state.nodes().filter(|it| it.unreachable).cloned().collect();
         drop(state);
         damping.observe(unreachable.iter().map(|entry| &entry.node.name), now);
-        let (mut watched, mut settled) = (Vec::new(), BTreeMap::new());
+        let (mut watched, mut to_clear) = (Vec::new(), BTreeMap::new());
         for entry in &unreachable {
             let name = &entry.node.name;
-            let is_settled = match statuses.get(name.as_str()) {
+            let should_clear = match statuses.get(name.as_str()) {
                 // The leader cannot ping itself, and is reachable since it leads.
                 Some(MemberStatus::Alive) => *name == self.config.node.name,
                 // Until the check is critical, only the mark keeps the instances out of answers.
                 Some(_) => entry.has_failed(),
                 None => true,
             };
-            if is_settled {
-                settled.insert(name.clone(), false);
-                // A node that is held down is not probed, so no ack can clear its mark yet.
+            if should_clear {
+                to_clear.insert(name.clone(), false);
             } else if damping.hold_down_elapsed(name, now) {
+                // A node is probed only after its hold-down time, so that no ack clears its mark
+                // earlier.
                 watched.push(name.as_str().into());
             }
         }
-        self.pool
-            .send_probe_input(FastProbeInput::Watch(watched))
-            .await;
-        self.write_marks(settled).await;
+        let input = FastProbeInput::Watch(watched);
+        self.pool.send_probe_input(input).await;
+        self.write_marks(to_clear).await;
     }
 
     /// Writes the marks that differ from the catalog, and returns whether they were committed. In
@@ -197,18 +187,15 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     async fn write_marks(&self, marks: BTreeMap<NodeName, bool>) -> bool {
         let state = self.reader.catalog();
         let is_change = |(name, unreachable): &(NodeName, bool)| {
-            state
-                .node(name)
-                .is_some_and(|it| it.unreachable != *unreachable)
+            let entry = state.node(name);
+            entry.is_some_and(|entry| entry.unreachable != *unreachable)
         };
         let changes: Vec<_> = marks.into_iter().filter(is_change).collect();
         drop(state);
         for batch in changes.chunks(MAX_OPERATIONS) {
             if let Err(error) = self.propose(batch).await {
-                tracing::debug!(
-                    "{} unreachable marks were not written: {error}",
-                    changes.len()
-                );
+                let count = changes.len();
+                tracing::debug!("{count} unreachable marks were not written: {error}");
                 return false;
             }
         }
@@ -224,7 +211,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         if operations.iter().any(|it| it.is_omitted_for(newest)) {
             return Ok(());
         }
-        let command = Command::new(rand::rng().random(), operations);
+        let command = Command::new(rand::random(), operations);
         let context = RequestContext {
             deadline: Some(WRITE_DEADLINE),
             ..RequestContext::default()

@@ -18,13 +18,15 @@ fn name(text: &str) -> NodeName {
     text.parse().unwrap()
 }
 
-/// Records an unreachable mark that is set at `at` and cleared right away.
+/// Records one flap: the node is marked unreachable at the time `at`, and the mark is cleared
+/// immediately.
 fn flap(damping: &mut FlapDamping, node: &NodeName, at: Instant) {
     damping.observe(std::iter::once(node), at);
     damping.observe(std::iter::empty(), at);
 }
 
 #[test]
+/// The hold-down is the time for which a flapping node must stay marked as unreachable.
 fn hold_down_grows_with_repeated_flaps() {
     let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
     let second = Duration::from_secs(1);
@@ -37,14 +39,14 @@ fn hold_down_grows_with_repeated_flaps() {
     let mut at = start + second * 2;
     for wait in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
         flap(&mut damping, &node, at);
-        let back = at + second * wait;
+        let hold_down_end = at + second * wait;
         assert!(
-            !damping.hold_down_elapsed(&node, back - second / 10),
+            !damping.hold_down_elapsed(&node, hold_down_end - second / 10),
             "{wait}"
         );
-        assert!(damping.hold_down_elapsed(&node, back), "{wait}");
+        assert!(damping.hold_down_elapsed(&node, hold_down_end), "{wait}");
         assert!(damping.hold_down_elapsed(&name("n2"), at));
-        at = back;
+        at = hold_down_end;
     }
 }
 
@@ -62,7 +64,7 @@ fn damping_resets_after_a_quiet_minute() {
     assert!(damping.hold_down_elapsed(&node, later));
 }
 
-/// A scripted pool that counts its probes.
+/// A fake gossip pool that counts its probes. The test controls whether they are answered.
 #[derive(Clone)]
 struct ScriptedPool {
     members: Arc<[Member]>,
@@ -103,8 +105,8 @@ impl ProbingPool for ScriptedPool {
 }
 
 #[tokio::test]
-async fn mark_is_cleared_by_a_response_not_by_silence() {
-    let (tasks, own) = (Tasks::new(), server(1, 0));
+async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
+    let (tasks, local_member) = (Tasks::new(), server(1, 0));
     let (writer, reader) = store::open_server();
     let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let node = |name: &str| Node {
@@ -129,9 +131,12 @@ async fn mark_is_cleared_by_a_response_not_by_silence() {
     );
     let context = RequestContext::default();
     raft.propose(&context, command).await.unwrap();
-    let kinds = |member| with_tag(member, "cmd", "6");
+    // The `cmd` tag advertises the newest kind of Raft command that a server supports.
+    let with_cmd_tag = |member| with_tag(member, "cmd", "6");
     let pool = ScriptedPool {
-        members: [own, server(2, 0), server(3, 0)].map(kinds).into(),
+        members: [local_member, server(2, 0), server(3, 0)]
+            .map(with_cmd_tag)
+            .into(),
         answers: Arc::default(),
         probes: watch::Sender::new(0),
         verdicts: broadcast::Sender::new(8),
@@ -145,7 +150,8 @@ async fn mark_is_cleared_by_a_response_not_by_silence() {
     let (answers, mut probes) = (Arc::clone(&pool.answers), pool.probes.subscribe());
     let state = reader.clone();
     start_reachability(config, pool, reader, raft, closed.subscribe(), &tasks);
-    // Each probe starts after the previous one has taken effect.
+    // Wait for three unanswered probes. A probe starts only after the result of the previous one
+    // has been applied.
     probes.wait_for(|probes| *probes >= 3).await.unwrap();
     assert_eq!(state.state().catalog.unreachable_count(), 1);
     answers.store(true, Ordering::Relaxed);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_raft::{MembershipChange, Raft, Status};
+use herald_raft::{MembershipChange, Raft};
 
 use self::observations::{ContactHistory, ProbeCache};
 use self::plan::plan;
@@ -50,20 +50,14 @@ pub(super) struct VoterReconciler<M> {
 
 impl<M: MemberSource> Duty for VoterReconciler<M> {
     async fn lead(&mut self) {
-        let Self {
-            local,
-            members,
-            raft,
-        } = &*self;
+        let (local, members, raft) = (&self.local, &self.members, &self.raft);
         let mut changes = members.members_changed();
         let (mut history, mut probes) = (ContactHistory::default(), ProbeCache::default());
         let (mut rejections, mut backoff) = (RejectionLog::default(), MIN_CHANGE_INTERVAL);
         loop {
             changes.borrow_and_update();
             let status = raft.status();
-            let Status {
-                servers, last_log, ..
-            } = &*status;
+            let servers = &status.servers;
             // No other change is allowed until the joint configuration has been left.
             if status.joint_consensus {
                 let reason = "completing the membership change of a previous leader";
@@ -73,15 +67,10 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             }
             let now = clock::now();
             let ids = servers.iter().map(|server| server.id);
-            let observations = history.update(ids, &raft.contacts(), *last_log, now);
+            let observations = history.update(ids, &raft.contacts(), status.last_log, now);
             let probe_results = probes.fresh_results(now);
-            let plan = plan(
-                local,
-                &members.members(),
-                servers,
-                &observations,
-                &probe_results,
-            );
+            let gossip = members.members();
+            let plan = plan(local, &gossip, servers, &observations, &probe_results);
             rejections.log(plan.rejected, now);
             if let Some((change, reason)) = plan.change {
                 let committed = apply_change(raft, change, &reason).await;

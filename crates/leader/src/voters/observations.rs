@@ -47,38 +47,28 @@ impl ContactHistory {
         let servers: BTreeSet<_> = servers.collect();
         self.first_seen.retain(|id, _| servers.contains(id));
         self.caught_up_since.retain(|id, _| servers.contains(id));
-        let record = |id| {
-            let since = *self.first_seen.entry(id).or_insert(now);
+        let observe = |id| {
+            let first_seen = *self.first_seen.entry(id).or_insert(now);
             let contact = contacts.get(&id);
-            let is_within_lag = |at: &Index| last.0.saturating_sub(at.0) <= MAX_LAG;
-            let answers = contact.is_some_and(|contact| contact.responsive);
-            let is_caught_up = answers
-                && contact
-                    .and_then(|it| it.matched)
-                    .as_ref()
-                    .is_some_and(is_within_lag);
-            // The stabilization time must be unbroken, so any lag or silence restarts it.
-            if !is_caught_up {
+            let responsive = contact.filter(|contact| contact.responsive);
+            let matched = responsive.and_then(|contact| contact.matched);
+            let mut observation = Observation::default();
+            if matched.is_some_and(|index| last.0.saturating_sub(index.0) <= MAX_LAG) {
+                let since = *self.caught_up_since.entry(id).or_insert(now);
+                observation.caught_up_for = now.saturating_duration_since(since);
+            } else {
+                // The stabilization time must be unbroken, so any lag or silence restarts it.
                 self.caught_up_since.remove(&id);
             }
-            let caught_up = is_caught_up.then(|| *self.caught_up_since.entry(id).or_insert(now));
-            // This leader knows nothing about the time before it took over.
-            let observed_for = now.saturating_duration_since(since);
-            let silent = contact
-                .and_then(|contact| contact.since_response)
-                .unwrap_or(observed_for);
-            let record = Observation {
-                silent_for: if answers {
-                    Duration::ZERO
-                } else {
-                    silent.min(observed_for)
-                },
-                caught_up_for: caught_up
-                    .map_or(Duration::ZERO, |from| now.saturating_duration_since(from)),
-            };
-            (id, record)
+            if responsive.is_none() {
+                // This leader knows nothing about the time before it took over.
+                let observed_for = now.saturating_duration_since(first_seen);
+                let since_response = contact.and_then(|contact| contact.since_response);
+                observation.silent_for = since_response.unwrap_or(observed_for).min(observed_for);
+            }
+            (id, observation)
         };
-        servers.iter().copied().map(record).collect()
+        servers.iter().copied().map(observe).collect()
     }
 }
 
@@ -95,7 +85,7 @@ impl CachedProbe {
     fn failures(&self) -> u32 {
         match self.result {
             ProbeResult::Identity(_) => 0,
-            ProbeResult::NoResponse(calls) => calls,
+            ProbeResult::NoResponse(failures) => failures,
         }
     }
 }
@@ -118,11 +108,8 @@ impl ProbeCache {
         let mut endpoints: Vec<_> = endpoints.into_iter().collect();
         // Break ties randomly, so that no endpoint is starved by the limit.
         endpoints.sort_by_cached_key(|endpoint| {
-            let before = self.0.get(endpoint);
-            (
-                before.map_or(0, CachedProbe::failures),
-                rand::random::<u32>(),
-            )
+            let failures = self.0.get(endpoint).map_or(0, CachedProbe::failures);
+            (failures, rand::random::<u32>())
         });
         endpoints.truncate(MAX_CONCURRENT_PROBES);
         let probe = |endpoint: Endpoint| async move {
@@ -141,7 +128,7 @@ impl ProbeCache {
     }
 
     fn record(&mut self, endpoint: Endpoint, result: Option<Identity>, now: Instant) {
-        let before = self.0.remove(&endpoint).map_or(0, |probe| probe.failures());
+        let failures = self.0.remove(&endpoint).map_or(0, |probe| probe.failures());
         // Any member can advertise new endpoints, so the cache needs a bound.
         if self.0.len() >= MAX_ENDPOINTS {
             self.0.pop_first();
@@ -149,11 +136,9 @@ impl ProbeCache {
         let (result, valid_for) = if let Some(identity) = result {
             (ProbeResult::Identity(identity), RESPONSE_TTL)
         } else {
-            let backoff = PROBE_BACKOFF[0] * 2_u32.saturating_pow(before.min(10));
-            (
-                ProbeResult::NoResponse(before + 1),
-                backoff.min(PROBE_BACKOFF[1]),
-            )
+            let backoff = PROBE_BACKOFF[0] * 2_u32.saturating_pow(failures.min(10));
+            let backoff = backoff.min(PROBE_BACKOFF[1]);
+            (ProbeResult::NoResponse(failures + 1), backoff)
         };
         let expires_at = now + valid_for;
         self.0.insert(endpoint, CachedProbe { result, expires_at });
@@ -211,11 +196,11 @@ mod tests {
     async fn silent_endpoint_is_probed_with_growing_backoff() {
         let (mut probes, endpoint) = (ProbeCache::default(), (ID, ([127, 0, 0, 1], 1).into()));
         let mut backoffs = Vec::new();
-        for calls in 1..=8 {
+        for failures in 1..=8 {
             let now = clock::now();
             probes.record(endpoint, None, now);
             let until = probes.0[&endpoint].expires_at;
-            let silence = ProbeResult::NoResponse(calls);
+            let silence = ProbeResult::NoResponse(failures);
             assert_eq!(
                 probes.fresh_results(now),
                 ProbeResults::from([(endpoint, silence)])

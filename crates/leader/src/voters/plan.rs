@@ -10,6 +10,7 @@
 //! leaves whose vote the others need for a majority: the dead voters are then removed together with
 //! it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -131,13 +132,18 @@ impl Planner<'_> {
         record.map_or(Duration::ZERO, |record| record.silent_for)
     }
 
-    /// Returns whether the server is absent both for the leader and in gossip.
+    /// Returns whether gossip lists a member with this ID and status.
+    fn has_status(&self, id: ServerId, status: MemberStatus) -> bool {
+        let is_match = |member: &GossipServer| member.id == id && member.status == status;
+        self.gossip.iter().any(is_match)
+    }
+
+    /// Returns whether the leader has lost contact with the server and gossip lists it as neither
+    /// alive nor leaving.
     fn is_dead(&self, server: &Server) -> bool {
-        let is_present = |member: &GossipServer| {
-            member.id == server.id
-                && matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
-        };
-        self.silent_for(server.id) >= DEAD_AFTER && !self.gossip.iter().any(is_present)
+        self.silent_for(server.id) >= DEAD_AFTER
+            && !self.has_status(server.id, MemberStatus::Alive)
+            && !self.has_status(server.id, MemberStatus::Leaving)
     }
 
     fn voters(&self) -> impl Iterator<Item = &Server> {
@@ -177,8 +183,9 @@ impl Planner<'_> {
                     let proven = identity.relation == ClusterRelation::SameCluster
                         && identity.peer == member.peer;
                     // A learner that never received any of the log cannot prove its identity.
-                    let free = identity.relation == ClusterRelation::NoCluster && !server.voter;
-                    if !(proven || free) {
+                    let is_empty_learner =
+                        identity.relation == ClusterRelation::NoCluster && !server.voter;
+                    if !(proven || is_empty_learner) {
                         plan.rejected.push(format!(
                             "{name} stays at {old_address}: the server at {address} cannot \
                              prove that it is this server. If its log is lost, remove it with \
@@ -189,10 +196,8 @@ impl Planner<'_> {
                     }
                 }
                 let text = format!("{name} moved from {old_address} to {address}");
-                return Some((
-                    MembershipChange::Update(server.id, member.peer.clone()),
-                    text,
-                ));
+                let change = MembershipChange::Update(server.id, member.peer.clone());
+                return Some((change, text));
             }
         }
         None
@@ -201,10 +206,7 @@ impl Planner<'_> {
     /// Removes a server that has left. If it still responds, it must confirm the leave.
     fn remove_left(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
-            let has_status = |status: MemberStatus| {
-                let mut member = self.gossip.iter();
-                member.any(|member| member.id == server.id && member.status == status)
-            };
+            let has_status = |status| self.has_status(server.id, status);
             // A server that rejoined under another name is both left and alive.
             if !has_status(MemberStatus::Left) || has_status(MemberStatus::Alive) {
                 continue;
@@ -243,16 +245,12 @@ impl Planner<'_> {
         None
     }
 
+    /// Returns whether most of the voters that remain without `removed` are alive.
     fn has_majority_without(&self, removed: &BTreeSet<ServerId>) -> bool {
-        let voters: Vec<_> = self
-            .voters()
-            .filter(|it| !removed.contains(&it.id))
-            .collect();
-        let alive = voters.iter().filter(|it| {
-            let mut member = self.alive();
-            member.any(|member| member.id == it.id)
-        });
-        alive.count() > voters.len() / 2
+        let remaining = self.voters().filter(|voter| !removed.contains(&voter.id));
+        let is_alive = |voter: &&Server| self.has_status(voter.id, MemberStatus::Alive);
+        let (alive, absent): (Vec<_>, Vec<_>) = remaining.partition(is_alive);
+        alive.len() > absent.len()
     }
 
     /// Removes dead voters if that lowers the quorum. That takes one removal from an even number of
@@ -273,12 +271,7 @@ impl Planner<'_> {
             return None;
         }
         // Prefer servers whose machine was replaced, then those silent the longest.
-        dead.sort_by_key(|it| {
-            (
-                !self.is_replaced(it),
-                std::cmp::Reverse(self.silent_for(it.id)),
-            )
-        });
+        dead.sort_by_key(|it| (!self.is_replaced(it), Reverse(self.silent_for(it.id))));
         dead.truncate(surplus);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
         let (verb, left) = (if surplus == 1 { "is" } else { "are" }, count - surplus);
@@ -346,8 +339,7 @@ impl Planner<'_> {
             let endpoint = (member.id, *address);
             let Some(identity) = self.identity_at(endpoint, plan) else {
                 let result = self.probe_results.get(&endpoint);
-                if matches!(result, Some(ProbeResult::NoResponse(probe_results)) if *probe_results >= WARN_AFTER_FAILED_PROBES)
-                {
+                if let Some(ProbeResult::NoResponse(WARN_AFTER_FAILED_PROBES..)) = result {
                     plan.rejected.push(format!(
                         "{name} is not added: it does not respond at {address}; is that TCP port \
                          open?"
@@ -368,10 +360,8 @@ impl Planner<'_> {
                 continue;
             }
             let text = format!("{name} at {address} is added as a learner");
-            return Some((
-                MembershipChange::AddLearner(member.id, member.peer.clone()),
-                text,
-            ));
+            let change = MembershipChange::AddLearner(member.id, member.peer.clone());
+            return Some((change, text));
         }
         None
     }

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use herald_types::{CheckId, CheckType, Service, ServiceId};
 
-use super::super::definition::{self, CheckDefinition, ServiceDefinition};
+use super::super::definition::{self, CheckDefinition, Checks, ServiceDefinition};
 use super::super::error::RegisterError;
-use super::super::files::{FileDefinitions, FilesError, Located};
+use super::super::files::{FileDefinitions, FilesError};
 use super::ids::{CheckIdAllocator, CheckMove};
 use super::{Core, Limits, log};
 
@@ -36,13 +36,11 @@ pub(super) struct FileEntries {
 
 impl FileEntries {
     /// Forgets a service and its checks because they were registered over HTTP.
-    pub(super) fn forget<'a>(
-        &mut self,
-        service: &ServiceId,
-        checks: impl Iterator<Item = &'a CheckId>,
-    ) {
+    pub(super) fn forget(&mut self, service: &ServiceId, checks: &Checks) {
         self.services.remove(service);
-        checks.for_each(|id| self.forget_check(id));
+        for id in checks.keys() {
+            self.forget_check(id);
+        }
     }
 
     /// Forgets a check because it was registered over HTTP.
@@ -80,8 +78,6 @@ impl FileEntries {
     }
 }
 
-type Checks = BTreeMap<CheckId, CheckDefinition>;
-
 /// A validated set of files, ready to apply.
 #[derive(Debug, Default)]
 struct Plan {
@@ -92,10 +88,10 @@ struct Plan {
 }
 
 impl Plan {
-    /// Iterates over the IDs of all checks, possibly with duplicates.
-    fn check_ids(&self) -> impl Iterator<Item = &CheckId> {
-        let nested = self.services.values().flat_map(|(_, checks)| checks.keys());
-        nested.chain(self.checks.keys())
+    /// Iterates over the nested and the standalone checks. An ID may occur more than once.
+    fn all_checks(&self) -> impl Iterator<Item = (&CheckId, &CheckDefinition)> {
+        let nested = self.services.values().flat_map(|(_, checks)| checks);
+        nested.chain(&self.checks)
     }
 }
 
@@ -110,13 +106,8 @@ impl Core {
     ) -> Result<(), FilesError> {
         // Validate against the new limits, and restore the old ones on failure.
         let before = std::mem::replace(&mut self.limits, limits);
-        let plan = match self.plan(definitions) {
-            Ok(plan) => plan,
-            Err(error) => {
-                self.limits = before;
-                return Err(error);
-            }
-        };
+        let plan = self.plan(definitions);
+        let plan = plan.inspect_err(|_| self.limits.clone_from(&before))?;
         if before.max_output_bytes != self.limits.max_output_bytes {
             self.limit_outputs(now);
         }
@@ -133,11 +124,8 @@ impl Core {
 
     fn plan(&self, definitions: &FileDefinitions) -> Result<Plan, FilesError> {
         let mut plan = Plan::default();
-        for Located {
-            location,
-            definition,
-        } in &definitions.services
-        {
+        for located in &definitions.services {
+            let (location, definition) = (&located.location, &located.definition);
             let (service, checks) = with_location(location, self.prepare_service(definition))?;
             let id = service.id.clone();
             // Remove first, or the map would keep the earlier spelling of the ID.
@@ -148,13 +136,10 @@ impl Core {
         }
         // Services first, because standalone checks may refer to them.
         let mut standalone = Vec::with_capacity(definitions.checks.len());
-        for Located {
-            location,
-            definition,
-        } in &definitions.checks
-        {
-            let (id, check) = with_location(location, self.prepare_check(definition, &plan))?;
-            standalone.push((&**location, id, check));
+        for located in &definitions.checks {
+            let prepared = self.prepare_check(&located.definition, &plan);
+            let (id, check) = with_location(&located.location, prepared)?;
+            standalone.push((&*located.location, id, check));
         }
         self.assign_ids(&mut plan, standalone)?;
         self.check_limits(&plan)?;
@@ -181,9 +166,8 @@ impl Core {
         for (service, (_, checks)) in &mut plan.services {
             let requested = std::mem::take(checks).into_iter();
             let assigned = requested.map(|(id, check)| ids.assign(self, service, id, check));
-            let assigned = assigned
-                .collect::<Result<_, _>>()
-                .map_err(RegisterError::Id);
+            let assigned: Result<Checks, _> = assigned.collect();
+            let assigned = assigned.map_err(RegisterError::Id);
             *checks = with_location(&format!("service {service}"), assigned)?;
         }
         for (location, mut id, mut check) in standalone {
@@ -231,11 +215,7 @@ impl Core {
         plan: &Plan,
     ) -> Result<(CheckId, CheckDefinition), RegisterError> {
         let mut check = definition.clone();
-        let id = match check.id.take() {
-            Some(id) => id,
-            None if check.name.is_empty() => return Err(RegisterError::CheckName),
-            None => check.name.parse()?,
-        };
+        let id = check.take_id()?;
         // A service that only the previous files defined does not count: this load removes it.
         if let Some(service) = &check.service_id
             && !plan.services.contains_key(service)
@@ -253,12 +233,7 @@ impl Core {
         id: &CheckId,
         check: &CheckDefinition,
     ) -> Result<(), RegisterError> {
-        if super::is_reserved_check(id) {
-            return Err(RegisterError::Reserved {
-                what: "check id",
-                id: id.to_string(),
-            });
-        }
+        super::reject_reserved_check(id)?;
         if check.kind.is_program() && !self.allows_scripts_from_files() {
             let check = id.to_string();
             return Err(RegisterError::LocalScriptsDisabled { check });
@@ -278,7 +253,7 @@ impl Core {
         let over_http = over_http
             .filter(|id| self.is_registered_over_http(id) && !plan.services.contains_key(*id));
         let services = plan.services.len() + over_http.count();
-        let defined: BTreeSet<&CheckId> = plan.check_ids().collect();
+        let defined: BTreeSet<&CheckId> = plan.all_checks().map(|(id, _)| id).collect();
         let retained = self.state.checks().filter(|local| {
             let id = &local.check.id;
             let from_files = self.files.defines_check(id);
@@ -304,40 +279,30 @@ impl Core {
         for check_move in &plan.moves {
             self.move_check(now, check_move);
         }
-        let defined: BTreeSet<CheckId> = plan.check_ids().cloned().collect();
-        // If several services request the same ID, the state saved under it may be another
-        // service's, so discard it, unless the check that saved it is still waiting for its
-        // service.
-        let nested = plan
-            .services
-            .values()
-            .flat_map(|(_, checks)| checks.values());
-        let requested = nested.chain(plan.checks.values());
-        for id in requested.filter_map(|check| check.id.as_ref()) {
+        let defined: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
+        // If a check did not get the ID that it requested, the result saved under that ID may
+        // belong to another service's check. Discard that result, unless a persisted check with
+        // the ID is still waiting for its service.
+        for id in plan.all_checks().filter_map(|(_, check)| check.id.as_ref()) {
             if defined.contains(id) || !self.unsaved.is_waiting(id) {
                 drop(self.unsaved.take_saved_report(id));
             }
         }
         let services = plan.services.iter();
+        let services = services.map(|(id, (service, _))| (id.clone(), Arc::clone(service)));
+        let standalone_checks: BTreeSet<CheckId> = plan.checks.keys().cloned().collect();
         let files = FileEntries {
-            services: services
-                .map(|(id, (service, _))| (id.clone(), Arc::clone(service)))
-                .collect(),
-            nested_checks: plan
-                .services
-                .values()
-                .flat_map(|(_, checks)| checks.keys().cloned())
-                .filter(|id| !plan.checks.contains_key(id))
-                .collect(),
-            standalone_checks: plan.checks.keys().cloned().collect(),
+            services: services.collect(),
+            nested_checks: defined.difference(&standalone_checks).cloned().collect(),
+            standalone_checks,
         };
         // Replace `self.files` before removing or adding anything, because check types and journal
         // records depend on it.
         let before = std::mem::replace(&mut self.files, files);
-        // They may have been registered over HTTP until now, and must then leave the journal.
-        plan.services
-            .keys()
-            .for_each(|id| self.unsaved.mark_service(id));
+        // Entries that were registered over HTTP until now must be removed from the journal.
+        for id in plan.services.keys() {
+            self.unsaved.mark_service(id);
+        }
         for id in &defined {
             self.unsaved.mark_check(id);
         }

@@ -22,7 +22,7 @@ pub(super) fn service_registered(before: Option<&Service>, service: &Service) {
     if is_dns_label(&dns_name) {
         tracing::warn!(
             service = name,
-            "the service name is not a valid host name: most software cannot look it up over DNS, but finds it as {dns_name}"
+            "the service name is not a valid host name: most software cannot look it up over DNS; use {dns_name} instead"
         );
     } else {
         tracing::warn!(

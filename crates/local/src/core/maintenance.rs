@@ -1,6 +1,5 @@
 //! Maintenance mode: a critical check that keeps a node or a service out of answers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -12,8 +11,8 @@ use herald_types::{
 };
 
 use super::{Core, Timer};
-use crate::definition::CheckDefinition;
-use crate::error::{MaintenanceError, UnknownService};
+use crate::definition::{CheckDefinition, Checks};
+use crate::error::{MaintenanceError, RegisterError, UnknownService};
 use crate::journal::Record;
 
 /// The two ways to take a service out of answers. Each has its own check, so ending one does not
@@ -81,15 +80,12 @@ impl Core {
         reason: Option<&str>,
     ) -> Result<(), MaintenanceError> {
         let service = Arc::clone(self.require_service(id)?);
-        self.set_maintenance(
-            now,
-            service_maintenance_check(&service, kind, reason)?,
-            Some(&service),
-        );
+        let check = service_maintenance_check(&service, kind, reason)?;
+        self.set_maintenance(now, check, Some(&service));
         Ok(())
     }
 
-    fn require_service(&self, id: &ServiceId) -> Result<&Arc<Service>, UnknownService> {
+    pub(super) fn require_service(&self, id: &ServiceId) -> Result<&Arc<Service>, UnknownService> {
         let service = self.state.service(id);
         service.ok_or_else(|| UnknownService { id: id.to_string() })
     }
@@ -196,7 +192,7 @@ fn maintenance_definition(what: &str, name: &str, reason: &str) -> CheckDefiniti
 /// Returns whether the check `id` is removed when its service is registered again with `checks`.
 pub(super) fn is_removed_by_registration(
     id: &CheckId,
-    checks: &BTreeMap<CheckId, CheckDefinition>,
+    checks: &Checks,
     replace_checks: bool,
 ) -> bool {
     // A client that replaces checks does not know about an operator's maintenance check, so that
@@ -205,9 +201,18 @@ pub(super) fn is_removed_by_registration(
     id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
 }
 
+/// Rejects an ID that is reserved for the checks that herald creates itself.
+pub(super) fn reject_reserved_check(id: &CheckId) -> Result<(), RegisterError> {
+    if is_reserved_check(id) {
+        let (what, id) = ("check id", id.to_string());
+        return Err(RegisterError::Reserved { what, id });
+    }
+    Ok(())
+}
+
 /// Returns whether the ID is reserved for checks that herald creates itself, which determine the
 /// health of a whole node or service.
-pub(super) fn is_reserved_check(id: &CheckId) -> bool {
+fn is_reserved_check(id: &CheckId) -> bool {
     let id = id.as_str().to_ascii_lowercase();
     id == NODE_MAINTENANCE
         || maintained_service(&id).is_some()

@@ -20,14 +20,14 @@ mod runs;
 
 use super::Limits;
 use super::aliases::AliasIndex;
-use super::definition::{self, CheckDefinition, ServiceDefinition};
+use super::definition::{self, CheckDefinition, Checks, ServiceDefinition};
 use super::error::{RegisterError, ReportError, UnknownCheck, UnknownService};
 use super::pending::DirtyEntries;
 use super::scheduler::RunQueue;
 use super::state::{LocalCheck, LocalState};
 use files::FileEntries;
 pub use maintenance::ServiceMaintenance;
-use maintenance::{is_removed_by_registration, is_reserved_check};
+use maintenance::{is_removed_by_registration, reject_reserved_check};
 use persist::UnsavedChanges;
 use runs::FirstRunLimiter;
 
@@ -118,7 +118,7 @@ impl Core {
             self.move_check(now, &check_move);
         }
         // From now on it is an HTTP registration, which a reload leaves alone.
-        self.files.forget(&service.id, checks.keys());
+        self.files.forget(&service.id, &checks);
         definition::add_tagged_addresses(&mut service);
         let (id, service) = (service.id.clone(), Arc::new(service));
         self.unsaved.mark_service(&id);
@@ -177,30 +177,17 @@ impl Core {
     }
 
     /// Validates a standalone check. Returns it keyed by its ID, together with its service.
-    #[expect(
-        clippy::type_complexity,
-        reason = "an alias for this tuple would not be clearer"
-    )]
     fn validate_standalone_check(
         &self,
         mut definition: CheckDefinition,
-    ) -> Result<(BTreeMap<CheckId, CheckDefinition>, Option<Arc<Service>>), RegisterError> {
-        let id = match definition.id.take() {
-            Some(id) => id,
-            None if definition.name.is_empty() => return Err(RegisterError::CheckName),
-            None => definition.name.parse()?,
-        };
-        let service = match &definition.service_id {
-            None => None,
-            Some(service) => Some(self.state.service(service).cloned().ok_or_else(|| {
-                RegisterError::UnknownService {
-                    id: service.to_string(),
-                }
-            })?),
-        };
+    ) -> Result<(Checks, Option<Arc<Service>>), RegisterError> {
+        let id = definition.take_id()?;
+        let service = definition.service_id.as_ref();
+        let service = service.map(|id| self.require_service(id)).transpose();
+        let service = service.map_err(|error| RegisterError::UnknownService { id: error.id })?;
         let checks = BTreeMap::from([(id, definition)]);
         self.admit_checks(&checks)?;
-        Ok((checks, service))
+        Ok((checks, service.cloned()))
     }
 
     pub(super) fn deregister_check(&mut self, id: &CheckId) -> Result<(), UnknownCheck> {
@@ -276,12 +263,8 @@ impl Core {
             tracing::warn!(check = %id, "check missed its TTL");
             self.record_result(now, id, report);
         }
-        let service = self
-            .state
-            .check(id)
-            .filter(|_| actions.reap)
-            .and_then(|local| local.check.service_id.clone());
-        if let Some(service) = service {
+        let expired = self.state.check(id).filter(|_| actions.reap);
+        if let Some(service) = expired.and_then(|local| local.check.service_id.clone()) {
             tracing::info!(%service, check = %id, "critical for too long, deregistering the service");
             // This cannot fail: a check is removed with its service, so the service still exists.
             drop(self.deregister_service(&service));
@@ -299,10 +282,8 @@ impl Core {
         self.validate_service(service)?;
         // Replacing an existing service is allowed at the limit.
         if self.state.service(&service.id).is_none() && self.state.services.len() >= limit {
-            return Err(RegisterError::TooMany {
-                what: "services",
-                limit,
-            });
+            let what = "services";
+            return Err(RegisterError::TooMany { what, limit });
         }
         Ok(())
     }
@@ -312,42 +293,29 @@ impl Core {
         if service.address.is_unspecified() {
             Err(RegisterError::ServiceAddress)
         } else if self.server && service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
-            Err(RegisterError::Reserved {
-                what: "service id",
-                id: service.id.to_string(),
-            })
+            let (what, id) = ("service id", service.id.to_string());
+            Err(RegisterError::Reserved { what, id })
         } else {
             Ok(())
         }
     }
 
-    fn admit_checks(
-        &self,
-        checks: &BTreeMap<CheckId, CheckDefinition>,
-    ) -> Result<(), RegisterError> {
+    /// Validates checks that are registered over HTTP, including the limit on checks.
+    fn admit_checks(&self, checks: &Checks) -> Result<(), RegisterError> {
         let limit = self.limits.max_checks;
         // A check that takes the ID of another service's check counts as new, because the other
         // check moves to a new ID.
         let new = checks.iter().filter(|(id, check)| {
-            let owner = self
-                .state
-                .check(id)
-                .map(|existing| &existing.check.service_id);
+            let existing = self.state.check(id);
+            let owner = existing.map(|existing| &existing.check.service_id);
             owner.is_none_or(|owner| owner.is_some() && *owner != check.service_id)
         });
         if self.state.checks.len() + new.count() > limit {
-            return Err(RegisterError::TooMany {
-                what: "checks",
-                limit,
-            });
+            let what = "checks";
+            return Err(RegisterError::TooMany { what, limit });
         }
         for (id, check) in checks {
-            if is_reserved_check(id) {
-                return Err(RegisterError::Reserved {
-                    what: "check id",
-                    id: id.to_string(),
-                });
-            }
+            reject_reserved_check(id)?;
             if check.kind.is_program() && !self.limits.enable_script_checks {
                 return Err(RegisterError::ScriptsDisabled);
             }
@@ -378,30 +346,22 @@ impl Core {
             self.aliases.remove(&id, kind);
         }
         self.aliases.add(&id, &definition.kind);
-        let (mut status, mut output) = match before.map(|before| &before.check) {
-            Some(before) => (before.status, before.output.clone()),
-            None => (
-                definition.status.unwrap_or(Status::Critical),
-                Box::default(),
-            ),
-        };
-        #[expect(clippy::single_match_else, reason = "both arms are equally important")]
-        match self.machines.get_mut(&id) {
-            Some(machine) => {
-                machine.redefine(now, limits);
-                if restarts {
-                    machine.reset_first_result();
-                }
+        let initial_status = definition.status.unwrap_or(Status::Critical);
+        let mut status = before.map_or(initial_status, |before| before.check.status);
+        let mut output = before.map_or_else(Box::default, |before| before.check.output.clone());
+        if let Some(machine) = self.machines.get_mut(&id) {
+            machine.redefine(now, limits);
+            if restarts {
+                machine.reset_first_result();
             }
-            None => {
-                let mut machine = CheckMachine::new(now, limits, definition.status);
-                // After a restart, resume with the saved result instead of the initial status.
-                if let Some(saved) = self.unsaved.take_saved_report(&id) {
-                    let report = machine.restore(now, saved.report, saved.until);
-                    (status, output) = (report.status, report.output);
-                }
-                self.machines.insert(id.clone(), machine);
+        } else {
+            let mut machine = CheckMachine::new(now, limits, definition.status);
+            // After an agent restart, resume with the saved result instead of the initial status.
+            if let Some(saved) = self.unsaved.take_saved_report(&id) {
+                let report = machine.restore(now, saved.report, saved.until);
+                (status, output) = (report.status, report.output);
             }
+            self.machines.insert(id.clone(), machine);
         }
         self.unsaved.mark_check(&id);
         if restarts {
@@ -453,8 +413,8 @@ impl Core {
         let delay = self.limits.check_update_interval;
         if status_differs || is_first || delay == Duration::ZERO {
             self.mark_check_dirty(id.clone());
-            // Do not reset a running timer, or an output that keeps changing would never be synced.
         } else if !self.is_output_deferred(id) {
+            // Never reset a running timer, or an output that keeps changing would never be synced.
             self.timers
                 .set(&Timer::Output(id.clone()), now.checked_add(delay));
         }

@@ -44,13 +44,11 @@ impl Core {
     pub(crate) fn take_run(&mut self, class: RunClass) -> Option<RunJob> {
         let scheduled = self.run_queue.pop(class)?;
         let definition = Arc::clone(&self.state.check(&scheduled.id)?.definition);
-        let max_bytes = definition
-            .limits(self.limits.max_output_bytes)
-            .max_output_bytes;
+        let limits = definition.limits(self.limits.max_output_bytes);
         Some(RunJob {
             run: scheduled,
             definition,
-            max_output_bytes: max_bytes,
+            max_output_bytes: limits.max_output_bytes,
         })
     }
 
@@ -67,10 +65,8 @@ impl Core {
         let Some(machine) = machine.filter(|_| self.run_queue.finish(id, number)) else {
             return;
         };
-        let actions = machine.handle(
-            now,
-            report.map_or(CheckInput::Abandoned, CheckInput::Finished),
-        );
+        let input = report.map_or(CheckInput::Abandoned, CheckInput::Finished);
+        let actions = machine.handle(now, input);
         self.reset_timer(id);
         if let Some(report) = actions.report {
             self.record_result(now, id, report);

@@ -112,9 +112,8 @@ impl Event {
     /// The pool rejected the event; nothing was sent.
     pub async fn fire(&self, pool: &Pool) -> Result<(), PoolError> {
         let name = format!("{EVENT_PREFIX}{}", self.name);
-        pool.fire_event(&name, &self.encode(), false)
-            .await
-            .map(drop)
+        pool.fire_event(&name, &self.encode(), false).await?;
+        Ok(())
     }
 
     /// Decodes the payload of a serf user event with the given Lamport time.
@@ -142,13 +141,11 @@ impl Event {
             }
         }
         // `try_parse` also accepts other notations, from which clients would derive another index.
-        match Uuid::try_parse(id) {
-            Ok(parsed_id) if id.len() == ID_CHARACTERS => Ok(Self {
-                id: parsed_id,
-                ..event
-            }),
-            _ => Err(ReceiveError::Id),
+        if id.len() != ID_CHARACTERS {
+            return Err(ReceiveError::Id);
         }
+        event.id = Uuid::try_parse(id).map_err(|_| ReceiveError::Id)?;
+        Ok(event)
     }
 
     /// Compiles its filters.
@@ -306,7 +303,7 @@ mod tests {
     #[test]
     fn unknown_fields_are_skipped() {
         let mut out = Vec::new();
-        let mut writer = Writer::old(&mut out);
+        let mut writer = Writer::old_dialect(&mut out);
         writer.map(3);
         writer.key("zz").array(1);
         writer.nil();

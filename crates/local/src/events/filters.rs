@@ -1,7 +1,6 @@
 //! Filters that select the agents for an event.
 
-use herald_types::Service;
-use herald_types::{Pattern, PatternError};
+use herald_types::{Pattern, PatternError, Service};
 
 /// A filter is not a valid regular expression, or is too large. Nothing was sent or retained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

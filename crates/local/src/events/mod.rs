@@ -62,12 +62,8 @@ impl Events {
 pub fn start(incoming: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tasks) -> Events {
     let (recent_sender, recent) = watch::channel(RecentEvents::from([]));
     let executions = broadcast::Sender::new(MAX_QUEUED_EXECUTIONS);
-    tasks.spawn(receive_loop(
-        incoming,
-        local,
-        recent_sender,
-        executions.clone(),
-    ));
+    let receiving = receive_loop(incoming, local, recent_sender, executions.clone());
+    tasks.spawn(receiving);
     Events { recent, executions }
 }
 
@@ -78,11 +74,8 @@ async fn receive_loop(
     executions: broadcast::Sender<Arc<Event>>,
 ) {
     loop {
-        match incoming
-            .recv()
-            .await
-            .map(|user_event| accept(&user_event, &local))
-        {
+        let received = incoming.recv().await;
+        match received.map(|user_event| accept(&user_event, &local)) {
             // There are no subscribers if remote execution is disabled.
             Ok(Some(event)) if event.name == REMOTE_EXEC_EVENT => {
                 drop(executions.send(event.into()));

@@ -80,33 +80,23 @@ impl Journal {
     ) -> Result<(Self, Vec<Vec<Record>>), OpenError> {
         let path = directory.join(kind.name);
         let bytes = match std::fs::read(&path) {
-            Ok(bytes) => Some(bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Ok(bytes) => bytes,
+            // A missing file is treated as empty, which counts as torn and is rewritten below.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(FileError::new("read", &path, source).into()),
         };
-        let content = bytes.as_deref().map(|bytes| read(bytes, kind));
-        let content = match content {
-            None => None,
-            Some(Ok(content)) => Some(content),
-            Some(Err(version)) => {
-                return Err(OpenError::Newer {
-                    path,
-                    version,
-                    known: VERSION,
-                });
-            }
-        };
-        let is_intact = content
-            .as_ref()
-            .is_some_and(|content| content.damaged.is_empty() && !content.torn);
-        let content = content.unwrap_or_default();
+        let content = read(&bytes, kind).map_err(|version| OpenError::Newer {
+            path: path.clone(),
+            version,
+            known: VERSION,
+        })?;
         // Save the damaged lines first, because the rewrite below drops them.
         quarantine(&path, &content.damaged)?;
         // Rewrite a new, torn or damaged file, so that appends start after a valid line.
-        let (file, length) = if is_intact {
+        let (file, length) = if content.damaged.is_empty() && !content.torn {
             let file = OpenOptions::new().append(true).open(&path);
             let file = file.map_err(|source| FileError::new("open", &path, source))?;
-            (file, bytes.map_or(0, |bytes| bytes.len()))
+            (file, bytes.len())
         } else {
             let text = encode(kind, &content.lines);
             let (file, dir_synced) = replace(&path, &text)?;
@@ -144,16 +134,13 @@ impl Journal {
         for line in lines {
             record::write(line, &mut text);
         }
-        let written = self.file.write_all(&text);
-        let synced = written.and_then(|()| {
-            if self.kind.durable {
-                // After a failed sync it is unknown what is on disk, so force a rewrite.
-                self.file.sync_data().inspect_err(|_| self.poisoned = true)
-            } else {
-                Ok(())
-            }
-        });
-        if let Err(source) = synced {
+        let mut written = self.file.write_all(&text);
+        if written.is_ok() && self.kind.durable {
+            written = self.file.sync_data();
+            // After a failed sync it is unknown what is on disk, so force a rewrite.
+            self.poisoned = written.is_err();
+        }
+        if let Err(source) = written {
             // Cut off a partial write, or the next line would be appended to it.
             self.poisoned |= self.file.set_len(self.valid_len).is_err();
             return Err(FileError::new("write", &self.path, source));
@@ -170,23 +157,17 @@ impl Journal {
     pub(super) fn rewrite(&mut self, records: Vec<Record>) -> Result<(), FileError> {
         let lines: Vec<_> = records.into_iter().map(|record| vec![record]).collect();
         let text = encode(self.kind, &lines);
-        match replace(&self.path, &text) {
-            Ok((file, dir_synced)) => {
-                // The new file has the name now, even if the directory sync failed, so never append
-                // to the old one.
-                self.file = file;
-                self.valid_len = u64::try_from(text.len()).unwrap_or(u64::MAX);
-                self.rewrite_at =
-                    MIN_REWRITE_BYTES.max(self.valid_len.saturating_mul(REWRITE_FACTOR));
-                self.poisoned = dir_synced.is_err();
-                dir_synced
-            }
-            Err(error) => {
-                // Back off, so that not every write retries the compaction.
-                self.rewrite_at = self.rewrite_at.saturating_mul(2);
-                Err(error)
-            }
-        }
+        let (file, dir_synced) = replace(&self.path, &text).inspect_err(|_| {
+            // Back off, so that not every write retries the compaction.
+            self.rewrite_at = self.rewrite_at.saturating_mul(2);
+        })?;
+        // The new file has replaced the old one even if the directory sync failed, so never append
+        // to the old one.
+        self.file = file;
+        self.valid_len = u64::try_from(text.len()).unwrap_or(u64::MAX);
+        self.rewrite_at = MIN_REWRITE_BYTES.max(self.valid_len.saturating_mul(REWRITE_FACTOR));
+        self.poisoned = dir_synced.is_err();
+        dir_synced
     }
 }
 
@@ -235,10 +216,7 @@ fn quarantine(path: &Path, damaged: &[(usize, Vec<u8>, LineError)]) -> Result<()
         text.push(b'\n');
     }
     let write = || {
-        let mut file = owner_only_options()
-            .append(true)
-            .create(true)
-            .open(&damaged_path)?;
+        let mut file = append_options().create(true).open(&damaged_path)?;
         file.write_all(&text)?;
         file.sync_all()
     };
@@ -272,10 +250,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
         {
             return Err(error);
         }
-        let mut file = owner_only_options()
-            .append(true)
-            .create_new(true)
-            .open(&temporary)?;
+        let mut file = append_options().create_new(true).open(&temporary)?;
         file.write_all(text)?;
         // Sync before the rename, or a crash could leave an empty file under the real name.
         file.sync_all()?;
@@ -296,8 +271,8 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
 
 /// Returns options for appending. A new file is only accessible to its owner, since registrations
 /// may hold secrets.
-fn owner_only_options() -> OpenOptions {
+fn append_options() -> OpenOptions {
     let mut options = OpenOptions::new();
-    options.mode(0o600);
+    options.append(true).mode(0o600);
     options
 }

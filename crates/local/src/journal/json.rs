@@ -62,19 +62,16 @@ pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
     out.required("weights", (weights.passing, weights.warning));
     out.optional("enable_tag_override", &service.enable_tag_override);
     out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
-    // `passthrough` is the on-disk name of the passthrough fields.
-    out.optional(
-        "rest",
-        &passthrough.map(|passthrough| BASE64.encode(passthrough.as_bytes())),
-    );
+    // `rest` is the on-disk name of the passthrough fields.
+    let passthrough = passthrough.map(|fields| BASE64.encode(fields.as_bytes()));
+    out.optional("rest", &passthrough);
 }
 
 pub(super) fn read_service(fields: &mut Fields<'_>) -> Result<Service, DefinitionError> {
     let (passing, warning) = fields.get_with("weights", |it| it.deserialize());
     let tagged: Vec<_> = fields.get_with("tagged_addresses", |it| it.deserialize());
-    let tagged = tagged
-        .into_iter()
-        .map(|(label, address, port)| (label, ServiceAddress { address, port }));
+    let tagged = tagged.into_iter();
+    let tagged = tagged.map(|(label, address, port)| (label, ServiceAddress { address, port }));
     let mut service = validate_service(NodeService {
         weights: Some(Weights { passing, warning }),
         tagged_addresses: Some(Map(tagged.collect())),
@@ -119,13 +116,11 @@ pub(super) fn read_check(
     fields.alias("container", "DockerContainerID");
     let mut raw = RawCheck::from_fields(fields);
     raw.is_maintenance = fields.get("maintenance");
-    let (settings, tls) = (&mut raw.settings, fields.get("tls"));
-    // The journal has a single `tls` flag; only the one for the check's type is used.
-    (
-        settings.tcp_use_tls,
-        settings.grpc_use_tls,
-        settings.h2ping_use_tls,
-    ) = (tls, tls, tls);
+    // The journal has a single `tls` flag. Only the setting for the check's type has an effect.
+    let tls: bool = fields.get("tls");
+    raw.settings.tcp_use_tls = tls;
+    raw.settings.grpc_use_tls = tls;
+    raw.settings.h2ping_use_tls = tls;
     Ok((id, raw.into_definition()?))
 }
 

@@ -97,17 +97,11 @@ impl JournalContent {
     /// Applies a record. Later records override earlier ones.
     pub(super) fn apply(&mut self, record: Record) {
         match record {
-            Record::Service(service) => {
-                self.services.insert(service.id.clone(), service);
-            }
-            Record::Check(id, check) => {
-                self.checks.insert(id, check);
-            }
+            Record::Service(service) => drop(self.services.insert(service.id.clone(), service)),
+            Record::Check(id, check) => drop(self.checks.insert(id, check)),
             Record::RemoveService(id) => drop(self.services.remove(&id)),
             Record::RemoveCheck(id) => drop(self.checks.remove(&id)),
-            Record::State(id, health) => {
-                self.states.insert(id, health);
-            }
+            Record::State(id, health) => drop(self.states.insert(id, health)),
             Record::RemoveState(id) => drop(self.states.remove(&id)),
         }
     }
@@ -207,12 +201,8 @@ impl JournalFiles {
         registrations: Vec<Vec<Record>>,
         snapshot: impl FnOnce() -> Vec<Record>,
     ) -> Result<(), FileError> {
-        Self::append_to(
-            &mut self.registrations,
-            &mut self.stored_ids,
-            registrations,
-            snapshot,
-        )
+        let journal = &mut self.registrations;
+        Self::append_to(journal, &mut self.stored_ids, registrations, snapshot)
     }
 
     /// Appends check results without syncing, so a power failure may lose them.

@@ -46,11 +46,12 @@ impl Drop for DataDir {
     }
 }
 
+/// Returns a record that registers instance `id` of the service `web`.
 fn web(id: &str) -> Record {
     Record::Service(Arc::new(service("web", id)))
 }
 
-/// Persists three services, each on its own line.
+/// Returns a data directory with the services `a`, `b` and `c`, each on its own journal line.
 fn with_three_services() -> DataDir {
     let data_dir = DataDir::new();
     let (mut files, content) = data_dir.open();
@@ -128,7 +129,7 @@ fn damaged_line_is_quarantined_and_others_survive() {
     assert_eq!(data_dir.services(), ["a", "c"]);
     let quarantined = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
     assert_eq!(quarantined, [damaged.as_slice(), b"\n"].concat());
-    // It is only copied once, because the file was rewritten without it.
+    // The damaged line is quarantined only once, because the journal was rewritten without it.
     assert_eq!(data_dir.services(), ["a", "c"]);
     let again = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
     assert_eq!(again, quarantined);
@@ -196,8 +197,10 @@ fn compaction_keeps_files_small() {
         Record::State(check.clone(), SavedHealth { report, until })
     };
     for number in 0..2_000 {
-        let all = || vec![state(number - 1)];
-        files.append_states(vec![state(number)], all).unwrap();
+        let all_records = || vec![state(number - 1)];
+        files
+            .append_states(vec![state(number)], all_records)
+            .unwrap();
     }
     let path = data_dir.0.join("local/checks");
     let bytes = fs::metadata(path).unwrap().len();
@@ -223,8 +226,8 @@ fn removal_of_unknown_id_writes_nothing() {
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
 }
 
-/// Returns a file that supports writing and truncation but not syncing: this thread's name in
-/// procfs.
+/// Returns a file that can be written and truncated, but on which `fsync` fails. It is the procfs
+/// file that holds this thread's name.
 fn unsyncable_file() -> File {
     let file = fs::OpenOptions::new()
         .append(true)
@@ -238,15 +241,15 @@ fn unsyncable_file() -> File {
 fn failed_sync_rejects_write_and_forces_rewrite() {
     let data_dir = with_three_services();
     let (mut files, _) = data_dir.open();
-    let all = || ["a", "b", "c"].map(web).to_vec();
+    let all_records = || ["a", "b", "c"].map(web).to_vec();
     files.registrations.file = unsyncable_file();
     files
-        .append_registrations(vec![vec![web("d")]], all)
+        .append_registrations(vec![vec![web("d")]], all_records)
         .unwrap_err();
-    // Part of it may have reached the file anyway.
+    // Part of the failed write may have reached the file anyway.
     data_dir.edit_registrations(|bytes| bytes.extend_from_slice(b"{\"half"));
     files
-        .append_registrations(vec![vec![web("e")]], all)
+        .append_registrations(vec![vec![web("e")]], all_records)
         .unwrap();
     drop(files);
     assert_eq!(data_dir.services(), ["a", "b", "c", "e"]);
@@ -256,25 +259,25 @@ fn failed_sync_rejects_write_and_forces_rewrite() {
 fn appends_fail_until_rewrite_succeeds() {
     let data_dir = with_three_services();
     let (mut files, _) = data_dir.open();
-    let all = || ["a", "b", "c"].map(web).to_vec();
+    let all_records = || ["a", "b", "c"].map(web).to_vec();
     files.registrations.file = unsyncable_file();
     files
-        .append_registrations(vec![vec![web("d")]], all)
+        .append_registrations(vec![vec![web("d")]], all_records)
         .unwrap_err();
     let before = fs::read(data_dir.registrations()).unwrap();
-    // Block the path of the temporary file.
+    // Make the rewrite fail by creating a directory at the path of its temporary file.
     let temporary = data_dir.registrations().with_extension("new");
     fs::create_dir(&temporary).unwrap();
     for _ in 0..3 {
         let error = files
-            .append_registrations(vec![vec![web("e")]], all)
+            .append_registrations(vec![vec![web("e")]], all_records)
             .unwrap_err();
         assert!(error.to_string().contains("unknown state"), "{error}");
     }
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
     fs::remove_dir(temporary).unwrap();
     files
-        .append_registrations(vec![vec![web("f")]], all)
+        .append_registrations(vec![vec![web("f")]], all_records)
         .unwrap();
     drop(files);
     assert_eq!(data_dir.services(), ["a", "b", "c", "f"]);

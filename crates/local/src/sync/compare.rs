@@ -52,12 +52,9 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
 
 fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
     // Collect first, because adopting tags needs the core mutably.
-    let overridable: Vec<_> = core
-        .state()
-        .services()
-        .filter(|service| service.enable_tag_override)
-        .cloned()
-        .collect();
+    let services = core.state().services();
+    let overridable = services.filter(|service| service.enable_tag_override);
+    let overridable: Vec<_> = overridable.cloned().collect();
     for service in overridable {
         if let Some(stored) = entry.and_then(|entry| entry.instance(&service.id))
             && stored.service.tags != service.tags

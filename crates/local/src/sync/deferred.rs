@@ -55,15 +55,11 @@ impl DeferredEntries {
             return;
         };
         self.first_error.get_or_insert(full);
-        let service = registration.service.as_ref();
-        self.entries.node |= service.is_none() && registration.checks.is_empty();
-        self.entries
-            .services
-            .extend(service.map(|service| service.id.clone()));
-        let checks = registration.checks.iter();
-        self.entries
-            .checks
-            .extend(checks.map(|check| check.id.clone()));
+        let (entries, service) = (&mut self.entries, registration.service.as_ref());
+        entries.node |= service.is_none() && registration.checks.is_empty();
+        entries.services.extend(service.map(|it| it.id.clone()));
+        let check_ids = registration.checks.iter().map(|it| it.id.clone());
+        entries.checks.extend(check_ids);
     }
 
     /// Returns when to retry the entries.

@@ -63,9 +63,12 @@ pub(super) struct Syncer {
 metrics! {
     /// Metrics of catalog syncs.
     pub(super) struct SyncMetrics {
-        commands: Counter = "local_sync_commands", "Commands sent to the catalog";
-        failures: Counter = "local_sync_failures", "Sync rounds that failed and were retried";
-        rejections: Counter = "local_sync_rejections", "Operations that the catalog rejected";
+        commands: Counter = "local_sync_commands",
+            "Number of writes that this agent sent to sync its registrations to the catalog";
+        failures: Counter = "local_sync_failures",
+            "Number of attempts to sync to the catalog that failed and were retried";
+        rejections: Counter = "local_sync_rejections",
+            "Number of this agent's changes that the catalog rejected";
     }
 }
 
@@ -196,11 +199,8 @@ impl Syncer {
                 consistency: Consistency::Stale,
                 ..RequestContext::default()
             };
-            Some(
-                self.api
-                    .fetch_catalog(&context, CatalogSubset::Node(&node.name))
-                    .await?,
-            )
+            let subset = CatalogSubset::Node(&node.name);
+            Some(self.api.fetch_catalog(&context, subset).await?)
         } else {
             None
         };
@@ -229,16 +229,15 @@ impl Syncer {
         deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
         let operations = plan::operations(&self.shared.node.load(), state, work);
-        let context = RequestContext::default();
         let mut rejected = false;
         let mut denied = None;
         for chunk in operations.chunks(MAX_OPERATIONS) {
-            if self.write(&context, chunk).await?.is_none() {
+            if self.write(chunk).await?.is_none() {
                 continue;
             }
             for operation in chunk {
                 let single = std::slice::from_ref(operation);
-                let Some(rejection) = self.write(&context, single).await? else {
+                let Some(rejection) = self.write(single).await? else {
                     continue;
                 };
                 self.metrics.rejections.inc();
@@ -247,7 +246,7 @@ impl Syncer {
                     // Send the checks on their own, so that a status change does not wait for an
                     // entry that needs more capacity.
                     for check in plan::split_checks(operation) {
-                        self.write(&context, &[check]).await?;
+                        self.write(&[check]).await?;
                     }
                 } else if rejection.is_denied() {
                     denied = Some(rejection);
@@ -272,20 +271,16 @@ impl Syncer {
     /// # Errors
     /// The command could not be sent, or the node belongs to another agent. In that case nothing
     /// can be written until that agent is gone.
-    async fn write(
-        &self,
-        context: &RequestContext,
-        operations: &[Operation],
-    ) -> Result<Option<MethodError>, MethodError> {
+    async fn write(&self, operations: &[Operation]) -> Result<Option<MethodError>, MethodError> {
         self.metrics.commands.inc();
         let node = self.shared.node.load();
         // Deregistrations and registrations with `skip_node_update` do not verify the node ID.
         // Without this check, they could change another machine's node of the same name.
-        let ownership = node
-            .id
-            .map(|id| Operation::CheckOwnership(node.name.clone(), id));
+        let check_ownership = |id| Operation::CheckOwnership(node.name.clone(), id);
+        let ownership = node.id.map(check_ownership);
         let operations = ownership.into_iter().chain(operations.iter().cloned());
-        match self.api.apply(context, operations.collect()).await {
+        let context = RequestContext::default();
+        match self.api.apply(&context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),
             Err(error) if error.is_rejection() => Ok(Some(error)),

@@ -48,11 +48,8 @@ pub(super) fn operations(
             None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),
         });
     }
-    operations.extend(
-        checks
-            .into_values()
-            .map(|checks| register(node, true, None, checks)),
-    );
+    let check_lists = checks.into_values();
+    operations.extend(check_lists.map(|checks| register(node, true, None, checks)));
     operations.append(&mut services);
     operations.append(&mut removals);
     operations

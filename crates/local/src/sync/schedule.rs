@@ -36,10 +36,8 @@ impl Default for NodeCount {
 
 impl fmt::Debug for NodeCount {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_tuple("NodeCount")
-            .field(&self.get())
-            .finish()
+        let count = self.get();
+        formatter.debug_tuple("NodeCount").field(&count).finish()
     }
 }
 
@@ -63,10 +61,8 @@ pub(super) fn with_jitter(duration: Duration) -> Duration {
 fn scale_factor(nodes: usize) -> u32 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     // This is ceil(log2(nodes)), as in Consul's anti-entropy scaling.
-    let doublings = match nodes.checked_next_power_of_two() {
-        Some(power) => power.trailing_zeros(),
-        None => u64::BITS,
-    };
+    let power = nodes.checked_next_power_of_two();
+    let doublings = power.map_or(u64::BITS, u64::trailing_zeros);
     doublings.saturating_sub(SCALE_THRESHOLD.trailing_zeros()) + 1
 }
 

@@ -1,7 +1,7 @@
 //! Tests of what is synced to the catalog, when, and what is retried.
 //!
-//! Long, because each case needs a node, an API that can reject writes, and the state of both
-//! sides.
+//! Long, because the tests share a large fixture: an agent, a catalog, and an API that can reject
+//! writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::{
     self as local, CheckDefinition, CheckResult, Config, Limits, Local, ServiceDefinition,
 };
 
-/// Longer than any test, so whatever waits this long never happens.
+/// Longer than any test, so a timer with this duration never fires.
 const NEVER: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(20);
 
@@ -182,6 +182,7 @@ fn node(name: &str) -> Node {
     }
 }
 
+/// Returns a registration of service `id` and of the node check `check-<id>`.
 fn registration(node_name: &str, id: &str) -> Operation {
     Operation::Register(Box::new(Registration {
         node: node(node_name),
@@ -314,7 +315,7 @@ async fn full_sync_does_not_send_deferred_output() {
     agent.register("web", &[ttl("", 60)]).await;
     agent.report("service:web", Status::Passing, "one").await;
     agent.report("service:web", Status::Passing, "two").await;
-    // Once this is removed, a full sync has run.
+    // Only a full sync removes this stray instance, so its removal shows that one has run.
     agent.apply(registration("n1", "stray")).await;
     eventually(|| agent.instance("stray").is_none()).await;
     let check = &agent.check("service:web").unwrap().check;
@@ -397,7 +398,7 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
         deferred.defer(&registration("n1", "b"), full());
         let event = deferred.finish_round(&config);
         assert_eq!(event, (round == 0).then(|| CapacityEvent::Full(4, full())));
-        // Rounds in between change nothing.
+        // A sync round that ends before the retry is due changes nothing.
         let retry_at = deferred.retry_at().unwrap();
         assert_eq!(deferred.finish_round(&config), None);
         assert_eq!(deferred.retry_at(), Some(retry_at));
@@ -456,7 +457,8 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
         let state = local.state();
         state.check(&check).map(|local| local.check.status)
     };
-    // The shared timer expires it; the check has no task of its own.
+    // The TTL still expires on time. The agent's shared timer handles this; the check has no task
+    // of its own.
     tokio::time::sleep(Duration::from_millis(9_700)).await;
     assert_eq!(local_status(), Some(Status::Passing));
     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -488,7 +490,7 @@ async fn client_agent_without_servers_keeps_its_services() {
     };
     local.register_service(definition, false).await.unwrap();
     assert!(local.state().service(&"web".parse().unwrap()).is_some());
-    // It keeps retrying with growing backoff, which levels off at 15 to 30 s.
+    // The agent keeps retrying the sync, with a backoff that levels off at 15 to 30 s.
     let failures = || {
         let text = metrics.to_openmetrics();
         let line = text.lines().find_map(|line| {
@@ -527,21 +529,22 @@ async fn joining_server_triggers_immediate_retry() {
         data_dir: None,
     };
     let local = local::start(config, api, &metrics, &tasks).unwrap();
-    let failures = || {
+    let has_failed_twice = || {
         metrics
             .to_openmetrics()
             .contains("herald_local_sync_failures_total 2")
     };
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!failures());
+    assert!(!has_failed_twice());
     local.servers_changed();
     tokio::time::sleep(Duration::from_millis(2_010)).await;
-    assert!(failures());
+    assert!(has_failed_twice());
 }
 
 #[test]
 fn only_permanent_errors_count_as_rejections() {
-    // A node name that looks like a denial must not be taken for one.
+    // An error must not count as a permission error merely because it quotes a node named
+    // "Permission denied".
     let missing = MethodError::Rejected(
         catalog::CatalogError::MissingService {
             node: "Permission denied".into(),

@@ -26,7 +26,7 @@ use super::log_store::LogStatus;
 use super::peer::PeerClient;
 use super::state_machine::StateMachine;
 use super::status::Status;
-use super::types::{Proposal, ServerId, Types};
+use super::types::{LogId, Proposal, ServerId, Types};
 
 /// openraft's node, with herald's state machine.
 pub(super) type OpenRaft = openraft::Raft<Types, StateMachine>;
@@ -100,6 +100,11 @@ impl Core {
         metrics.membership_config.voter_ids().contains(&id)
     }
 
+    /// Returns the last entry of the local log that is known to be committed.
+    pub(super) fn local_committed(&self) -> Option<LogId> {
+        self.openraft.metrics().borrow_watched().local_committed
+    }
+
     /// Returns whether the log is waiting for disk space.
     pub(super) fn is_disk_full(&self) -> bool {
         *self.log_status.borrow() == LogStatus::DiskFull
@@ -140,13 +145,12 @@ impl Core {
             }
             results
         });
-        // A leader that has lost its quorum, or whose disk stalls, still holds what it appended. On
-        // a timeout, keep collecting in the background so that the reservation lasts as long.
-        let Ok(mut results) = timeout(self.write_timeout, &mut collect).await else {
-            tracing::debug!(
-                "commands were not committed within {:?}",
-                self.write_timeout
-            );
+        // A leader that has lost its quorum, or whose disk stalls, keeps the appended commands in
+        // memory. So on a timeout `collect` continues in the background, which keeps their memory
+        // reserved.
+        let limit = self.write_timeout;
+        let Ok(mut results) = timeout(limit, &mut collect).await else {
+            tracing::debug!("commands were not committed within {limit:?}");
             drop(tokio::runtime::Handle::current().spawn(collect));
             return vec![Err(SubmitError::Unknown); count];
         };

@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::lock;
 use crate::types::{LogId, Vote, VoteRequest};
 
 /// The name of the file that exists while entries may be missing.
@@ -71,14 +70,14 @@ impl VoteGuard {
 
     /// Returns whether no entries are missing.
     pub(crate) fn is_complete(&self) -> bool {
-        *lock(&self.state) == State::Complete
+        *self.state.lock() == State::Complete
     }
 
     /// Returns whether this server may vote for the candidate. Until it has heard from a leader, an
     /// incomplete server may vote only in a bootstrap election, when there is nothing yet to have
     /// lost.
     pub(crate) fn may_vote(&self, request: &VoteRequest) -> bool {
-        match *lock(&self.state) {
+        match *self.state.lock() {
             State::Complete => true,
             // Index 0 is the bootstrap entry, so such a candidate has never followed a leader.
             State::Incomplete(None) => request.last_log_id.is_none_or(|last| last.index == 0),
@@ -89,7 +88,7 @@ impl VoteGuard {
     /// Durably marks the log as complete, for a server that has been in its cluster since
     /// bootstrap.
     pub(crate) fn mark_complete(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if *state != State::Complete {
             *state = State::Complete;
             self.remove_marker();
@@ -104,7 +103,7 @@ impl VoteGuard {
         committed: Option<LogId>,
         local_committed: Option<LogId>,
     ) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let State::Incomplete(target) = &mut *state else {
             return false;
         };

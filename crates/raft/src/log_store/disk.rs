@@ -120,7 +120,7 @@ impl Disk {
         keep_from: u64,
         max_removals: usize,
     ) -> io::Result<bool> {
-        self.with(|database| {
+        self.with_database(|database| {
             catch_panic(|| write_transaction(database, changes, keep_from, max_removals))
         })
     }
@@ -130,13 +130,13 @@ impl Disk {
     /// # Errors
     /// The file is closed or has failed.
     pub(super) fn view(&self) -> io::Result<DiskView> {
-        let transaction = self.with(|database| database.begin_read().map_err(io_error))?;
+        let transaction = self.with_database(|database| database.begin_read().map_err(io_error))?;
         let path = self.path.clone();
         Ok(DiskView { transaction, path })
     }
 
     /// Runs `work` on the database, unless it is closed.
-    fn with<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
+    fn with_database<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
         let open = self.open.read();
         let database = open.as_ref().and_then(|open| open.database.as_ref());
         work(database.ok_or_else(closed_error)?).map_err(|error| with_path(&self.path, &error))
@@ -182,8 +182,7 @@ impl Disk {
 
     /// Closes the file and releases its lock, so that it can be reopened.
     pub(super) fn close(&self) {
-        let open = &mut *self.open.write();
-        *open = None;
+        *self.open.write() = None;
     }
 }
 
@@ -243,9 +242,8 @@ fn scan(
     max_recent_bytes: usize,
     committed: Option<LogId>,
 ) -> Result<Window, OpenError> {
-    let transaction = database
-        .begin_read()
-        .map_err(|error| classify(path, error))?;
+    let transaction = database.begin_read();
+    let transaction = transaction.map_err(|error| classify(path, error))?;
     let metadata = scan_metadata(&transaction, path)?;
     let mut window = Window::new(metadata, Some(max_recent_bytes));
     let entries = transaction.open_table(ENTRIES);
@@ -319,9 +317,7 @@ fn write_transaction(
                         entries.insert(entry.log_id.index, value.as_slice())?;
                     }
                 }
-                LogChange::Truncate(from) => {
-                    entries.retain_in(*from.., |_, _| false)?;
-                }
+                LogChange::Truncate(from) => entries.retain_in(*from.., |_, _| false)?,
                 LogChange::Metadata(_) => {}
             }
         }

@@ -8,7 +8,7 @@ use super::record::{RecordError, decode, encode, invalid_field};
 
 /// Declares each metadata value: its key on disk, its field in [`LogMetadata`], and its variant of
 /// [`MetadataUpdate`].
-macro_rules! facts {
+macro_rules! metadata {
     ($($(#[$doc:meta])* $key:literal $name:ident: $variant:ident($type:ty),)*) => {
         /// The values that the log stores alongside its entries.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,8 +45,8 @@ macro_rules! facts {
             }
 
             /// Replaces one value.
-            pub(super) fn set(&mut self, fact: MetadataUpdate) {
-                match fact {
+            pub(super) fn set(&mut self, update: MetadataUpdate) {
+                match update {
                     $(MetadataUpdate::$variant(value) => self.$name = Some(value),)*
                 }
             }
@@ -54,7 +54,7 @@ macro_rules! facts {
     };
 }
 
-facts! {
+metadata! {
     /// The leader or candidate that this server has voted for.
     "vote" vote: Vote(Vote),
     /// The last entry known to be committed.

@@ -68,13 +68,11 @@ pub struct LogStore {
 
 /// Shared by the clones of a `LogStore`. Tells the writer thread to close the log when the last
 /// clone is dropped.
-struct Handle {
-    shared: Arc<Shared>,
-}
+struct Handle(Arc<Shared>);
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.shared.request_close();
+        self.0.request_close();
     }
 }
 
@@ -125,7 +123,7 @@ impl LogStore {
                 }
             });
         }
-        let handle = Arc::new(Handle { shared });
+        let handle = Arc::new(Handle(shared));
         Ok(Self { handle })
     }
 
@@ -147,10 +145,8 @@ impl LogStore {
     /// Returns whether this server may have promised anything to a leader: it has voted, or has a
     /// log.
     pub(super) fn has_vote_or_entries(&self) -> bool {
-        let (vote, last) = self
-            .shared()
-            .with_window(|log| (log.metadata.vote, log.last));
-        vote.is_some() || last.is_some()
+        let has_either = |log: &Window| log.metadata.vote.is_some() || log.last.is_some();
+        self.shared().with_window(has_either)
     }
 
     /// Closes the log. Queued changes are written first.
@@ -186,9 +182,8 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     pub(super) async fn set_cluster_id(&self, cluster: u128) -> io::Result<()> {
-        self.shared()
-            .set_metadata(MetadataUpdate::Cluster(cluster))
-            .await
+        let update = MetadataUpdate::Cluster(cluster);
+        self.shared().set_metadata(update).await
     }
 
     /// Returns whether `directory` contains a log.
@@ -225,13 +220,12 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     pub(super) async fn set_owner(&self, owner: ServerId) -> io::Result<()> {
-        self.shared()
-            .set_metadata(MetadataUpdate::Owner(owner))
-            .await
+        let update = MetadataUpdate::Owner(owner);
+        self.shared().set_metadata(update).await
     }
 
     fn shared(&self) -> &Shared {
-        &self.handle.shared
+        &self.handle.0
     }
 
     /// Returns the available entries from the start of `range`, up to `max_bytes`. A read that
@@ -250,10 +244,8 @@ impl LogStore {
                 _ => return Err(error),
             }
             // openraft treats any storage error as fatal, so wait out a full disk instead.
-            let recovered = status
-                .wait_for(|current| *current != LogStatus::DiskFull)
-                .await;
-            recovered.map_err(io::Error::other)?;
+            let recovered = status.wait_for(|current| *current != LogStatus::DiskFull);
+            recovered.await.map_err(io::Error::other)?;
         }
     }
 
@@ -283,9 +275,8 @@ impl LogStore {
             validate(self)?;
             // An empty chunk ends the stream.
             let remaining = entries.last().map(|last| last.log_id.index + 1..range.end);
-            Ok::<_, E>(
-                remaining.map(|remaining| (stream::iter(entries).map(Ok), (remaining, validate))),
-            )
+            let chunk = stream::iter(entries).map(Ok::<_, E>);
+            Ok::<_, E>(remaining.map(|remaining| (chunk, (remaining, validate))))
         });
         Box::pin(chunks.try_flatten())
     }
@@ -354,9 +345,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.shared()
-            .set_metadata(MetadataUpdate::Vote(*vote))
-            .await
+        let update = MetadataUpdate::Vote(*vote);
+        self.shared().set_metadata(update).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -227,15 +227,12 @@ pub(super) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
 /// [`RecordError::Truncated`] and [`RecordError::Checksum`].
 pub(super) fn verify_checksum<'a>(key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], RecordError> {
     let short = RecordError::Truncated(bytes.len());
-    let Some((body, found)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else {
-        return Err(short);
-    };
+    let (body, found) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(short)?;
     let (found, computed) = (u32::from_be_bytes(*found), checksum(key, body));
-    if found == computed {
-        Ok(body)
-    } else {
-        Err(RecordError::Checksum { found, computed })
+    if found != computed {
+        return Err(RecordError::Checksum { found, computed });
     }
+    Ok(body)
 }
 
 fn checksum(key: &[u8], body: &[u8]) -> u32 {

@@ -53,10 +53,7 @@ pub(super) struct Window {
 impl Window {
     /// Creates a log with no entries.
     pub(super) fn new(metadata: LogMetadata, max_recent_bytes: Option<usize>) -> Self {
-        let first = metadata
-            .purged
-            .as_ref()
-            .map_or(0, |purged| purged.index + 1);
+        let first = metadata.purged.map_or(0, |purged| purged.index + 1);
         Self {
             first,
             next: first,

@@ -31,7 +31,6 @@ use super::record::approximate_size;
 use super::status::{LogStatus, free_space, is_disk_full, is_resource_exhausted};
 use super::view::DiskView;
 use super::window::Window;
-use crate::lock;
 use crate::types::{Entry, LogId, Types};
 
 /// Maximum entries queued for the disk. Further appends wait.
@@ -140,7 +139,7 @@ impl Shared {
 
     /// Runs a closure on the in-memory state of the log.
     pub(super) fn with_window<T>(&self, read: impl FnOnce(&Window) -> T) -> T {
-        read(&lock(&self.state).window)
+        read(&self.state.lock().window)
     }
 
     /// Returns the entries of `range` that are in memory. If the range starts with entries that are
@@ -153,7 +152,7 @@ impl Shared {
         range: &Range<u64>,
         max_bytes: usize,
     ) -> io::Result<(Vec<Entry>, Option<OnDiskRange>)> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let found = state.window.find(range, max_bytes);
         // Open the view under the lock, so that it contains no change accepted later.
         let view = match &self.disk {
@@ -199,7 +198,7 @@ impl Shared {
         waiter: Waiter,
         change: impl FnOnce(&mut Window) -> Option<LogChange>,
     ) -> io::Result<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.ensure_open()?;
         match change(&mut state.window) {
             Some(change) => {
@@ -238,12 +237,9 @@ impl Shared {
         if let Some(disk) = &self.disk {
             disk.commit_file.write(&position);
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.ensure_open()?;
-        state
-            .window
-            .metadata
-            .set(MetadataUpdate::Committed(position));
+        state.window.metadata.committed = Some(position);
         // Only the first change starts the delay, so that steady commits cannot postpone the write.
         if self.disk.is_some() && state.commit_dirty_since.is_none() {
             state.commit_dirty_since = Some(clock::monotonic());
@@ -254,13 +250,13 @@ impl Shared {
 
     /// Closes the log: queued changes are written, then the file is closed.
     pub(super) fn request_close(&self) {
-        lock(&self.state).closing = true;
+        self.state.lock().closing = true;
         self.work_available.notify_one();
     }
 
     /// Starts the shutdown grace period, after which no changes are accepted.
     pub(super) fn begin_shutdown(&self) {
-        lock(&self.state).shutdown_deadline = Some(clock::monotonic() + SHUTDOWN_GRACE);
+        self.state.lock().shutdown_deadline = Some(clock::monotonic() + SHUTDOWN_GRACE);
         self.work_available.notify_one();
     }
 
@@ -352,7 +348,7 @@ impl Shared {
     /// Waits for `time`, or until the log should close. Returns whether the log should close.
     fn wait_for_close(&self, time: Duration) -> bool {
         let until = clock::monotonic() + time;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
             if state.should_close(now) || now >= until {
@@ -366,13 +362,12 @@ impl Shared {
     /// Waits for changes and returns them with the first index to retain. Returns `None` once the
     /// log should close and nothing is queued.
     fn next_batch(&self) -> Option<(Queue, u64)> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
             let should_close = state.should_close(now);
-            let commit_deadline = state
-                .commit_dirty_since
-                .map(|since| since + COMMIT_WRITE_DELAY);
+            let dirty_since = state.commit_dirty_since;
+            let commit_deadline = dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
             // When closing, write the commit index without waiting for its delay.
             let due = commit_deadline.is_some_and(|at| should_close || at <= now);
             // A pending purge does not delay closing: it resumes after the next open.
@@ -386,10 +381,8 @@ impl Shared {
             if should_close {
                 return None;
             }
-            let next = [commit_deadline, state.shutdown_deadline]
-                .into_iter()
-                .flatten()
-                .min();
+            let deadlines = [commit_deadline, state.shutdown_deadline];
+            let next = deadlines.into_iter().flatten().min();
             self.wait(&mut state, next.map(|at| at.saturating_duration_since(now)));
         }
     }
@@ -402,9 +395,9 @@ impl Shared {
         }
     }
 
-    fn finish_batch(&self, more: bool) {
-        let mut state = lock(&self.state);
-        state.purge_pending |= more;
+    fn finish_batch(&self, purged_remain: bool) {
+        let mut state = self.state.lock();
+        state.purge_pending |= purged_remain;
         // Everything is durable except what has been queued since this batch was taken.
         let durable = state.queue.lowest.unwrap_or(u64::MAX);
         state.window.set_durable(durable);
@@ -413,7 +406,7 @@ impl Shared {
     /// Stops accepting changes, closes the file and fails all waiters.
     fn close(&self, reason: &str, disk: &Disk) {
         let queue = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.close_reason.get_or_insert_with(|| reason.into());
             std::mem::take(&mut state.queue)
         };
@@ -430,7 +423,7 @@ impl Shared {
             let available = self.capacity_available.notified();
             // In a block, so that the lock is not held across the await.
             {
-                let state = lock(&self.state);
+                let state = self.state.lock();
                 state.ensure_open()?;
                 if state.queue.has_capacity(bytes) {
                     return Ok(state);
@@ -476,9 +469,8 @@ impl State {
             && self.commit_dirty_since.take().is_some()
             && let Some(committed) = self.window.metadata.committed
         {
-            queue
-                .changes
-                .push(LogChange::Metadata(MetadataUpdate::Committed(committed)));
+            let update = MetadataUpdate::Committed(committed);
+            queue.changes.push(LogChange::Metadata(update));
         }
         queue
     }

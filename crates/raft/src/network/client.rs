@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
-use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
@@ -14,12 +13,14 @@ use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use tokio::time::timeout;
 
-use super::failure::{RpcFailure, network_error, unexpected_response, unreachable_error};
+use super::failure::{
+    RpcFailure, await_response, network_error, unexpected_response, unreachable_error,
+};
 use super::link::{Link, PendingResponse};
 use super::message::{Request, Response};
 use super::target::Target;
 use super::{send, split};
-use crate::snapshots::SnapshotImage;
+use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, SnapshotResponse, TransferRequest, TransferResponse,
     Types, Vote, VoteRequest, VoteResponse,
@@ -31,6 +32,9 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 /// Timeout for a response from a server that still answers pings, such as one with a slow disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The error message when `RESPONSE_TIMEOUT` expires.
+const RESPONSE_TIMED_OUT: &str = "the server is connected, but did not respond in time";
+
 /// Initial delays between attempts to reach a server. They are short, so that a returning server is
 /// contacted soon.
 const BACKOFF_MS: [u64; 3] = [50, 100, 200];
@@ -58,10 +62,8 @@ impl Client {
         option: &RPCOption,
     ) -> Result<VoteResponse, RpcFailure> {
         let request = Request::Vote { request, pre_vote };
-        match self
-            .call_with_timeout(RPCTypes::Vote, request, option)
-            .await?
-        {
+        let response = self.call_with_timeout(RPCTypes::Vote, request, option);
+        match response.await? {
             Response::Vote(response) => Ok(response),
             other => Err(unexpected_response(&other)),
         }
@@ -102,11 +104,9 @@ impl RaftNetworkV2<Types> for Client {
         let link = self.append.link().await.map_err(unreachable_error)?;
         let mut last = AppendResponse::Success;
         for part in split::split(request) {
-            let outcome = timeout(RESPONSE_TIMEOUT, link.call(&Request::Append(part))).await;
-            last = match outcome
-                .map_err(|_| timeout_error())?
-                .map_err(network_error)?
-            {
+            let request = Request::Append(part);
+            let response = link.call(&request);
+            last = match await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await? {
                 Response::Append(response) => response,
                 other => return Err(unexpected_response(&other)),
             };
@@ -161,7 +161,7 @@ impl RaftNetworkV2<Types> for Client {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<Types, SnapshotImage>,
+        snapshot: SnapshotWithMeta,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<Types>> {
@@ -187,10 +187,8 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<TransferResponse, RpcFailure> {
         let request = Request::Transfer(request);
-        match self
-            .call_with_timeout(RPCTypes::TransferLeader, request, &option)
-            .await?
-        {
+        let response = self.call_with_timeout(RPCTypes::TransferLeader, request, &option);
+        match response.await? {
             Response::Transfer(response) => Ok(response),
             other => Err(unexpected_response(&other)),
         }
@@ -306,9 +304,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                 // accepted.
                 self.finished = until != sent.last;
                 if until > sent.last {
-                    return Err(network_error(
-                        "the server acknowledged more entries than were sent",
-                    ));
+                    let message = "the server acknowledged more entries than were sent";
+                    return Err(network_error(message));
                 }
                 Ok(Ok(until))
             }
@@ -327,17 +324,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 }
 
 async fn oldest_response(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, RpcFailure> {
-    match in_flight.front_mut() {
-        Some(sent) => {
-            let response = timeout(RESPONSE_TIMEOUT, sent.response.wait()).await;
-            response
-                .map_err(|_| timeout_error())?
-                .map_err(network_error)
-        }
-        None => std::future::pending().await,
-    }
-}
-
-fn timeout_error() -> RpcFailure {
-    network_error("the server is connected, but did not respond in time")
+    let Some(sent) = in_flight.front_mut() else {
+        return std::future::pending().await;
+    };
+    await_response(sent.response.wait(), RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await
 }

@@ -221,18 +221,11 @@ impl Connection {
             None => {}
         }
         // A pre-vote promises nothing, so it does not bind this server to the candidate's cluster.
-        let is_real_vote = matches!(
-            request,
-            Request::Vote {
-                pre_vote: false,
-                ..
-            }
-        );
+        let is_real_vote = matches!(request, Request::Vote { pre_vote, .. } if !pre_vote);
         if is_real_vote && self.peer.joining.is_some() && !self.peer.voted_cluster.try_bind(theirs)
         {
-            return Ok(Err(
-                "this server has just voted in another cluster".to_owned()
-            ));
+            let reason = "this server has just voted in another cluster";
+            return Ok(Err(reason.to_owned()));
         }
         Ok(Ok(()))
     }

@@ -1,11 +1,28 @@
 //! Converts request failures to openraft's error types.
 
+use std::time::Duration;
+
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 
 use super::message::Response;
+use crate::peer::PeerError;
 use crate::types::Types;
 
 pub(super) type RpcFailure = RPCError<Types>;
+
+/// Awaits `response` for at most `limit`.
+///
+/// # Errors
+/// A network error. After a timeout, its text is `timeout_message`.
+pub(super) async fn await_response(
+    response: impl Future<Output = Result<Response, PeerError>>,
+    limit: Duration,
+    timeout_message: &str,
+) -> Result<Response, RpcFailure> {
+    let response = tokio::time::timeout(limit, response).await;
+    let response = response.map_err(|_| network_error(timeout_message))?;
+    response.map_err(network_error)
+}
 
 pub(super) fn unreachable_error(error: impl std::fmt::Display) -> RpcFailure {
     RPCError::Unreachable(Unreachable::from_string(error.to_string()))

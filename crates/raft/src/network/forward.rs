@@ -17,7 +17,7 @@ use super::message::{Purpose, Request, Response};
 use super::target::{Dialler, Target};
 use crate::peer::{PeerClient, PeerError};
 use crate::types::{Proposal, ServerId};
-use crate::{FreshnessError, Identity, ProposeError, lock};
+use crate::{FreshnessError, Identity, ProposeError};
 
 /// Maximum bytes of commands in one message, unless a single command is larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -39,12 +39,12 @@ impl Forwarder {
 
     /// Returns the connection to the leader, replacing it if the leader has changed.
     fn leader_target(&self, id: ServerId, address: SocketAddr) -> Arc<Target> {
-        let mut cached = lock(&self.leader);
+        let mut cached = self.leader.lock();
         if let Some(target) = cached.as_ref().filter(|target| target.id == id) {
             target.set_address(address);
             return Arc::clone(target);
         }
-        let target = Target::new(&self.dialler, id, address, Purpose::Asks);
+        let target = Target::new(&self.dialler, id, address, Purpose::Forwarding);
         Arc::clone(cached.insert(target))
     }
 }
@@ -107,9 +107,8 @@ impl PeerClient for Forwarder {
 
     async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {
         let handshake = self.dialler.connect(address, None, Purpose::Inquiry).await;
-        handshake
-            .map(|(_, initialized)| initialized)
-            .map_err(std::io::Error::other)
+        let (_, initialized) = handshake.map_err(std::io::Error::other)?;
+        Ok(initialized)
     }
 
     async fn identify(&self, id: ServerId, address: SocketAddr) -> std::io::Result<Identity> {

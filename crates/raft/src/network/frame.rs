@@ -133,12 +133,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if more == 0 {
             return Ok(());
         }
-        let full = || {
-            io::Error::new(
-                io::ErrorKind::QuotaExceeded,
-                "too many buffered bytes from peers outside the cluster",
-            )
-        };
+        let message = "too many buffered bytes from peers outside the cluster";
+        let full = || io::Error::new(io::ErrorKind::QuotaExceeded, message);
         // Fail rather than wait, so that non-members cannot block each other while holding memory.
         let more = quota.try_reserve(more).ok_or_else(full)?;
         match &mut self.reservation {
@@ -176,15 +172,13 @@ pub(super) fn append_frame(
     write: impl FnOnce(Vec<u8>) -> io::Result<Vec<u8>>,
 ) -> io::Result<()> {
     let start = out.len();
-    let mut whole = std::mem::take(out);
+    let mut buffer = std::mem::take(out);
     // A placeholder for the length, which is known only after encoding.
-    whole.extend_from_slice(&[0; PREFIX_BYTES]);
-    let mut written = write(whole)?;
+    buffer.extend_from_slice(&[0; PREFIX_BYTES]);
+    let mut written = write(buffer)?;
     let bytes = written.len() - start - PREFIX_BYTES;
-    let fits = u32::try_from(bytes)
-        .ok()
-        .filter(|_| bytes <= MAX_FRAME_BYTES);
-    let Some(length) = fits else {
+    let length = u32::try_from(bytes).ok();
+    let Some(length) = length.filter(|_| bytes <= MAX_FRAME_BYTES) else {
         written.truncate(start);
         *out = written;
         return Err(too_long(bytes, MAX_FRAME_BYTES));
@@ -234,22 +228,22 @@ mod tests {
         let error = huge.next_frame().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         let announced = u32::try_from(MAX_FRAME_BYTES).unwrap().to_be_bytes();
-        let mut greatest = FrameReader::new(&announced[..], MAX_FRAME_BYTES);
-        let error = greatest.next_frame().await.unwrap_err();
+        let mut at_limit = FrameReader::new(&announced[..], MAX_FRAME_BYTES);
+        let error = at_limit.next_frame().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
-        assert!(greatest.buffer.capacity() <= 4 * READ_RESERVE_BYTES);
+        assert!(at_limit.buffer.capacity() <= 4 * READ_RESERVE_BYTES);
     }
 
     /// Announces a message of `announced` bytes, then sends `bytes_per_second` of it each second.
     /// Returns how long the read took to fail, and its error.
-    async fn read_trickled(announced: u32, each: usize) -> (Duration, io::Error) {
+    async fn read_trickled(announced: u32, bytes_per_second: usize) -> (Duration, io::Error) {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
         let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);
         let trickle = async move {
             theirs.write_all(&announced.to_be_bytes()).await.unwrap();
             loop {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                theirs.write_all(&vec![0; each]).await.unwrap();
+                theirs.write_all(&vec![0; bytes_per_second]).await.unwrap();
             }
         };
         let start = clock::now();

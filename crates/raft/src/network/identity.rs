@@ -79,16 +79,16 @@ mod tests {
             },
             leaving,
         };
-        let (challenge, id, own) = (
+        let (challenge, id, info) = (
             Challenge::random(),
             ServerId(3),
             server_info("s3", 3, false),
         );
-        let proof = challenge.sign(77, id, &own).unwrap();
-        assert!(challenge.verify(&proof, 77, id, &own));
-        assert!(!Challenge::random().verify(&proof, 77, id, &own));
-        assert!(!challenge.verify(&proof, 78, id, &own));
-        assert!(!challenge.verify(&proof, 77, ServerId(4), &own));
+        let proof = challenge.sign(77, id, &info).unwrap();
+        assert!(challenge.verify(&proof, 77, id, &info));
+        assert!(!Challenge::random().verify(&proof, 77, id, &info));
+        assert!(!challenge.verify(&proof, 78, id, &info));
+        assert!(!challenge.verify(&proof, 77, ServerId(4), &info));
         for other in [
             server_info("s4", 3, false),
             server_info("s3", 4, false),

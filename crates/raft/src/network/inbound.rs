@@ -11,7 +11,6 @@ use herald_base::clock;
 use herald_base::conn_limit::ConnectionPermit;
 
 use super::message::Purpose;
-use crate::lock;
 use crate::types::ServerId;
 
 /// How long a vote binds a server without a cluster to the candidate's cluster.
@@ -43,7 +42,7 @@ pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
 impl VotedCluster {
     /// Binds this server to `cluster`, unless it is bound to another. Returns whether it may vote.
     pub(super) fn try_bind(&self, cluster: u128) -> bool {
-        let mut bound = lock(&self.0);
+        let mut bound = self.0.lock();
         let now = clock::now();
         if bound.is_some_and(|(to, since)| to != cluster && now < since + VOTE_BINDING_TIME) {
             return false;
@@ -54,7 +53,7 @@ impl VotedCluster {
 
     /// Returns whether this server is bound to a cluster.
     pub(super) fn is_bound(&self) -> bool {
-        let bound = lock(&self.0);
+        let bound = self.0.lock();
         bound.is_some_and(|(_, since)| clock::now() < since + VOTE_BINDING_TIME)
     }
 }

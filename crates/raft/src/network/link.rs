@@ -26,7 +26,6 @@ use super::frame::FrameReader;
 use super::message::{self, Envelope, Purpose, Request, Response};
 use super::metrics::NetworkMetrics;
 use super::validate::{MAX_TERMS_AHEAD, check_plausible};
-use crate::lock;
 use crate::peer::PeerError;
 
 /// Maximum unanswered requests on one connection. Further ones wait.
@@ -166,7 +165,7 @@ impl Link {
         };
         // `None` means that the connection has closed. A call that was registered now would wait
         // forever.
-        match &mut *lock(&self.shared.pending) {
+        match &mut *self.shared.pending.lock() {
             Some(all) => all.insert(number, pending),
             None => return Err(closed()),
         };
@@ -245,7 +244,7 @@ impl Shared {
     /// `InvalidData`: the response has an implausible term, which this server would adopt and
     /// persist.
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         let pending = pending.as_mut().and_then(|it| it.remove(&message.number));
         // No call waits for a pong. Its arrival has already shown that the server is alive.
         let Some(pending) = pending else {
@@ -260,9 +259,8 @@ impl Shared {
     }
 
     fn has_pending(&self) -> bool {
-        lock(&self.pending)
-            .as_ref()
-            .is_some_and(|all| !all.is_empty())
+        let pending = self.pending.lock();
+        pending.as_ref().is_some_and(|calls| !calls.is_empty())
     }
 
     /// Fails all waiting callers.
@@ -270,7 +268,7 @@ impl Shared {
         self.closed.cancel();
         self.permits.close();
         // Dropping the senders wakes every waiting caller with an error.
-        drop(lock(&self.pending).take());
+        drop(self.pending.lock().take());
     }
 }
 

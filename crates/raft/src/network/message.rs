@@ -20,7 +20,7 @@ use super::{bounded, frame, split};
 use crate::peer::ServerInfo;
 use crate::types::{
     AppendRequest, AppendResponse, Proposal, ServerId, SnapshotMeta, SnapshotResponse,
-    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, byte_string,
+    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::{FreshnessError, ProposeError};
 
@@ -44,7 +44,8 @@ pub(super) enum Purpose {
     /// Snapshots, one at a time.
     Snapshot,
     /// Commands and reads that a follower forwards to the leader.
-    Asks,
+    #[strum(serialize = "asks")]
+    Forwarding,
     /// Asks whether the server is in a cluster. The connection closes after the handshake.
     Inquiry,
     /// Requests the server's identity, with a proof that a caller who knows the cluster id can
@@ -216,7 +217,7 @@ pub(super) enum Response {
 
 /// Bytes that serialise as one byte string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ByteString(#[serde(with = "byte_string")] pub(super) Bytes);
+pub(super) struct ByteString(pub(super) Bytes);
 
 /// Fixes the order of the variants of [`Consistency`] on the wire.
 #[derive(Serialize, Deserialize)]
@@ -281,14 +282,12 @@ pub(super) fn encode_into<T: Serialize>(out: &mut Vec<u8>, message: &T) -> io::R
 /// # Errors
 /// The frame is not a valid message, or has trailing bytes.
 pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    match postcard::take_from_bytes(frame) {
-        Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(invalid_data(&format!(
-            "{} trailing bytes after a message",
-            rest.len()
-        ))),
-        Err(error) => Err(invalid_data(&format!("invalid message: {error}"))),
-    }
+    let reason = match postcard::take_from_bytes(frame) {
+        Ok((message, [])) => return Ok(message),
+        Ok((_, rest)) => format!("{} trailing bytes after a message", rest.len()),
+        Err(error) => format!("invalid message: {error}"),
+    };
+    Err(invalid_data(&reason))
 }
 
 /// Encodes a handshake message, prefixed with `version`.

@@ -37,7 +37,7 @@ metrics! {
         rejected: Counter[reason] = "raft_handshakes_rejected",
             "Connections from servers closed before any request was served, by reason";
         open: Gauge[purpose] = "raft_connections",
-            "Open connections with servers, both directions, by purpose";
+            "Open Raft connections to and from other servers, by purpose";
         sent: Counter[kind] = "raft_requests_sent", "Requests to servers, by kind";
         bytes_sent: Counter[kind] = "raft_requests_sent_bytes",
             "Bytes of requests to servers, by kind";

@@ -63,12 +63,8 @@ pub(super) fn handler(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Arc<dyn ConnectionHandler> {
-    Arc::new(Server::new(
-        id,
-        service,
-        NetworkMetrics::from_registry(metrics),
-        tasks,
-    ))
+    let metrics = NetworkMetrics::from_registry(metrics);
+    Arc::new(Server::new(id, service, metrics, tasks))
 }
 
 /// Creates connections to other servers.

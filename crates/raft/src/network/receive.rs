@@ -136,9 +136,8 @@ async fn append_chunk(
     bytes: ByteString,
 ) -> Result<Response, ReceiveError> {
     // The transfer is moved to the blocking thread, and put back only if the write succeeds.
-    let mut transfer = partial
-        .take()
-        .ok_or("snapshot chunk without a transfer in progress")?;
+    let transfer = partial.take();
+    let mut transfer = transfer.ok_or("snapshot chunk without a transfer in progress")?;
     let write = move || {
         let ByteString(bytes) = bytes;
         transfer.incoming.write_all(&bytes)?;

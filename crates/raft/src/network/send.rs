@@ -5,15 +5,13 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::alias::SnapshotOf;
 use openraft::errors::StreamingError;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
-use super::failure::{network_error, unexpected_response, unreachable_error};
+use super::failure::{await_response, network_error, unexpected_response, unreachable_error};
 use super::link::{Link, PendingResponse};
 use super::message::{ByteString, MAX_CHUNKS_IN_FLIGHT, Request, Response, SNAPSHOT_CHUNK_BYTES};
-use crate::snapshots::SnapshotImage;
+use crate::snapshots::SnapshotWithMeta;
 use crate::types::{SnapshotResponse, Types, Vote};
 
 /// Timeout for the acknowledgement of a chunk.
@@ -31,13 +29,10 @@ type SendError = StreamingError<Types>;
 pub(super) async fn send_snapshot(
     link: &Link,
     vote: Vote,
-    snapshot: SnapshotOf<Types, SnapshotImage>,
+    snapshot: SnapshotWithMeta,
 ) -> Result<SnapshotResponse, SendError> {
-    let begun = link
-        .send(&Request::SnapshotBegin)
-        .await
-        .map_err(network_error)?;
-    let mut in_flight = VecDeque::from([begun.1]);
+    let begun = link.send(&Request::SnapshotBegin).await;
+    let mut in_flight = VecDeque::from([begun.map_err(network_error)?.1]);
     // The file may be gone because a newer snapshot has replaced it. openraft retries after this
     // error.
     let read_error = |error| unreachable_error(format!("cannot read the snapshot: {error}"));
@@ -70,20 +65,16 @@ pub(super) async fn send_snapshot(
         bytes,
         checksum,
     };
-    let installed = timeout(INSTALL_TIMEOUT, link.call(&end)).await;
-    let installed = installed
-        .map_err(|_| network_error("timed out waiting for the snapshot to be installed"))?;
-    match installed.map_err(network_error)? {
+    let timed_out = "timed out waiting for the snapshot to be installed";
+    match await_response(link.call(&end), INSTALL_TIMEOUT, timed_out).await? {
         Response::SnapshotEnd(response) => Ok(response),
         other => Err(unexpected_response(&other).into()),
     }
 }
 
 async fn wait_for_ack(mut chunk: PendingResponse) -> Result<(), SendError> {
-    let response = timeout(CHUNK_TIMEOUT, chunk.wait()).await;
-    let response = response
-        .map_err(|_| network_error("timed out waiting for a snapshot chunk to be stored"))?;
-    match response.map_err(network_error)? {
+    let timed_out = "timed out waiting for a snapshot chunk to be stored";
+    match await_response(chunk.wait(), CHUNK_TIMEOUT, timed_out).await? {
         Response::SnapshotAck => Ok(()),
         other => Err(unexpected_response(&other).into()),
     }
@@ -96,11 +87,8 @@ async fn read_chunk(mut reader: Reader, checksum: u32) -> io::Result<(Reader, u3
         let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);
         let limit = SNAPSHOT_CHUNK_BYTES as u64;
         reader.by_ref().take(limit).read_to_end(&mut chunk)?;
-        Ok((
-            reader,
-            crc32c::crc32c_append(checksum, &chunk),
-            chunk.into(),
-        ))
+        let checksum = crc32c::crc32c_append(checksum, &chunk);
+        Ok((reader, checksum, chunk.into()))
     };
     spawn_blocking(read).await?
 }

@@ -28,7 +28,6 @@ use super::inbound::{InboundPeer, VotedCluster};
 use super::link::{LinkReader, LinkWriter, write_and_flush};
 use super::message::{self, Handshake, Hello, Purpose, VERSION, Welcome};
 use super::metrics::{NetworkMetrics, RejectReason};
-use crate::lock;
 use crate::peer::PeerService;
 use crate::proposer::MAX_COMMAND_BYTES;
 use crate::types::ServerId;
@@ -241,7 +240,7 @@ impl Server {
 
     /// Logs a rejection, as a warning the first time for an address and at debug level after that.
     fn log_rejection(&self, peer: SocketAddr, text: &str) {
-        let mut logged = lock(&self.logged);
+        let mut logged = self.logged.lock();
         if logged.len() >= MAX_LOGGED_ADDRESSES {
             logged.clear();
         }
@@ -271,7 +270,7 @@ fn max_message_bytes(purpose: Purpose) -> usize {
     match purpose {
         Purpose::Log => MAX_FRAME_BYTES,
         // The largest command, plus space for its envelope.
-        Purpose::Asks => MAX_COMMAND_BYTES + (64 << 10),
+        Purpose::Forwarding => MAX_COMMAND_BYTES + (64 << 10),
         Purpose::Heartbeats | Purpose::Snapshot | Purpose::Inquiry | Purpose::Identity(_) => {
             MAX_SHORT_MESSAGE_BYTES
         }

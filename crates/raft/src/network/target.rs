@@ -23,9 +23,9 @@ use super::identity::Challenge;
 use super::link::{Link, LinkReader, LinkWriter, write_and_flush};
 use super::message::{self, Handshake, Hello, Purpose, VERSION, Welcome};
 use super::metrics::NetworkMetrics;
+use crate::AddressHints;
 use crate::peer::PeerError;
 use crate::types::{ClusterRelation, Identity, ServerId};
-use crate::{AddressHints, lock};
 
 /// Timeout for connecting, including TLS. It allows one retransmission of a lost SYN.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,14 +63,12 @@ impl Dialler {
         to: Option<ServerId>,
         purpose: Purpose,
     ) -> Result<(HandshakenConnection, bool), PeerError> {
-        let connected = self
-            .handshake(address, to, purpose)
-            .await
-            .and_then(|handshaken| {
-                let initialized = check_welcome(&handshaken.welcome, &handshaken.hello)
-                    .map_err(|text| dial_error(address, text))?;
-                Ok((handshaken, initialized))
-            });
+        let handshaken = self.handshake(address, to, purpose).await;
+        let connected = handshaken.and_then(|handshaken| {
+            let checked = check_welcome(&handshaken.welcome, &handshaken.hello);
+            let initialized = checked.map_err(|text| dial_error(address, text))?;
+            Ok((handshaken, initialized))
+        });
         if connected.is_err() {
             self.metrics.dials_failed.inc();
         }
@@ -141,21 +139,16 @@ impl Dialler {
         };
         let exchange = async {
             write_and_flush(&mut writer, &message::encode_handshake(VERSION, &hello)?).await?;
+            let closed = "the server closed the connection during the handshake";
             let frame = reader.next_frame().await?;
-            let frame = frame.ok_or_else(|| {
-                message::invalid_data("the server closed the connection during the handshake")
-            })?;
+            let frame = frame.ok_or_else(|| message::invalid_data(closed))?;
             message::decode_handshake::<Welcome>(&frame)
         };
-        let handshake_response = timeout(WELCOME_TIMEOUT, exchange).await;
-        let welcome = handshake_response
-            .map_err(|_| {
-                dial_error(
-                    address,
-                    format!("no handshake response within {WELCOME_TIMEOUT:?}"),
-                )
-            })?
-            .map_err(|error| dial_error(address, error))?;
+        let Ok(response) = timeout(WELCOME_TIMEOUT, exchange).await else {
+            let text = format!("no handshake response within {WELCOME_TIMEOUT:?}");
+            return Err(dial_error(address, text));
+        };
+        let welcome = response.map_err(|error| dial_error(address, error))?;
         Ok(HandshakenConnection {
             reader,
             writer,
@@ -205,7 +198,7 @@ pub(super) struct Target {
     pub(super) id: ServerId,
     purpose: Purpose,
     /// The server's address according to the log.
-    logged_address: Mutex<SocketAddr>,
+    address_in_log: Mutex<SocketAddr>,
     state: Mutex<LinkState>,
 }
 
@@ -213,21 +206,21 @@ impl Target {
     pub(super) fn new(
         dialler: &Arc<Dialler>,
         id: ServerId,
-        logged: SocketAddr,
+        address: SocketAddr,
         purpose: Purpose,
     ) -> Arc<Self> {
         Arc::new(Self {
             dialler: Arc::clone(dialler),
             id,
             purpose,
-            logged_address: Mutex::new(logged),
+            address_in_log: Mutex::new(address),
             state: Mutex::new(LinkState::Idle),
         })
     }
 
     /// Updates the server's address from the log.
     pub(super) fn set_address(&self, address: SocketAddr) {
-        *lock(&self.logged_address) = address;
+        *self.address_in_log.lock() = address;
     }
 
     /// Returns the connection, dialling if there is none.
@@ -237,7 +230,7 @@ impl Target {
     pub(super) async fn link(self: &Arc<Self>) -> DialOutcome {
         // In a block, so that the lock is released before the await.
         let mut dialling = {
-            let mut slot = lock(&self.state);
+            let mut slot = self.state.lock();
             match &*slot {
                 LinkState::Open(link) if link.is_open() => return Ok(Arc::clone(link)),
                 LinkState::Dialling(dialling) => dialling.clone(),
@@ -247,9 +240,8 @@ impl Target {
                     let target = Arc::clone(self);
                     // Dial in a separate task, since the caller's timeout may be shorter than a
                     // dial.
-                    self.dialler
-                        .tasks
-                        .spawn(async move { target.dial(&done).await });
+                    let dial = async move { target.dial(&done).await };
+                    self.dialler.tasks.spawn(dial);
                     dialling
                 }
             }
@@ -262,7 +254,7 @@ impl Target {
 
     /// Closes the connection, if there is one, along with its requests in flight.
     pub(super) fn disconnect(&self) {
-        let mut slot = lock(&self.state);
+        let mut slot = self.state.lock();
         // A dial in progress is left alone: its callers are waiting for it.
         if let LinkState::Open(_) = *slot {
             *slot = LinkState::Idle;
@@ -270,21 +262,13 @@ impl Target {
     }
 
     async fn dial(&self, done: &watch::Sender<Option<DialOutcome>>) {
-        let dialler = &self.dialler;
-        let connected = self.connect().await;
-        let outcome = connected.map(|(connected, _)| {
-            let (metrics, tasks) = (&dialler.metrics, &dialler.tasks);
-            let link = Link::start(
-                connected.reader,
-                connected.writer,
-                self.purpose,
-                metrics,
-                tasks,
-            );
-            Arc::new(link)
+        let (metrics, tasks) = (&self.dialler.metrics, &self.dialler.tasks);
+        let outcome = self.connect().await.map(|(connection, _)| {
+            let HandshakenConnection { reader, writer, .. } = connection;
+            Arc::new(Link::start(reader, writer, self.purpose, metrics, tasks))
         });
         // Update the state before waking the callers, so that a retry sees it.
-        *lock(&self.state) = match &outcome {
+        *self.state.lock() = match &outcome {
             Ok(link) => LinkState::Open(Arc::clone(link)),
             Err(_) => LinkState::Idle,
         };
@@ -298,11 +282,11 @@ impl Target {
     /// is the expected server before it is sent the cluster id.
     async fn connect(&self) -> Result<(HandshakenConnection, bool), PeerError> {
         let dialler = &self.dialler;
-        let logged = *lock(&self.logged_address);
+        let in_log = *self.address_in_log.lock();
         let connect_to = |address| dialler.connect(address, Some(self.id), self.purpose);
         let hinted = dialler.hints.address(self.id);
-        let Some(hinted) = hinted.filter(|hinted| *hinted != logged) else {
-            return connect_to(logged).await;
+        let Some(hinted) = hinted.filter(|hinted| *hinted != in_log) else {
+            return connect_to(in_log).await;
         };
         let proven = async {
             let identity = dialler.identify(self.id, hinted).await.ok()?;
@@ -314,14 +298,14 @@ impl Target {
         };
         // Try both addresses at once, so that a server that has moved is found without waiting for
         // a dial timeout.
-        match select(pin!(connect_to(logged)), pin!(proven)).await {
+        match select(pin!(connect_to(in_log)), pin!(proven)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
             Either::Left((Err(error), proven)) => match proven.await {
                 Some(hinted) => connect_to(hinted).await,
                 None => Err(error),
             },
             Either::Right((Some(hinted), _)) => connect_to(hinted).await,
-            Either::Right((None, at_logged)) => at_logged.await,
+            Either::Right((None, connecting)) => connecting.await,
         }
     }
 }

@@ -48,31 +48,30 @@ pub(super) fn validate_request(
     request: &Request,
 ) -> io::Result<()> {
     // Lazy, since reading the log position takes a lock that not every request needs.
-    let sender = || Validator {
+    let validator = || Validator {
         id: from,
         local: service.log_position(),
     };
     match (purpose, request) {
         (Purpose::Log | Purpose::Heartbeats, Request::Append(request)) => {
-            sender().check_append(request)
+            validator().check_append(request)
         }
-        (Purpose::Heartbeats, Request::Vote { request, .. }) => sender().check_vote(request),
-        (Purpose::Heartbeats, Request::Transfer(request)) => sender().check_transfer(request),
+        (Purpose::Heartbeats, Request::Vote { request, .. }) => validator().check_vote(request),
+        (Purpose::Heartbeats, Request::Transfer(request)) => validator().check_transfer(request),
         (Purpose::Snapshot, Request::SnapshotChunk(bytes))
             if bytes.0.len() > SNAPSHOT_CHUNK_BYTES =>
         {
             Err(invalid_data("snapshot chunk is too large"))
         }
         (Purpose::Snapshot, Request::SnapshotEnd { vote, meta, .. }) => {
-            sender().check_snapshot(vote, meta)
+            validator().check_snapshot(vote, meta)
         }
         (Purpose::Snapshot, Request::SnapshotBegin | Request::SnapshotChunk(_))
-        | (Purpose::Asks, Request::Propose(_) | Request::ReadIndex(_)) => Ok(()),
+        | (Purpose::Forwarding, Request::Propose(_) | Request::ReadIndex(_)) => Ok(()),
         _ => {
             let (kind, purpose) = (request.as_str(), purpose.as_str());
-            Err(invalid_data(&format!(
-                "{kind} request is not allowed on a {purpose} connection"
-            )))
+            let reason = format!("{kind} request is not allowed on a {purpose} connection");
+            Err(invalid_data(&reason))
         }
     }
 }
@@ -107,20 +106,17 @@ impl Validator {
         let previous = request.prev_log_id.iter();
         let ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
         self.check_log_ids(&request.vote, ids, request.leader_commit.as_ref())?;
-        request
-            .entries
-            .iter()
-            .try_for_each(|entry| match &entry.payload {
-                EntryPayload::Blank => Ok(()),
+        let invalid = |error| invalid_data(&format!("invalid command in an entry: {error}"));
+        for entry in &request.entries {
+            match &entry.payload {
+                EntryPayload::Blank => {}
                 // Accept a command that only a newer release understands. It stops this server with
                 // a clear error, and is applied after the upgrade.
-                EntryPayload::Normal(Proposal(command)) => {
-                    stored::verify(command).map_err(|error| {
-                        invalid_data(&format!("invalid command in an entry: {error}"))
-                    })
-                }
-                EntryPayload::Membership(servers) => validate_membership(servers),
-            })
+                EntryPayload::Normal(command) => stored::verify(&command.0).map_err(invalid)?,
+                EntryPayload::Membership(servers) => validate_membership(servers)?,
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the leader ids (term and server) in `ids` never decrease, and that none is
@@ -134,10 +130,8 @@ impl Validator {
         let mut last: Option<&LogId> = None;
         for id in ids {
             let reason = "an entry has an earlier leader than the previous entry";
-            reject_if(
-                last.is_some_and(|last| id.leader_id < last.leader_id),
-                reason,
-            )?;
+            let decreases = last.is_some_and(|last| id.leader_id < last.leader_id);
+            reject_if(decreases, reason)?;
             last = Some(id);
         }
         // Terms never decrease along a log, so index order and leader order must agree.
@@ -164,42 +158,34 @@ impl Validator {
         reject_if(request.vote.committed, "a vote request claims leadership")?;
         let term = request.vote.leader_id.term;
         check_plausible("term", term, self.local.term, MAX_CANDIDATE_TERMS_AHEAD)?;
-        request
-            .last_log_id
-            .map_or(Ok(()), |id| self.check_log_id(&id))
+        let last = request.last_log_id;
+        last.map_or(Ok(()), |id| self.check_log_id(&id))
     }
 
     fn check_transfer(&self, request: &TransferRequest) -> io::Result<()> {
         self.check_is_leader(request.from_leader())?;
-        request
-            .last_log_id()
-            .map_or(Ok(()), |id| self.check_log_id(id))
+        let last = request.last_log_id();
+        last.map_or(Ok(()), |id| self.check_log_id(id))
     }
 
     fn check_snapshot(&self, vote: &Vote, meta: &SnapshotMeta) -> io::Result<()> {
         self.check_is_leader(vote)?;
-        self.check_log_ids(
-            vote,
-            meta.last_log_id.iter(),
-            meta.last_membership.log_id().as_ref(),
-        )?;
+        let membership_id = meta.last_membership.log_id().as_ref();
+        self.check_log_ids(vote, meta.last_log_id.iter(), membership_id)?;
         validate_membership(meta.last_membership.membership())
     }
 
     fn check_is_leader(&self, vote: &Vote) -> io::Result<()> {
         self.check_own_vote(vote)?;
-        reject_if(
-            !vote.committed,
-            "a candidate sent a request that only a leader may send",
-        )
+        let reason = "a candidate sent a request that only a leader may send";
+        reject_if(!vote.committed, reason)
     }
 
     fn check_own_vote(&self, vote: &Vote) -> io::Result<()> {
         let (id, leader) = (self.id, vote.leader_id.node_id);
         if leader != id {
-            return Err(invalid_data(&format!(
-                "server {id} sent the vote of server {leader}"
-            )));
+            let reason = format!("server {id} sent the vote of server {leader}");
+            return Err(invalid_data(&reason));
         }
         self.check_term(vote.leader_id.term)
     }
@@ -242,8 +228,7 @@ fn validate_membership(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
 
 fn reject_if(condition: bool, reason: &str) -> io::Result<()> {
     if condition {
-        Err(invalid_data(reason))
-    } else {
-        Ok(())
+        return Err(invalid_data(reason));
     }
+    Ok(())
 }

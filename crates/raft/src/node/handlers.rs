@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use openraft::alias::SnapshotOf;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use herald_base::clock;
@@ -17,12 +16,15 @@ use herald_types::{Consistency, Index};
 use super::Node;
 use crate::core::SubmitError;
 use crate::peer::{NodeFailure, PeerService, ServerInfo};
-use crate::snapshots::{PartialSnapshot, SnapshotImage, SnapshotStore};
+use crate::snapshots::{PartialSnapshot, SnapshotImage, SnapshotStore, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, LogPosition, ServerId, SnapshotMeta, SnapshotResponse,
-    TransferRequest, TransferResponse, Types, Vote, VoteRequest, VoteResponse,
+    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
 };
-use crate::{FreshnessError, ProposeError, lock, proposer};
+use crate::{FreshnessError, ProposeError, proposer};
+
+/// Why a server with an incomplete log refuses to take part in an election.
+const NOT_CAUGHT_UP: &str = "this server has not caught up with the committed log";
 
 fn node_failure(error: impl std::fmt::Display) -> NodeFailure {
     NodeFailure(error.to_string())
@@ -38,15 +40,10 @@ impl PeerService for Node {
         let response = response.map_err(node_failure)?;
         // A sender with an older vote is not the leader.
         if !matches!(response, AppendResponse::HigherVote(_)) {
-            *lock(&self.core.last_heard) = Some(clock::now());
-            let metrics = self.core.openraft.metrics();
-            let local_committed = metrics.borrow_watched().local_committed;
+            *self.core.last_heard.lock() = Some(clock::now());
+            let vote_guard = &self.core.vote_guard;
             // Once the log is complete, this server may stand for election.
-            if self
-                .core
-                .vote_guard
-                .observe_commit(&vote, committed, local_committed)
-            {
+            if vote_guard.observe_commit(&vote, committed, self.core.local_committed()) {
                 self.core.openraft.runtime_config().elect(true);
             }
         }
@@ -59,24 +56,20 @@ impl PeerService for Node {
         pre_vote: bool,
     ) -> Result<VoteResponse, NodeFailure> {
         // Before its restart, this server may have granted a lease that has not expired yet.
-        if self.no_votes_until.is_some_and(|from| clock::now() < from) {
-            return Err(node_failure(
-                "this server has just started and does not vote yet",
-            ));
+        if self.no_votes_until.is_some_and(|end| clock::now() < end) {
+            let reason = "this server has just started and does not vote yet";
+            return Err(node_failure(reason));
         }
         self.ensure_disk_space()?;
         if !self.core.vote_guard.may_vote(&request) {
-            return Err(node_failure(
-                "this server has not caught up with the committed log",
-            ));
+            return Err(node_failure(NOT_CAUGHT_UP));
         }
         let raft = &self.core.openraft;
         // In a leadership transfer, servers grant their vote even while they still hear from a
         // leader. So only a voter may claim that its request is such a transfer.
         if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
-            return Err(node_failure(
-                "a leadership transfer was claimed by a server that is not a voter",
-            ));
+            let reason = "a leadership transfer was claimed by a server that is not a voter";
+            return Err(node_failure(reason));
         }
         if pre_vote {
             return raft.pre_vote(request).await.map_err(node_failure);
@@ -92,9 +85,8 @@ impl PeerService for Node {
 
     fn begin_snapshot(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         let from_leader = self.log.leader() == Some(from);
-        self.snapshots
-            .begin_receive(from_leader)
-            .map_err(node_failure)
+        let partial = self.snapshots.begin_receive(from_leader);
+        partial.map_err(node_failure)
     }
 
     async fn install_snapshot(
@@ -105,7 +97,7 @@ impl PeerService for Node {
     ) -> Result<SnapshotResponse, NodeFailure> {
         let valid = self.validate_snapshot(&vote, &meta, &image).await;
         valid.inspect_err(|_| SnapshotStore::discard(&image))?;
-        let snapshot = SnapshotOf::<Types, SnapshotImage> {
+        let snapshot = SnapshotWithMeta {
             meta,
             snapshot: image.clone(),
         };
@@ -117,7 +109,7 @@ impl PeerService for Node {
         let installed = installed.map_err(node_failure)?;
         // A sender with an older vote is not the leader.
         if installed.vote == vote {
-            *lock(&self.core.last_heard) = Some(clock::now());
+            *self.core.last_heard.lock() = Some(clock::now());
         }
         Ok(installed)
     }
@@ -128,9 +120,7 @@ impl PeerService for Node {
     ) -> Result<TransferResponse, NodeFailure> {
         // A transfer starts an election, in which a server with an incomplete log must not stand.
         if !self.core.vote_guard.is_complete() {
-            return Err(node_failure(
-                "this server has not caught up with the committed log",
-            ));
+            return Err(node_failure(NOT_CAUGHT_UP));
         }
         let response = self.core.openraft.handle_transfer_leader(request).await;
         response.map_err(node_failure)
@@ -150,11 +140,8 @@ impl PeerService for Node {
         if let Err(too_large) = size {
             return vec![Err(too_large); commands.len()];
         }
-        let results = self.inbox.submit(commands).await;
-        results
-            .into_iter()
-            .map(|result| result.map_err(error))
-            .collect()
+        let results = self.inbox.submit(commands).await.into_iter();
+        results.map(|result| result.map_err(error)).collect()
     }
 
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
@@ -222,10 +209,8 @@ impl Node {
         let metrics = self.core.openraft.metrics();
         let metrics = metrics.borrow_watched();
         // Validate only the entries of a current leader; openraft itself rejects an older vote.
-        let Some(committed) = metrics
-            .local_committed
-            .filter(|_| request.vote >= metrics.vote)
-        else {
+        let is_current = request.vote >= metrics.vote;
+        let Some(committed) = metrics.local_committed.filter(|_| is_current) else {
             return Ok(());
         };
         let first = request.prev_log_id.iter();
@@ -250,12 +235,7 @@ impl Node {
         if last.leader_id > vote.leader_id {
             return Err(node_failure("the snapshot is newer than its sender"));
         }
-        let committed = self
-            .core
-            .openraft
-            .metrics()
-            .borrow_watched()
-            .local_committed;
+        let committed = self.core.local_committed();
         if committed.is_some_and(|committed| !is_consistent(&last, &committed)) {
             return Err(node_failure("the snapshot contradicts the committed log"));
         }

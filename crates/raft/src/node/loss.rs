@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_and_elections_are_not_a_loss() {
+    fn leader_is_not_lost_during_startup_or_an_election() {
         let steps = [
             (0, false, 0, 0),
             (9_000, false, 0, 0),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_lost_after_900_ms_until_one_is_elected() {
+    fn leader_counts_as_lost_from_900_ms_without_one_until_the_next_election() {
         let steps = [
             (0, true, 1, 1),
             (100, false, 1, 1),

@@ -45,9 +45,8 @@ impl Node {
         // The cluster id must exist before any vote is requested, or other servers reject the
         // connection.
         if self.log.cluster_id().is_none() {
-            self.set_cluster_id(rand::random())
-                .await
-                .map_err(change_failed)?;
+            let persisted = self.set_cluster_id(rand::random()).await;
+            persisted.map_err(change_failed)?;
         }
         // A bootstrapping server has lost nothing, and must be able to stand for election.
         self.core.mark_log_complete();
@@ -118,9 +117,9 @@ impl Core {
         let contact = |(id, matched): (&ServerId, &Option<LogId>)| {
             let last_response = heartbeats.and_then(|all| all.get(id)?.as_ref());
             let since_response = last_response.map(|last_response| last_response.elapsed());
+            let responsive = since_response.is_some_and(|since| since < self.timers.max_silence);
             let contact = Contact {
-                responsive: since_response
-                    .is_some_and(|since_response| since_response < self.timers.max_silence),
+                responsive,
                 since_response,
                 // A server that was never reached has no match index, rather than index 0.
                 matched: matched.as_ref().map(|matched| Index(matched.index)),
@@ -160,17 +159,11 @@ impl Core {
             // An empty change, which only completes the one in progress.
             MembershipChange::LeaveJoint => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
         };
-        let changed = timeout(
-            CHANGE_TIMEOUT,
-            self.openraft.change_membership(members, retain),
-        )
-        .await;
-        match changed {
-            Err(_) => Err(change_failed(format!(
-                "not committed within {CHANGE_TIMEOUT:?}"
-            ))),
-            Ok(changed) => changed.map(drop).map_err(to_change_error),
-        }
+        let changing = self.openraft.change_membership(members, retain);
+        let changed = timeout(CHANGE_TIMEOUT, changing).await;
+        let timed_out = |_| change_failed(format!("not committed within {CHANGE_TIMEOUT:?}"));
+        let changed = changed.map_err(timed_out)?;
+        changed.map(drop).map_err(to_change_error)
     }
 
     /// Transfers leadership to another voter if this server is the leader. Returns whether this

@@ -18,7 +18,6 @@ use herald_types::Index;
 
 use super::loss::LossDetector;
 use crate::core::Core;
-use crate::lock;
 use crate::log_store::LogStatus;
 use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
@@ -34,11 +33,8 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
         "1 while the log waits for disk space, else 0",
         move || f64::from(u8::from(*log.borrow() == LogStatus::DiskFull)),
     );
-    let leader_changes = metrics.register(
-        "raft_leader_changes",
-        "Changes of leader",
-        Counter::default(),
-    );
+    let help = "Times that this server has learned of a new leader";
+    let leader_changes = metrics.register("raft_leader_changes", help, Counter::default());
     let mut observer = Observer {
         core: core.clone(),
         loss: LossDetector::new(core.timers),
@@ -101,7 +97,7 @@ fn register_gauges(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
     register_gauge("raft_is_leader", help, |status| {
         u64::from(status.is_leader())
     });
-    let help = "1 once Raft has stopped here: writes fail, reads are served from memory";
+    let help = "1 if Raft has stopped on this server, which then serves only reads, else 0";
     register_gauge("raft_stopped", help, |status| {
         u64::from(status.role == Role::Stopped)
     });
@@ -116,8 +112,8 @@ struct Observer {
 impl Observer {
     /// Publishes the status until openraft stops.
     async fn run(mut self) {
-        let mut all = self.core.openraft.metrics();
-        let mut server = self.core.openraft.server_metrics();
+        let mut all_metrics = self.core.openraft.metrics();
+        let mut state_changes = self.core.openraft.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
             // Indexes and contact times are polled, but a new leader is published immediately. A
@@ -125,12 +121,12 @@ impl Observer {
             // that it sees the confirmation early. The first applied entry is published immediately
             // too, since reads wait for it.
             let unconfirmed = self.refresh();
-            let empty = self.core.status.borrow().applied == Index::ZERO;
+            let nothing_applied = self.core.status.borrow().applied == Index::ZERO;
             let tick = tokio::time::sleep(self.core.timers.heartbeat);
             let ended = tokio::select! {
-                changed = server.changed() => changed.is_err(),
-                changed = all.changed(), if unconfirmed => changed.is_err(),
-                _ = applied.changed(), if empty => false,
+                changed = state_changes.changed() => changed.is_err(),
+                changed = all_metrics.changed(), if unconfirmed => changed.is_err(),
+                _ = applied.changed(), if nothing_applied => false,
                 () = tick => false,
             };
             if ended || self.core.status.borrow().role == Role::Stopped {
@@ -183,7 +179,7 @@ impl Observer {
             // A single voter is its own majority, and gets no acknowledgements.
             ServerState::Leader if is_single => Some(now),
             ServerState::Leader => acked,
-            _ => *lock(&self.core.last_heard),
+            _ => *self.core.last_heard.lock(),
         };
         let within = |limit: Duration| last_heard.is_some_and(|then| now < then + limit);
         let (role, leader) = match metrics.state {
@@ -234,24 +230,24 @@ impl Observer {
     /// for the first applied index.
     fn publish(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
-        self.core.status.send_if_modified(|progress| {
+        self.core.status.send_if_modified(|published| {
             // Leaders and followers measure the time of the last contact differently. A server that
             // has just changed role has no new measurement yet, so keep the previous one.
-            status.last_heard = status.last_heard.max(progress.last_heard);
-            if status.leader != progress.leader {
+            status.last_heard = status.last_heard.max(published.last_heard);
+            if status.leader != published.leader {
                 self.log_leader(&status);
             }
-            let same = status.role == progress.role
-                && status.term == progress.term
-                && status.leader == progress.leader
-                && status.leader_address == progress.leader_address
-                && status.leader_lost == progress.leader_lost
-                && status.servers == progress.servers
-                && status.joint_consensus == progress.joint_consensus
-                && status.log_incomplete == progress.log_incomplete
-                && (status.applied == Index::ZERO) == (progress.applied == Index::ZERO);
+            let same = status.role == published.role
+                && status.term == published.term
+                && status.leader == published.leader
+                && status.leader_address == published.leader_address
+                && status.leader_lost == published.leader_lost
+                && status.servers == published.servers
+                && status.joint_consensus == published.joint_consensus
+                && status.log_incomplete == published.log_incomplete
+                && (status.applied == Index::ZERO) == (published.applied == Index::ZERO);
             // Always store it, so that readers see fresh indexes even without a notification.
-            *progress = Arc::new(status);
+            *published = Arc::new(status);
             !same
         });
     }

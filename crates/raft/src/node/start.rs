@@ -103,10 +103,8 @@ async fn run(
         () = stopping.cancelled() => {}
         () = running.cancelled() => {}
     }
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, raft.shutdown())
-        .await
-        .is_err()
-    {
+    let shutdown = tokio::time::timeout(SHUTDOWN_TIMEOUT, raft.shutdown());
+    if shutdown.await.is_err() {
         tracing::warn!("Raft did not shut down within {SHUTDOWN_TIMEOUT:?}");
     }
     // Close the log only after the shutdown, so that openraft's last writes are still accepted.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use herald_base::clock;
 use herald_base::conn_limit::quota::{Quota, Reservation};
-use herald_base::metrics::Metrics;
+use herald_base::metrics::{Metrics, metrics};
 use herald_store::{Command, Outcome, stored};
 use herald_types::RequestContext;
 
@@ -61,11 +61,14 @@ pub(super) struct Proposer {
     metrics: ProposerMetrics,
 }
 
-/// Counts the commands that had no outcome.
-#[derive(Clone, Debug, Default)]
-struct ProposerMetrics {
-    rejected: Counter,
-    timeouts: Counter,
+metrics! {
+    /// Counts the commands that were rejected or timed out.
+    #[derive(Default)]
+    struct ProposerMetrics {
+        rejected: Counter = "raft_commands_rejected",
+            "Commands rejected because too many were queued";
+        timeouts: Counter = "raft_command_timeouts", "Commands not applied in time";
+    }
 }
 
 /// A command in the queue.
@@ -165,7 +168,7 @@ pub(super) fn start(
     metrics: &Metrics,
 ) -> (Proposer, ForwardInbox) {
     let (queue, queued) = mpsc::channel(limits.max_queue_length);
-    let (inbox, forwarded) = mpsc::channel(MAX_FORWARDED_BATCHES);
+    let (inbox_queue, forwarded) = mpsc::channel(MAX_FORWARDED_BATCHES);
     register_queue_gauge(&queue, metrics);
     let batcher = Batcher::new(core.clone(), limits.max_batch_length);
     drop(tokio::runtime::Handle::current().spawn(batcher.run(queued, forwarded)));
@@ -177,36 +180,22 @@ pub(super) fn start(
         core,
         metrics: ProposerMetrics::new(metrics),
     };
-    (
-        proposer,
-        ForwardInbox {
-            queue: inbox,
-            backlog,
-        },
-    )
+    let inbox = ForwardInbox {
+        queue: inbox_queue,
+        backlog,
+    };
+    (proposer, inbox)
 }
 
 /// Registers the queue length gauge. It holds only a weak sender, so that the queue can close.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
 fn register_queue_gauge(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
     let queue = queue.downgrade();
-    metrics.register_gauge_fn("raft_queue_length", "Queued commands", move || {
+    let help = "Commands waiting to be passed to the leader";
+    metrics.register_gauge_fn("raft_queue_length", help, move || {
         let queue = queue.upgrade();
         queue.map_or(0, |queue| queue.max_capacity() - queue.capacity()) as f64
     });
-}
-
-impl ProposerMetrics {
-    fn new(metrics: &Metrics) -> Self {
-        let register = |name, help| metrics.register(name, help, Counter::default());
-        Self {
-            rejected: register(
-                "raft_commands_rejected",
-                "Commands rejected because too many were queued",
-            ),
-            timeouts: register("raft_command_timeouts", "Commands not applied in time"),
-        }
-    }
 }
 
 impl Proposer {
@@ -235,15 +224,9 @@ impl Proposer {
             });
         };
         loop {
-            match self
-                .try_once(
-                    context,
-                    encoded.clone(),
-                    Arc::clone(&reservation),
-                    start + limit,
-                )
-                .await?
-            {
+            let (command, reservation) = (encoded.clone(), Arc::clone(&reservation));
+            let attempt = self.try_once(context, command, reservation, start + limit);
+            match attempt.await? {
                 Ok(outcome) => return Ok(outcome),
                 // The command may be in the log, so a retry could apply it twice.
                 Err(SubmitError::Unknown) => return Err(self.timed_out(limit)),
@@ -304,9 +287,8 @@ impl Proposer {
         })?;
         let result = timeout_at(deadline, outcome).await;
         // After a timeout the command may already be on its way to the log.
-        Ok(result.map_or(Err(SubmitError::Unknown), |responder| {
-            responder.unwrap_or(Err(SubmitError::Unknown))
-        }))
+        let result = result.ok().and_then(Result::ok);
+        Ok(result.unwrap_or(Err(SubmitError::Unknown)))
     }
 
     fn timed_out(&self, limit: Duration) -> ProposeError {

@@ -127,12 +127,14 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
 #[tokio::test]
 async fn corrupt_catalog_stops_writes_but_not_reads() {
     let tasks = Tasks::new();
-    // The first command gets index 2, which is below the applied index.
+    // The store has already applied index 7, so it cannot apply the first command, which gets index
+    // 2.
     let (mut writer, reader) = open_server();
     writer.apply(vec![(Index(7), command())]).unwrap();
     let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let context = RequestContext::default();
-    // The command is in the log, and another release might apply it.
+    // The outcome is reported as unknown: the command is in the log, and another release might be
+    // able to apply it.
     let outcome = raft.propose(&context, command()).await;
     assert!(matches!(outcome, Err(ProposeError::Deadline { .. })));
     let mut status = raft.subscribe_status();

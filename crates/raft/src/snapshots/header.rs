@@ -40,11 +40,8 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
     // Never write a header that `read` would reject.
     let length = length.filter(|length| *length <= MAX_BODY_BYTES);
     let length = length.ok_or_else(|| io::Error::other("too many servers for a snapshot"))?;
-    let mut header = Vec::with_capacity(body.len() + 18);
-    header.extend_from_slice(&MAGIC);
-    header.extend_from_slice(&FORMAT.to_le_bytes());
-    header.extend_from_slice(&length.to_le_bytes());
-    header.extend_from_slice(&body);
+    let (format, length) = (FORMAT.to_le_bytes(), length.to_le_bytes());
+    let mut header = [&MAGIC[..], &format, &length, &body].concat();
     let checksum = crc32c::crc32c(&header);
     header.extend_from_slice(&checksum.to_le_bytes());
     out.write_all(&header)
@@ -128,10 +125,8 @@ struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], HeaderError> {
-        let (taken, rest) = self
-            .0
-            .split_first_chunk::<N>()
-            .ok_or(HeaderError::Corrupt("a field is truncated"))?;
+        let truncated = HeaderError::Corrupt("a field is truncated");
+        let (taken, rest) = self.0.split_first_chunk::<N>().ok_or(truncated)?;
         self.0 = rest;
         Ok(*taken)
     }
@@ -146,10 +141,8 @@ impl FieldReader<'_> {
 
     fn string(&mut self) -> Result<&str, HeaderError> {
         let length = usize::from(self.u16()?);
-        let (text, rest) = self
-            .0
-            .split_at_checked(length)
-            .ok_or(HeaderError::Corrupt("a string is truncated"))?;
+        let truncated = HeaderError::Corrupt("a string is truncated");
+        let (text, rest) = self.0.split_at_checked(length).ok_or(truncated)?;
         self.0 = rest;
         std::str::from_utf8(text).map_err(|_| HeaderError::Corrupt("a string is not valid UTF-8"))
     }
@@ -171,11 +164,8 @@ impl FieldReader<'_> {
         let log_id = self.log_id()?;
         let mut configs = Vec::new();
         for _ in 0..self.u16()? {
-            let mut voters = BTreeSet::new();
-            for _ in 0..self.u16()? {
-                voters.insert(self.server()?);
-            }
-            configs.push(voters);
+            let voters = (0..self.u16()?).map(|_| self.server());
+            configs.push(voters.collect::<Result<BTreeSet<_>, _>>()?);
         }
         let mut peers = BTreeMap::new();
         for _ in 0..self.u16()? {

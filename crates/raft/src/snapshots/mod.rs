@@ -17,16 +17,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use openraft::alias::SnapshotOf;
 
 use herald_store as store;
 use herald_store::State;
 
-use super::types::SnapshotMeta;
+use super::types::{SnapshotMeta, Types};
 
 pub(super) use storage::{LoadedSnapshot, SnapshotStore};
 
-/// A complete snapshot. Clones share the bytes. Once replaced, a file is removed only when no clone
-/// remains.
+/// A snapshot together with its last log id and membership, as openraft passes it around.
+pub(super) type SnapshotWithMeta = SnapshotOf<Types, SnapshotImage>;
+
+/// A complete snapshot. Clones share the bytes. When a newer snapshot replaces a file, that file
+/// is removed only once no clone remains.
 #[derive(Clone, Debug)]
 pub(super) enum SnapshotImage {
     /// In memory (`-dev`, tests).
@@ -200,9 +204,8 @@ impl PartialSnapshot {
                 partial.file.sync_all()?;
                 // Taking the path stops the drop from removing the file.
                 let path = partial.path.take();
-                SnapshotImage::Disk(Arc::new(
-                    path.expect("the path is set until the file is finished"),
-                ))
+                let path = path.expect("the path is set until the file is finished");
+                SnapshotImage::Disk(Arc::new(path))
             }
         })
     }

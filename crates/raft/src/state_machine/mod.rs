@@ -14,14 +14,13 @@ mod applied_bytes;
 mod recovery;
 mod thread;
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use applied_bytes::AppliedBytes;
 use futures_util::{Stream, StreamExt};
-use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::{Mutex, MutexGuard};
@@ -32,14 +31,15 @@ use thread::{ApplyThread, CommittedEntry};
 use tokio::sync::{Notify, watch};
 
 use herald_base::clock;
-use herald_base::metrics::Metrics;
+use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
 use herald_store::{State, Writer};
 use herald_types::Index;
 
-use super::lock;
 use super::log_store::is_disk_full;
-use super::snapshots::{LoadedSnapshot, SnapshotError, SnapshotImage, SnapshotStore, write};
+use super::snapshots::{
+    LoadedSnapshot, SnapshotError, SnapshotImage, SnapshotStore, SnapshotWithMeta, write,
+};
 use super::types::{ApplyResult, LogId, SnapshotMeta, StoredMembership, Types};
 
 pub(super) use recovery::recover;
@@ -54,6 +54,20 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// disk space that the log needs.
 const MAX_DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(300);
 
+metrics! {
+    /// Metrics for applying commands and taking snapshots.
+    struct ApplyMetrics {
+        snapshot_seconds: Histogram = "raft_snapshot_seconds", "Time to take one snapshot",
+            Histogram::new(exponential_buckets(0.001, 4.0, 10));
+        snapshot_failures: Counter = "raft_snapshot_failures",
+            "Failed attempts to write or install a snapshot; each is retried";
+        commands: Counter = "raft_commands_applied", "Commands applied to the catalog";
+        apply_seconds: Histogram = "raft_apply_seconds",
+            "Time to apply and publish one batch of commands",
+            Histogram::new(exponential_buckets(0.000_01, 4.0, 10));
+    }
+}
+
 /// The progress and the metrics of the state machine.
 #[derive(Clone, Debug)]
 pub(super) struct ApplyProgress {
@@ -62,11 +76,8 @@ pub(super) struct ApplyProgress {
     /// Notified when enough has been applied that a snapshot may be due.
     pub(super) compaction_check: Arc<Notify>,
     applied_bytes: Arc<Mutex<AppliedBytes>>,
-    snapshot_seconds: Histogram,
     snapshot_bytes: Arc<AtomicU64>,
-    snapshot_failures: Counter,
-    commands: Counter,
-    apply_seconds: Histogram,
+    metrics: ApplyMetrics,
 }
 
 impl ApplyProgress {
@@ -83,27 +94,8 @@ impl ApplyProgress {
             applied: watch::channel(Index::ZERO).0,
             compaction_check: Arc::default(),
             applied_bytes: Arc::default(),
-            snapshot_seconds: metrics.register(
-                "raft_snapshot_seconds",
-                "Time to take one snapshot",
-                Histogram::new(exponential_buckets(0.001, 4.0, 10)),
-            ),
             snapshot_bytes,
-            snapshot_failures: metrics.register(
-                "raft_snapshot_failures",
-                "Failed attempts to write or install a snapshot; each is retried",
-                Counter::default(),
-            ),
-            commands: metrics.register(
-                "raft_commands_applied",
-                "Commands applied to the catalog",
-                Counter::default(),
-            ),
-            apply_seconds: metrics.register(
-                "raft_apply_seconds",
-                "Time to apply and publish one batch of commands",
-                Histogram::new(exponential_buckets(0.000_01, 4.0, 10)),
-            ),
+            metrics: ApplyMetrics::new(metrics),
         }
     }
 
@@ -111,7 +103,7 @@ impl ApplyProgress {
     /// notification, since openraft ignores a request for a snapshot while it is already taking
     /// one.
     pub(super) fn applied_bytes(&self) -> MutexGuard<'_, AppliedBytes> {
-        lock(&self.applied_bytes)
+        self.applied_bytes.lock()
     }
 }
 
@@ -139,7 +131,7 @@ impl StateMachine {
     ) -> io::Result<Self> {
         let thread = ApplyThread::start(writer, progress.clone(), tasks)?;
         progress.applied.send_replace(index_of(position.applied));
-        progress.commands.inc_by(position.commands);
+        progress.metrics.commands.inc_by(position.commands);
         *progress.applied_bytes() = position.applied_bytes;
         // The log replayed at startup may already be large enough for a snapshot.
         progress.compaction_check.notify_one();
@@ -243,22 +235,19 @@ impl RaftStateMachine<Types> for StateMachine {
                 Some(LoadedSnapshot { meta, state }) => (meta, state),
                 None => image.read().map_err(|error| match error {
                     SnapshotError::Open(error) => error,
-                    error => io::Error::new(io::ErrorKind::InvalidData, error.to_string()),
+                    error => io::Error::new(ErrorKind::InvalidData, error.to_string()),
                 })?,
             };
             if meta.last_log_id != expected.last_log_id {
                 let text = "the snapshot's log position does not match its metadata";
-                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                return Err(io::Error::new(ErrorKind::InvalidData, text));
             }
             Ok((meta, state))
         };
         // The log already depends on this snapshot, so there is no way to continue if it is corrupt
         // or missing.
         let is_fatal = |error: &io::Error| {
-            matches!(
-                error.kind(),
-                io::ErrorKind::InvalidData | io::ErrorKind::NotFound
-            )
+            matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound)
         };
         let (stored_meta, state) = retry(&self.progress, is_fatal, load).await?;
         let snapshots = self.snapshots.clone();
@@ -274,11 +263,9 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<SnapshotOf<Types, SnapshotImage>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotWithMeta>> {
         let newest = self.snapshots.latest();
-        Ok(newest.map(|(meta, snapshot)| SnapshotOf::<Types, SnapshotImage> { meta, snapshot }))
+        Ok(newest.map(|(meta, snapshot)| SnapshotWithMeta { meta, snapshot }))
     }
 }
 
@@ -295,14 +282,11 @@ pub(super) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotImage;
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, SnapshotImage>> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotWithMeta> {
         let stopped = || io::Error::other("the apply thread has exited");
         let state = self.state.take().ok_or_else(stopped)?;
-        let (meta, snapshots, progress) = (
-            self.meta.clone(),
-            self.snapshots.clone(),
-            self.progress.clone(),
-        );
+        let (meta, snapshots) = (self.meta.clone(), self.snapshots.clone());
+        let progress = self.progress.clone();
         // This is slightly inexact: the few bytes applied since the state was captured are counted
         // as part of the snapshot.
         progress.applied_bytes().begin_snapshot();
@@ -315,11 +299,10 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             let snapshot = snapshot.inspect_err(|_| SnapshotStore::discard(&image))?;
             let bytes = snapshot.size()?;
             progress.snapshot_bytes.store(bytes, Ordering::Relaxed);
-            progress
-                .snapshot_seconds
-                .observe(start.elapsed().as_secs_f64());
+            let seconds = start.elapsed().as_secs_f64();
+            progress.metrics.snapshot_seconds.observe(seconds);
             let meta = meta.clone();
-            Ok::<_, io::Error>(SnapshotOf::<Types, SnapshotImage> { meta, snapshot })
+            Ok::<_, io::Error>(SnapshotWithMeta { meta, snapshot })
         };
         // The log still has everything that the snapshot would contain, so no failure is fatal.
         retry(&self.progress, |_| false, build).await
@@ -340,7 +323,7 @@ async fn retry<T: Send + 'static>(
             Err(error) if !is_fatal(&error) => error,
             done => return done,
         };
-        progress.snapshot_failures.inc();
+        progress.metrics.snapshot_failures.inc();
         tracing::warn!("a snapshot has failed, next attempt in {delay:?}: {error}");
         tokio::time::sleep(delay).await;
         let max_delay = if is_disk_full(&error) {

@@ -80,9 +80,8 @@ async fn read_log(
         let entries = log.limited_get_log_entries(next, end).await?;
         // A gap would silently skip commands, and an empty read would loop forever.
         if entries.first().map(|entry| entry.log_id.index) != Some(next) {
-            return Err(io::Error::other(format!(
-                "entry {next} of the log is missing"
-            )));
+            let message = format!("entry {next} of the log is missing");
+            return Err(io::Error::other(message));
         }
         next += entries.len() as u64;
         let chunk = entries.into_iter().map(|entry| position.advance(entry));

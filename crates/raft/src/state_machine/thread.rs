@@ -124,19 +124,17 @@ impl Applier {
             let outcomes = self.writer.apply(commands);
             outcomes.map_err(|corrupt| fatal_error(corrupt.to_string()))?
         };
-        self.progress.commands.inc_by(outcomes.len() as u64);
+        self.progress.metrics.commands.inc_by(outcomes.len() as u64);
         let seconds = start.elapsed().as_secs_f64();
-        self.progress.apply_seconds.observe(seconds);
+        self.progress.metrics.apply_seconds.observe(seconds);
         // Publish the index even if the last entry has no command, since a read may be waiting for
         // that index.
         if let Some(last) = last {
             self.progress.applied.send_replace(last);
         }
         let mut outcomes = outcomes.into_iter();
-        let flags = is_command.into_iter();
-        Ok(flags
-            .map(|has_command| if has_command { outcomes.next() } else { None })
-            .collect())
+        let outcome_for = |has_command: bool| if has_command { outcomes.next() } else { None };
+        Ok(is_command.into_iter().map(outcome_for).collect())
     }
 
     fn install(&mut self, index: Index, state: State) -> io::Result<()> {

@@ -45,7 +45,8 @@ async fn few_large_entries_trigger_compaction() {
     let leader = cluster.leader().await;
     let context = RequestContext::default();
     let raft = &leader.raft.node.core.openraft;
-    // Far fewer entries than the entry limit retains.
+    // The test writes far too few entries to reach the limit on their number, so only their size
+    // can trigger compaction.
     let mut written = 0;
     while raft.metrics().borrow_watched().purged.is_none() {
         assert!(written < 100, "nothing is purged");

@@ -1,5 +1,5 @@
-//! Requests that no correct server would send, passed directly to a node. It rejects them and keeps
-//! running.
+//! Tests with requests that no correct server would send, passed directly to a node. The node
+//! rejects them and keeps running.
 
 use std::io::Write as _;
 
@@ -13,8 +13,10 @@ use super::*;
 use crate::peer::PeerService as _;
 use crate::types::Types;
 
+/// A server that is not a member of the cluster.
 const STRANGER: ServerId = ServerId(9);
 
+/// Returns the ID of an entry written by `STRANGER` as leader.
 fn position(term: u64, index: u64) -> LogIdOf<Types> {
     let node_id = STRANGER;
     LogIdOf::<Types>::new(LeaderId { term, node_id }, index)

@@ -2,22 +2,22 @@
 
 use super::*;
 
-/// Longer than several elections.
+/// Long enough for several elections to take place.
 const SEVERAL_ELECTIONS: Duration = Duration::from_secs(4);
 
 #[tokio::test]
 async fn isolated_leader_rejects_fresh_reads_and_writes() {
     let mut cluster = Cluster::start(3).await;
-    let old = cluster.leader().await.id();
+    let old_leader = cluster.leader().await.id();
     let before = cluster.leader().await.write().await;
-    cluster.network.isolate(old);
-    let (others, alone): (Vec<_>, Vec<_>) = cluster
+    cluster.network.isolate(old_leader);
+    let (others, isolated): (Vec<_>, Vec<_>) = cluster
         .servers
         .iter()
-        .partition(|server| server.id() != old);
-    let alone = alone[0];
+        .partition(|server| server.id() != old_leader);
+    let isolated = isolated[0];
     eventually("the isolated leader steps down", async || {
-        !alone.status().is_leader()
+        !isolated.status().is_leader()
     })
     .await;
     eventually("another server becomes the leader", async || {
@@ -27,29 +27,29 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     let index = others[0].write().await;
     assert!(index > before);
     let (leased, confirmed, written) = tokio::join!(
-        alone.raft.wait_until_fresh(Consistency::Default),
-        alone.raft.wait_until_fresh(Consistency::Consistent),
-        alone.propose(),
+        isolated.raft.wait_until_fresh(Consistency::Default),
+        isolated.raft.wait_until_fresh(Consistency::Consistent),
+        isolated.propose(),
     );
     assert_eq!(leased, Err(FreshnessError::NoLeader));
     assert_eq!(confirmed, Err(FreshnessError::NoLeader));
     assert_eq!(written, Err(ProposeError::NoLeader));
-    // It still serves stale reads.
-    let stale = alone
+    // The isolated server still serves stale reads.
+    let stale = isolated
         .raft
         .wait_until_fresh(Consistency::Stale)
         .await
         .unwrap();
     assert!((before..index).contains(&stale));
-    assert_eq!(alone.status().leader, None);
+    assert_eq!(isolated.status().leader, None);
     cluster.network.heal();
     cluster.converge().await;
-    let alone = cluster
+    let isolated = cluster
         .servers
         .iter()
-        .find(|server| server.id() == old)
+        .find(|server| server.id() == old_leader)
         .unwrap();
-    assert!(alone.write().await > index);
+    assert!(isolated.write().await > index);
     cluster.stop().await;
 }
 
@@ -85,9 +85,12 @@ async fn follower_cut_off_from_the_leader_does_not_disrupt_it() {
     cluster.network.cut(leader, cut_off.id());
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
     assert_eq!(cut_off.status().leader, None);
-    let now = cluster.leader().await;
-    assert_eq!((now.id(), now.status().term), (leader, term));
-    now.write().await;
+    let current_leader = cluster.leader().await;
+    assert_eq!(
+        (current_leader.id(), current_leader.status().term),
+        (leader, term)
+    );
+    current_leader.write().await;
     cluster.network.heal();
     cluster.converge().await;
     assert_eq!(cluster.leader().await.status().term, term);
@@ -107,7 +110,7 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
     let others: Vec<_> = cluster
         .servers
         .iter()
-        .filter(|one| one.id() != old)
+        .filter(|server| server.id() != old)
         .collect();
     eventually("another server becomes the leader", async || {
         others.iter().any(|server| server.status().is_leader())
@@ -165,7 +168,7 @@ async fn follower_behind_the_purged_log_gets_a_snapshot() {
 }
 
 #[tokio::test]
-async fn last_contact_never_goes_back_during_an_election() {
+async fn last_contact_time_never_decreases_during_an_election() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     cluster.leader().await.write().await;

@@ -1,9 +1,11 @@
-//! Linearizability tests: clients write and read on all servers while messages are dropped, delayed
-//! or partitioned, and leaders step down. Each fault schedule has its own seed, which determines
-//! the clients' choices and the faults, but not how they interleave.
+//! Linearizability tests: clients write and read on all servers while messages are dropped or
+//! delayed, servers are partitioned, and leaders step down. A schedule is one run with a random
+//! sequence of faults. Its seed determines the faults and the clients' choices, but not how they
+//! interleave.
 //!
-//! Schedules run one at a time: they share a thread, and four unoptimised clusters saturate it, so
-//! that no election ends on a busy machine. To run many, and several at once:
+//! By default, schedules run one at a time. They share a thread, and in a debug build four clusters
+//! saturate that thread, so that elections never finish on a busy machine. To run many schedules,
+//! several at once:
 //!
 //! ```text
 //! HERALD_HISTORY_SCHEDULES=200 HERALD_HISTORY_TOGETHER=8 HERALD_HISTORY_SEED=1 \
@@ -28,15 +30,18 @@ use herald_types::{Address, Meta, Service, Weights};
 
 use super::*;
 
-/// How many keys are in use at a time in one schedule, and how many clients each has.
+/// The number of keys in use at any one time in a schedule.
 const KEYS: usize = 2;
+/// The number of clients per key.
 const CLIENTS: usize = 5;
 /// The number of faults in one schedule.
 const FAULTS: usize = 10;
-/// How long writes and reads wait for a leader, and writes for their outcome.
+/// How long writes and reads wait for a leader.
 const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long a write waits for its outcome.
 const DEADLINE: Duration = Duration::from_millis(1_500);
 
+/// Returns an operation that writes a key. A key is a service, and its value is the port.
 fn register(key: &str, port: u16) -> Operation {
     Operation::Register(Box::new(Registration {
         node: herald_types::Node {
@@ -82,6 +87,7 @@ async fn write_key(server: &TestServer, operation: Operation) -> OperationOutcom
     }
 }
 
+/// Reads `key` from the server's own state, without contacting the leader.
 fn read_local(server: &TestServer, key: &str) -> OperationOutcome {
     let state = server.reader.state();
     let service = state.catalog.service(&key.parse().unwrap());
@@ -105,7 +111,8 @@ async fn execute(server: &TestServer, key: &str, operation: ClientOperation) -> 
     }
 }
 
-/// Injects one random fault, in addition to the earlier ones.
+/// Injects one random fault on top of the earlier ones, or clears all faults. Then sleeps for a
+/// random time.
 async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
     let (network, servers) = (&cluster.network, &cluster.servers);
     let mut any = || &servers[random.random_range(0..servers.len())];
@@ -178,7 +185,8 @@ async fn run_schedule(seed: u64) -> OperationCounts {
             outcome != OperationOutcome::Unknown
         })
         .await;
-        // The faults may have left no time with a leader, and an empty history proves nothing.
+        // There may never have been a leader during the faults, and an empty history proves
+        // nothing.
         eventually("each kind of operation succeeds", async || {
             let counts = count(&keys);
             counts.writes > 0 && counts.reads > 0 && counts.leased > 0
@@ -205,12 +213,12 @@ fn env_setting(name: &str, default: u64) -> u64 {
 
 #[tokio::test]
 async fn reads_and_writes_are_linearizable_under_network_faults() {
-    let first = env_setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
+    let first_seed = env_setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
     let schedules = env_setting("HERALD_HISTORY_SCHEDULES", 4);
     let concurrency = env_setting("HERALD_HISTORY_TOGETHER", 1);
     let mut done = 0;
     while done < schedules {
-        let seeds = (done..schedules.min(done + concurrency)).map(|number| first + number);
+        let seeds = (done..schedules.min(done + concurrency)).map(|number| first_seed + number);
         join_all(seeds.map(async |seed| {
             eprintln!("HERALD_HISTORY_SEED={seed} begins");
             let counts = run_schedule(seed).await;

@@ -6,7 +6,8 @@ use openraft::ChangeMembers;
 
 use super::*;
 
-/// Returns the match index of a server that is responding to the leader.
+/// Returns the match index of server `id`, or `None` if that server is not responding to the
+/// leader.
 fn matched(leader: &TestServer, id: ServerId) -> Option<Index> {
     let contacts = leader.raft.contacts();
     contacts.get(&id).filter(|it| it.responsive)?.matched
@@ -77,7 +78,7 @@ async fn server_is_added_promoted_updated_and_removed() {
     change(MembershipChange::Update(id, moved.clone()))
         .await
         .unwrap();
-    let knows = |server: &TestServer| {
+    let knows_new_address = |server: &TestServer| {
         let status = server.status();
         status
             .servers
@@ -85,7 +86,7 @@ async fn server_is_added_promoted_updated_and_removed() {
             .any(|server| server.peer == moved && server.voter)
     };
     eventually("both know the new address", async || {
-        knows(leader) && knows(&second)
+        knows_new_address(leader) && knows_new_address(&second)
     })
     .await;
     change(MembershipChange::Remove([id].into())).await.unwrap();
@@ -159,7 +160,7 @@ async fn server_never_reached_has_no_match_index() {
         matched(leader, id) >= Some(index)
     })
     .await;
-    // It applies the entry once it learns that it is committed.
+    // The learner applies the entry only after it learns that the entry is committed.
     eventually("the learner applies the entry", async || {
         second.reader.applied() >= index
     })
@@ -167,8 +168,9 @@ async fn server_never_reached_has_no_match_index() {
     cluster.stop().await;
 }
 
-/// A change has two steps, and between them both the old and the new voters must agree. Here the
-/// caller is cancelled after the first step, as if the leader had been deposed.
+/// A membership change has two steps. Between them the cluster is in joint consensus, which needs a
+/// majority of both the old and the new voters. This test cancels the change after the first step,
+/// as if the leader had been deposed.
 #[tokio::test]
 async fn interrupted_change_can_be_completed() {
     let mut cluster = Cluster::start(1).await;
@@ -216,7 +218,7 @@ async fn interrupted_change_can_be_completed() {
         has_two_voters(leader) && has_two_voters(&second)
     })
     .await;
-    // With no change in progress, it has no effect.
+    // With no change in progress, `LeaveJoint` has no effect.
     assert_eq!(
         leader
             .raft

@@ -29,6 +29,7 @@ impl TempDir {
         Self(path)
     }
 
+    /// Returns the configurations of `count` servers, each with its own subdirectory for data.
     fn configs(&self, count: u128) -> Vec<Config> {
         (1..=count)
             .map(|number| config(number, Some(self.0.join(number.to_string()))))
@@ -56,6 +57,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
     assert!(held.is_ok(), "timed out waiting until: {what}");
 }
 
+/// Returns a command that deregisters `node`.
 fn command(node: &str) -> Command {
     Command::new(
         rand::random(),
@@ -104,7 +106,7 @@ impl TestServer {
         self.raft.propose(&context, command("gone")).await
     }
 
-    /// Proposes a command and asserts that it is applied.
+    /// Proposes a command, asserts that it is applied, and returns its index.
     async fn write(&self) -> Index {
         match self.propose().await {
             Ok(Outcome::Applied { index, .. }) => index,
@@ -112,6 +114,7 @@ impl TestServer {
         }
     }
 
+    /// Stops the server and returns its configuration, with which it can be restarted.
     async fn stop(self) -> Config {
         assert!(self.tasks.stop(TIMEOUT).await);
         self.config
@@ -123,6 +126,7 @@ struct Cluster {
     servers: Vec<TestServer>,
 }
 
+/// Returns the seed from `HERALD_TEST_SEED`, or else a random one, and prints it.
 fn seed() -> u64 {
     let configured = std::env::var("HERALD_TEST_SEED").ok();
     let seed = configured.map_or_else(rand::random, |seed| seed.parse().unwrap());
@@ -152,6 +156,7 @@ impl Cluster {
         Self::from_configs((1..=count).map(|number| config(number, None)).collect()).await
     }
 
+    /// Starts the servers, bootstraps the cluster and waits for a leader.
     async fn from_configs(configs: Vec<Config>) -> Self {
         let mut cluster = Self::without_bootstrap(configs).await;
         let servers = cluster.servers.iter().map(|server| &server.config);
@@ -178,7 +183,7 @@ impl Cluster {
         let is_leader = |server: &&TestServer| server.status().is_leader();
         let servers = &self.servers;
         let waited = eventually("a leader is elected", async || {
-            servers.iter().any(|one| is_leader(&one))
+            servers.iter().any(|server| is_leader(&server))
         });
         waited.await;
         let leader = self.servers.iter().find(is_leader);
@@ -194,6 +199,7 @@ impl Cluster {
         .await;
     }
 
+    /// Stops all servers and returns their configurations.
     async fn stop(self) -> Vec<Config> {
         let mut configs = Vec::new();
         for server in self.servers {

@@ -108,7 +108,8 @@ async fn log_without_its_snapshot_is_rejected_with_the_remedy() {
     assert!(text.contains("move"), "{text}");
 }
 
-/// The leader may not have stored its last entries, although its followers have.
+/// A leader can stop before it has stored its last entries, even though its followers have stored
+/// them. It must therefore not resume as leader in the same term.
 #[tokio::test]
 async fn restarted_leader_must_be_elected_again() {
     for count in [1, 3] {
@@ -129,8 +130,8 @@ async fn restarted_leader_must_be_elected_again() {
     }
 }
 
-/// Entries stored only on the leader and one follower are committed. That follower then loses its
-/// log. Its vote must not elect the third server, which is missing them too.
+/// Some entries are committed while only the leader and one follower store them. That follower then
+/// loses its log. It must not help to elect the third server, which never received those entries.
 #[tokio::test]
 async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     let directory = TempDir::new();
@@ -169,21 +170,21 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     assert_eq!(next.id(), leader);
     assert!(next.write().await > last);
     cluster.converge().await;
-    // Having caught up, the server votes again.
+    // Having caught up, the wiped server votes again.
     let others: Vec<_> = cluster.servers.iter().collect();
     let voter = others.iter().find(|server| server.id() == wiped).unwrap();
     cluster.network.isolate(leader);
     eventually("another server becomes the leader", async || {
-        let mut leads = others.iter().filter(|server| server.id() != leader);
-        leads.any(|server| server.status().is_leader())
+        let mut candidates = others.iter().filter(|server| server.id() != leader);
+        candidates.any(|server| server.status().is_leader())
     })
     .await;
     voter.write().await;
     cluster.stop().await;
 }
 
-/// Returns the append request that a leader would send to an empty server: this log without its
-/// last entry, with all of the log marked as committed.
+/// Returns an append request that a leader could send to an empty server. It carries the log of the
+/// server in `config` except for the last entry, and its commit index points at that last entry.
 async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
     let tasks = Tasks::new();
     let mut log = LogStore::open(config.directory.as_deref(), &tasks).unwrap();
@@ -201,8 +202,8 @@ async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
     }
 }
 
-/// As above, but the server that lost its log gets part of it back and then restarts. A log that is
-/// no longer empty may still be incomplete.
+/// Like the previous test, but the server that lost its log gets part of it back and then restarts.
+/// Its log is no longer empty but is still incomplete, so it must not vote.
 #[tokio::test]
 async fn partly_restored_server_does_not_vote_after_a_restart() {
     let directory = TempDir::new();
@@ -251,7 +252,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     assert!(next.write().await > last);
     cluster.converge().await;
     let restored = &cluster.servers[1];
-    eventually("nothing is missing", async || {
+    eventually("the server has the complete log", async || {
         !restored.status().log_incomplete
     })
     .await;
@@ -259,9 +260,10 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     cluster.stop().await;
 }
 
-/// The leader assumes that a server still has what it once acknowledged, until it learns otherwise.
+/// The leader assumes that a follower still has the entries that it acknowledged. It must notice
+/// when the follower has lost them.
 #[tokio::test]
-async fn leader_refills_a_removed_log() {
+async fn leader_resends_entries_to_a_follower_that_lost_its_log() {
     let directory = TempDir::new();
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     for _ in 0..20 {

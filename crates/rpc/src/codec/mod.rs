@@ -207,7 +207,7 @@ impl RequestHeader {
 
     /// Appends the encoded header to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+        let mut writer = Writer::old_dialect(out);
         writer.map(2);
         writer.key("Seq").unsigned(self.sequence);
         writer.key("ServiceMethod").string(&self.method);
@@ -235,7 +235,7 @@ impl ResponseHeader {
 
     /// Appends the encoded header to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+        let mut writer = Writer::old_dialect(out);
         writer.map(3);
         writer.key("Error").string(&self.error);
         writer.key("Seq").unsigned(self.sequence);

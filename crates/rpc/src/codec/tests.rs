@@ -5,7 +5,8 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 
-/// Any msgpack value, with the types that the old dialect distinguishes.
+/// Any msgpack value, with only the types that the old msgpack spec distinguishes: strings and
+/// binary data are both `Bytes`.
 enum Tree {
     Nil,
     Boolean(bool),
@@ -76,7 +77,8 @@ struct RecordedCall {
     response: Vec<u8>,
 }
 
-/// Returns all recorded calls, except those on other kinds of connection.
+/// Returns all recorded RPC calls. Snapshot requests and the transport transcripts are left out,
+/// because they are not plain calls.
 fn recorded_calls() -> Vec<RecordedCall> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc");
     let mut calls = Vec::new();
@@ -107,13 +109,13 @@ fn decode_hex(hex: &Json) -> Vec<u8> {
     hex.chunks(2).map(digits).collect()
 }
 
-/// Decodes two values and encodes them again.
+/// Decodes two msgpack values (a header and a body) and encodes them again.
 fn reencode(bytes: &[u8]) -> Vec<u8> {
     let mut reader = Reader::new(bytes);
     let mut out = Vec::new();
     for _ in 0..2 {
         let tree = Tree::read(&mut reader).unwrap();
-        tree.write(&mut Writer::old(&mut out));
+        tree.write(&mut Writer::old_dialect(&mut out));
     }
     assert!(reader.remaining().is_empty());
     out
@@ -137,7 +139,8 @@ async fn recorded_headers_round_trip() {
         let header = RequestHeader::read(&bytes).unwrap();
         let mut written = Vec::new();
         header.write(&mut written);
-        // The test client that was recorded alongside the agents orders its keys differently.
+        // The recordings come from Consul agents and from a test client. Agents write `Seq` first,
+        // as herald does; the test client writes `ServiceMethod` first.
         if bytes.starts_with(b"\x82\xa3Seq") {
             from_agents += 1;
             assert_eq!(written, bytes);
@@ -157,19 +160,19 @@ const AGENT_REQUESTS: usize = 87;
 #[test]
 fn recorded_values_round_trip() {
     let calls = recorded_calls();
-    let equal = |bytes: &[u8]| reencode(bytes) == bytes;
-    let responses = calls.iter().filter(|it| equal(&it.response)).count();
+    let round_trips = |bytes: &[u8]| reencode(bytes) == bytes;
+    let responses = calls.iter().filter(|it| round_trips(&it.response)).count();
     assert_eq!(responses, calls.len());
-    // Agents' requests round-trip too. The test client, recognisable by its header key order, also
-    // tried the new dialect.
+    // The agents' requests round-trip too. The exceptions come from the test client (recognisable
+    // by the order of its header keys), which also sent types of the new msgpack spec.
     let mut equal_requests = 0;
     for call in &calls {
-        if equal(&call.request) {
+        if round_trips(&call.request) {
             equal_requests += 1;
         } else {
             assert!(call.request.starts_with(b"\x82\xadServiceMethod"));
             assert!(call.request.iter().any(|it| matches!(it, 0xd9 | 0xc4)));
-            assert!(equal(&reencode(&call.request)));
+            assert!(round_trips(&reencode(&call.request)));
         }
     }
     assert_eq!((calls.len(), equal_requests), (448, 445));
@@ -252,8 +255,9 @@ async fn idle_stream_holds_no_memory() {
     writer.write_all(&long).await.unwrap();
     assert!(incoming.wait_for_data().await.unwrap());
     assert_eq!(incoming.next_value(1 << 20).await.unwrap().unwrap(), long);
+    // The budget is counted in chunks of 4 KiB, and has 256 of them in all.
     assert!(budget.0.try_reserve(250).is_none());
-    // Waiting for the next value releases all of it.
+    // Waiting for the next value releases the buffer and its reservation.
     assert!(poll_once(incoming.wait_for_data()).await.is_none());
     assert_eq!(incoming.buffer.capacity(), 0);
     assert!(budget.0.try_reserve(256).is_some());

@@ -213,20 +213,20 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 async fn accept_loop(socket: TcpListener, server: Arc<Server>, limiter: Arc<ConnectionLimiter>) {
-    let mut logged = false;
-    let rejection_log = RejectionLog::default();
+    let mut failure_logged = false;
+    let warned = OncePerAddress::default();
     loop {
         match socket.accept().await {
             Ok((connection, peer)) => {
-                logged = false;
+                failure_logged = false;
                 if let Err(limit) = admit(connection, peer, &server, &limiter) {
-                    rejection_log.warn(limit, peer.ip());
+                    log_rejection(&warned, limit, peer.ip());
                 }
             }
             Err(error) => {
                 server.metrics.accept_failures.inc();
                 // Log once per outage, since accept is retried many times a second.
-                if !std::mem::replace(&mut logged, true) {
+                if !std::mem::replace(&mut failure_logged, true) {
                     tracing::warn!("rpc cannot accept connections: {error}");
                 }
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -261,29 +261,24 @@ fn admit(
     Ok(())
 }
 
-/// Logs rejected connections, once a minute per address. Agents that can never connect show up
-/// nowhere else.
-#[derive(Debug, Default)]
-struct RejectionLog(OncePerAddress);
-
-impl RejectionLog {
-    fn warn(&self, limit: LimitReached, address: IpAddr) {
-        // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
-        let address = address.to_canonical();
-        if !self.0.should_log(address) {
-            return;
-        }
-        match limit {
-            LimitReached::Client => tracing::warn!(
-                "rejected a connection from {address}: the per-address limit is reached \
-                 (limits.rpc_max_conns_per_client, lower if ulimit -n is low); agents there cannot \
-                 reach this server"
-            ),
-            LimitReached::All => tracing::warn!(
-                "rejected a connection from {address}: the total connection limit is reached (a quarter \
-                 of ulimit -n, at most 16,384; LimitNOFILE in its systemd unit raises that)"
-            ),
-        }
+/// Logs a rejected connection, at most once a minute per address. This warning is the only place
+/// where an operator sees which agents cannot connect.
+fn log_rejection(warned: &OncePerAddress, limit: LimitReached, address: IpAddr) {
+    // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
+    let address = address.to_canonical();
+    if !warned.should_log(address) {
+        return;
+    }
+    match limit {
+        LimitReached::Client => tracing::warn!(
+            "rejected a connection from {address}: the per-address limit is reached \
+             (limits.rpc_max_conns_per_client, lower if ulimit -n is low); agents there cannot \
+             reach this server"
+        ),
+        LimitReached::All => tracing::warn!(
+            "rejected a connection from {address}: the total connection limit is reached (a \
+             quarter of ulimit -n, at most 16,384; LimitNOFILE in its systemd unit raises that)"
+        ),
     }
 }
 

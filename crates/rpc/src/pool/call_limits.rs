@@ -25,8 +25,7 @@ impl CallLimits {
 
     /// Returns the semaphore for `server`.
     pub(super) fn for_server(&self, server: SocketAddr) -> Arc<Semaphore> {
-        let servers = self.servers.lock();
-        let mut servers = servers;
+        let mut servers = self.servers.lock();
         if let Some(permits) = servers.get(&server) {
             return Arc::clone(permits);
         }

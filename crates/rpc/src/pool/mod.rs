@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::AsyncWriteExt;
@@ -100,7 +100,7 @@ pub enum CallError {
 metrics! {
     /// Metrics for outbound calls, shared by all of an agent's pools.
     struct PoolMetrics {
-        muxes: Gauge = "rpc_client_sessions", "Pooled sessions with servers";
+        muxes: Gauge = "rpc_client_sessions", "Open yamux sessions from this agent to servers";
         dials_failed: Counter = "rpc_client_dials_failed",
             "Connections to servers that could not be opened";
         calls: Counter = "rpc_client_calls", "Calls to servers";
@@ -204,10 +204,20 @@ impl Pool {
         })
     }
 
+    /// Calls `Status.Ping` on `server`.
+    pub(crate) async fn ping(
+        &self,
+        server: SocketAddr,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        let pong = self.call(server, "Status.Ping", &[0x80], deadline).await;
+        pong.map(drop)
+    }
+
     /// Evicts a failed server. Calls that are waiting for it fail immediately, rather than when the
     /// connection times out. A later call dials again.
     pub fn evict(&self, server: SocketAddr) {
-        if let Some(server) = self.inner.lock().remove(&server) {
+        if let Some(server) = self.inner.servers.lock().remove(&server) {
             server.evicted.cancel();
         }
     }
@@ -239,11 +249,8 @@ impl Inner {
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
         let response = mux.exchange(&mut checkout.stream, method, body, max_bytes);
-        let timed_out = |_| {
-            Err(CallError::Deadline(
-                deadline.saturating_duration_since(started),
-            ))
-        };
+        let timeout = deadline.saturating_duration_since(started);
+        let timed_out = |_| Err(CallError::Deadline(timeout));
         // Biased, so that a response that has already arrived wins over an eviction.
         let result = tokio::select! {
             biased;
@@ -268,10 +275,10 @@ impl Inner {
         permits: Arc<Semaphore>,
         deadline: Instant,
     ) -> io::Result<Checkout> {
+        let message = "no stream became free in time";
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, message);
         let permit = timeout_at(deadline, permits.acquire_owned()).await;
-        let permit = permit
-            .map_err(|_| permit_timeout_error())?
-            .map_err(io::Error::other)?;
+        let permit = permit.map_err(timed_out)?.map_err(io::Error::other)?;
         let opened = timeout_at(deadline, self.open_stream(server)).await;
         let (mux, stream) = opened.unwrap_or_else(|_| Err(dial::timeout_error(server.address)))?;
         // `timeout_at` ignores the deadline if its future is immediately ready.
@@ -300,7 +307,7 @@ impl Inner {
     }
 
     fn server_state(&self, address: SocketAddr) -> Arc<ServerState> {
-        let mut servers = self.lock();
+        let mut servers = self.servers.lock();
         if let Some(server) = servers.get(&address) {
             return Arc::clone(server);
         }
@@ -383,11 +390,6 @@ impl Inner {
             }
         });
     }
-
-    /// Locks the server table, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Arc<ServerState>>> {
-        self.servers.lock()
-    }
 }
 
 impl ServerState {
@@ -402,12 +404,6 @@ impl ServerState {
 fn evicted_error() -> io::Error {
     let message = "the server has failed";
     io::Error::new(io::ErrorKind::ConnectionAborted, message)
-}
-
-/// Returns the error for a call that timed out waiting for a permit.
-fn permit_timeout_error() -> io::Error {
-    let message = "no stream became free in time";
-    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
@@ -69,7 +69,7 @@ impl Mux {
     pub(super) fn take_stream(&self, budget: &MemoryBudget) -> io::Result<ValueReader<Stream>> {
         loop {
             // Release the lock before polling the stream.
-            let idle = self.lock().idle.pop();
+            let idle = self.state.lock().idle.pop();
             let Some(mut stream) = idle else {
                 let stream = self.opener.open()?;
                 return Ok(ValueReader::new(stream, budget.clone()));
@@ -88,7 +88,7 @@ impl Mux {
         if !is_reusable(&mut stream) {
             return;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.idle.len() < max_idle {
             state.idle.push(stream);
         }
@@ -115,8 +115,8 @@ impl Mux {
         // Calls on a stream are sequential, so a mismatch means the stream is out of sync.
         if header.sequence != request.sequence {
             let message = "the response has the wrong sequence number";
-            let other = io::Error::new(io::ErrorKind::InvalidData, message);
-            return Err(CallError::Broken(other));
+            let mismatch = io::Error::new(io::ErrorKind::InvalidData, message);
+            return Err(CallError::Broken(mismatch));
         }
         if header.error.is_empty() {
             return Ok(result);
@@ -127,17 +127,12 @@ impl Mux {
     /// Returns when the mux will have been idle for `timeout`, counting from now if a call is in
     /// flight.
     pub(super) fn idle_deadline(&self, timeout: Duration) -> Instant {
-        let state = self.lock();
+        let state = self.state.lock();
         let since = match state.in_flight {
             0 => state.idle_since,
             _ => clock::now(),
         };
         since + timeout
-    }
-
-    /// Locks the state, ignoring poisoning.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -147,14 +142,14 @@ pub(super) struct InFlightGuard<'a>(&'a Mux);
 impl<'a> InFlightGuard<'a> {
     /// Records the start of a call.
     pub(super) fn new(mux: &'a Mux) -> Self {
-        mux.lock().in_flight += 1;
+        mux.state.lock().in_flight += 1;
         Self(mux)
     }
 }
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.in_flight -= 1;
         state.idle_since = clock::now();
     }
@@ -174,10 +169,9 @@ async fn round_trip(
     // Free the copy before what may be a long blocking query.
     drop(request);
     let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
-    let header = reader
-        .next_value(MAX_HEADER_BYTES + MAX_ERROR_BYTES)
-        .await?;
-    let header = ResponseHeader::read(&header.ok_or_else(eof)?)?;
+    let max_header_bytes = MAX_HEADER_BYTES + MAX_ERROR_BYTES;
+    let header = reader.next_value(max_header_bytes).await?.ok_or_else(eof)?;
+    let header = ResponseHeader::read(&header)?;
     // An error response has a body too, so it is always read.
     let result = reader.next_value(max_bytes).await?.ok_or_else(eof)?;
     Ok((header, result))

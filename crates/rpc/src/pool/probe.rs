@@ -47,9 +47,8 @@ impl Pool {
             let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;
             // Use a separate permit, since the waiting calls may hold all the permits of the pool.
             let permits = Arc::new(Semaphore::new(1));
-            let ping = self
-                .inner
-                .call(address, permits, "Status.Ping", &[0x80], deadline);
+            let inner = &self.inner;
+            let ping = inner.call(address, permits, "Status.Ping", &[0x80], deadline);
             // An error response also shows that the server is alive.
             if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {
                 probe.last_missed = Some(clock::now());

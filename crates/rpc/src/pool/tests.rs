@@ -1,4 +1,5 @@
-//! Pool tests over real sockets. Where time matters, it is paused once connected.
+//! Tests of the connection pool over real sockets. Tests of timeouts pause the clock once they are
+//! connected.
 
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -47,6 +48,7 @@ impl TestPool {
         calls.join_all().await
     }
 
+    /// Asserts that `line` occurs exactly once in the exported metrics.
     fn assert_metric(&self, line: &str) {
         let text = self.metrics.to_openmetrics();
         assert_eq!(text.matches(line).count(), 1, "{line} in\n{text}");
@@ -82,7 +84,8 @@ fn small_config() -> PoolConfig {
     }
 }
 
-/// Returns a listener that never responds, and a pool that waits for a TLS handshake from it.
+/// Returns a listener that never responds, its address, and a pool that uses TLS. Dialling the
+/// listener therefore hangs in the TLS handshake.
 async fn silent_server() -> (TcpListener, SocketAddr, TestPool) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -109,7 +112,7 @@ async fn separate_limits_share_a_connection_without_blocking_each_other() {
     });
     server.wait_for(|stats| stats.count("Test.Park") == 1).await;
     client.call(address, "Test.Echo").await.unwrap();
-    // Its only permit is taken.
+    // The parked call holds the only permit of `limited`, so another call through it times out.
     let soon = clock::now() + Duration::from_millis(50);
     let error = limited
         .call(address, "Test.Echo", EMPTY_REQUEST, soon)
@@ -241,7 +244,7 @@ async fn timed_out_call_resets_its_stream() {
 }
 
 #[tokio::test]
-async fn refused_connection_has_consuls_error_message() {
+async fn refused_connection_has_the_same_error_message_as_in_consul() {
     let (server, client) = (unused_address().await, TestPool::new(small_config()));
     let error = client.call(server, "Test.Echo").await.unwrap_err();
     let start = "rpc error getting client: failed to get conn";
@@ -381,12 +384,12 @@ async fn lost_server_breaks_its_calls_and_is_redialled() {
     client.call(server.address, "Test.Echo").await.unwrap();
     assert_eq!(server.stats().connections, 2);
     let address = server.kill().await;
-    let again = TestServer::start_at(address).await;
+    let restarted = TestServer::start_at(address).await;
     // The pool may not have noticed yet that the mux has closed.
     if client.call(address, "Test.Echo").await.is_err() {
         client.call(address, "Test.Echo").await.unwrap();
     }
-    assert_eq!(again.stats().connections, 1);
+    assert_eq!(restarted.stats().connections, 1);
 }
 
 #[tokio::test]
@@ -403,7 +406,8 @@ async fn evicting_a_server_fails_its_calls_immediately() {
     let (error, ()) = tokio::join!(waiting, evict);
     let error = error.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
-    // Its connection is not reused, and the other server's is unaffected.
+    // The evicted server's connection is not reused. The connection to the other server is
+    // unaffected.
     server.wait_for(|stats| stats.closed == 1).await;
     client.call(server.address, "Test.Echo").await.unwrap();
     assert_eq!(server.stats().connections, 2);
@@ -483,7 +487,11 @@ async fn unused_servers_are_forgotten() {
             .await
             .unwrap_err();
     }
-    let mut known: Vec<_> = client.pool.inner.lock().keys().copied().collect();
+    let mut known: Vec<_> = client.pool.inner.servers.lock().keys().copied().collect();
     known.retain(|it| *it != server.address);
-    assert_eq!(known.len(), 1, "only the last one should remain: {known:?}");
+    assert_eq!(
+        known.len(),
+        1,
+        "only the last unused server should remain: {known:?}"
+    );
 }

@@ -93,12 +93,8 @@ impl Rotation {
     }
 
     fn first_except(&self, skipped: &[SocketAddr]) -> Option<SocketAddr> {
-        let order = self.lock();
-        order
-            .current
-            .iter()
-            .copied()
-            .find(|it| !skipped.contains(it))
+        let current = &self.lock().current;
+        current.iter().copied().find(|it| !skipped.contains(it))
     }
 
     /// Returns all servers, sorted by address.
@@ -334,14 +330,10 @@ impl Caller {
         if !maybe_partitioned.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (deadline, mut pings) = (clock::now() + PARTITION_PING_TIMEOUT, Vec::new());
+        let deadline = clock::now() + PARTITION_PING_TIMEOUT;
+        let mut pings = Vec::new();
         for server in self.rotation.all() {
-            pings.push(Box::pin(self.pool.call(
-                server,
-                "Status.Ping",
-                &[0x80],
-                deadline,
-            )));
+            pings.push(Box::pin(self.pool.ping(server, deadline)));
         }
         // `select_ok` panics on an empty list.
         if pings.is_empty() {
@@ -368,11 +360,7 @@ impl Caller {
             // There is no server to rotate to. Returning `true` ends the rebalancer's loop.
             return true;
         };
-        let deadline = clock::now() + PING_TIMEOUT;
-        let pong = self
-            .pool
-            .call(server, "Status.Ping", &[0x80], deadline)
-            .await;
+        let pong = self.pool.ping(server, clock::now() + PING_TIMEOUT).await;
         if pong.is_err() {
             self.rotation.mark_failed(server);
         }

@@ -1,4 +1,5 @@
-//! Tests of the rotation alone, and of calls to servers on real sockets.
+//! Tests of the server rotation (the order in which servers are tried), both in isolation and with
+//! calls to servers on real sockets.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,7 @@ impl TestCaller {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
         let rotation = Arc::new(rotation(servers));
-        // Replace the random order with the test's.
+        // Replace the random order with the order of `servers`.
         *rotation.lock() = Order {
             first_changed: false,
             current: servers.to_vec(),
@@ -91,7 +92,7 @@ fn new_servers_get_random_positions() {
 }
 
 #[test]
-fn only_the_first_server_moves_to_the_end() {
+fn failed_server_moves_to_the_end_only_if_it_is_first() {
     let rotation = rotation(&addresses([1, 2, 3]));
     let [first, second, third] = order(&rotation).try_into().unwrap();
     rotation.mark_failed(second);
@@ -120,7 +121,7 @@ fn restore_returns_to_the_preferred_order() {
 }
 
 #[test]
-fn retry_delay_never_outlasts_the_leader_wait() {
+fn retry_delay_never_passes_the_deadline_for_finding_a_leader() {
     let start = clock::now();
     let wait_deadline = start + LEADER_WAIT;
     assert_eq!(retry_delay(start, wait_deadline, 0.0), Some(Duration::ZERO));
@@ -167,7 +168,7 @@ async fn call_is_retried_until_there_is_a_leader() {
 }
 
 #[tokio::test]
-async fn dead_leader_does_not_end_the_leader_wait() {
+async fn call_keeps_waiting_for_a_leader_although_one_server_is_unreachable() {
     let server = TestServer::start().await;
     let client = TestCaller::new(&[server.address, unused_address().await]);
     assert_eq!(client.call("Test.Elects").await.unwrap(), EMPTY_REQUEST);
@@ -233,7 +234,8 @@ async fn no_leader_error_is_returned_before_the_deadline() {
         "rpc error making call: No cluster leader"
     );
     assert!(clock::now() < deadline);
-    // The servers are tried alternately, several times. The mean delay is 219 ms.
+    // The two servers are tried alternately, several times each: the mean delay between attempts is
+    // only 219 ms.
     let (first, second) = (first.stats().calls.len(), second.stats().calls.len());
     assert!(
         first >= 2 && first.abs_diff(second) <= 1,
@@ -262,8 +264,8 @@ async fn unreachable_servers_are_tried_once_each() {
     ];
     let client = TestCaller::new(&servers);
     let error = client.call("Test.Echo").await.unwrap_err();
-    let last = matches!(&error, CallerError::Call(CallError::Connect { server, .. }) if *server == servers[2]);
-    assert!(last, "{error}");
+    let names_last_server = matches!(&error, CallerError::Call(CallError::Connect { server, .. }) if *server == servers[2]);
+    assert!(names_last_server, "{error}");
     let text = client.metrics.to_openmetrics();
     assert!(
         text.contains("herald_rpc_client_dials_failed_total 3"),
@@ -321,7 +323,8 @@ async fn preferred_server_is_retried_after_two_to_three_minutes() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(62)).await;
     tokio::time::resume();
-    // The preferred server does not respond, so this one becomes first again.
+    // The rebalancer finds that the preferred server does not respond, so the live server becomes
+    // first again.
     server
         .wait_for(|stats| stats.count("Status.Ping") == 1)
         .await;

@@ -79,9 +79,8 @@ impl ByteQueue {
 
     /// Discards the bytes and frees the memory.
     pub(super) fn clear(&mut self) {
-        self.counter
-            .0
-            .fetch_sub(self.queue.len(), Ordering::Relaxed);
+        let discarded = self.queue.len();
+        self.counter.0.fetch_sub(discarded, Ordering::Relaxed);
         self.queue = VecDeque::new();
     }
 

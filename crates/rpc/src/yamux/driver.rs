@@ -9,7 +9,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::ReadBuf;
@@ -93,12 +93,10 @@ impl<C: IoStream> Driver<C> {
 
     fn poll(&mut self, cx: &mut Context<'_>, accept: &mut impl FnMut(Stream)) -> Poll<StopReason> {
         for _ in 0..MAX_ROUNDS {
-            let progressed = match self.poll_round(cx, accept) {
-                Ok(progressed) => progressed,
-                Err(close_reason) => return Poll::Ready(close_reason),
-            };
-            if !progressed {
-                return self.poll_timers(cx);
+            match self.poll_round(cx, accept) {
+                Ok(true) => {}
+                Ok(false) => return self.poll_timers(cx),
+                Err(stop_reason) => return Poll::Ready(stop_reason),
             }
         }
         // Yield to other tasks, but ask to be polled again.
@@ -121,11 +119,10 @@ impl<C: IoStream> Driver<C> {
         let shared = &self.shared;
         loop {
             let awaiting_pong = || shared.with(|state| state.is_awaiting_pong());
-            match self.timers.poll(cx, awaiting_pong) {
-                Poll::Pending => return Poll::Pending,
+            match ready!(self.timers.poll(cx, awaiting_pong)) {
                 // Queuing the ping wakes this task if it had nothing to write.
-                Poll::Ready(TimerEvent::Ping) => shared.with(MuxState::ping),
-                Poll::Ready(TimerEvent::Timeout) => {
+                TimerEvent::Ping => shared.with(MuxState::ping),
+                TimerEvent::Timeout => {
                     return Poll::Ready(CloseReason::Silent(self.peer_timeout).into());
                 }
             }

@@ -14,15 +14,11 @@ use crate::IoStream;
 /// Opens streams on a mux. Clones share the mux, which closes once all of them and all its streams
 /// are dropped.
 #[derive(Clone, Debug)]
-pub struct Opener {
-    inner: Arc<OpenerState>,
-}
+pub struct Opener(Arc<OpenerState>);
 
 /// Shared by the clones of an opener. Notifies the mux when the last one is dropped.
 #[derive(Debug)]
-struct OpenerState {
-    shared: Arc<Shared>,
-}
+struct OpenerState(Arc<Shared>);
 
 impl Opener {
     /// Starts the opening side of a mux. Streams that the peer opens are reset.
@@ -33,9 +29,7 @@ impl Opener {
             let end = driver.run(drop).await;
             tracing::debug!(%end, "session with a server ended");
         });
-        Self {
-            inner: Arc::new(OpenerState { shared }),
-        }
+        Self(Arc::new(OpenerState(shared)))
     }
 
     /// Opens a stream. Nothing is sent until its first bytes are written.
@@ -44,7 +38,7 @@ impl Opener {
     /// The mux has closed, the peer accepts no more streams, or stream IDs are exhausted. A new mux
     /// is needed.
     pub fn open(&self) -> io::Result<Stream> {
-        let shared = &self.inner.shared;
+        let OpenerState(shared) = &*self.0;
         let id = shared.with(MuxState::open)?;
         Ok(Stream::new(Arc::clone(shared), id))
     }
@@ -52,12 +46,13 @@ impl Opener {
     /// Returns whether no more streams can be opened. Open streams may still work, unless the mux
     /// has closed.
     pub fn is_closed(&self) -> bool {
-        self.inner.shared.with(|state| state.is_closed())
+        let OpenerState(shared) = &*self.0;
+        shared.with(|state| state.is_closed())
     }
 }
 
 impl Drop for OpenerState {
     fn drop(&mut self) {
-        self.shared.with(MuxState::release_openers);
+        self.0.with(MuxState::release_openers);
     }
 }

@@ -255,9 +255,8 @@ impl StreamState {
         }
         // Checked before FIN and a closed mux, so that buffered data is still delivered.
         if !self.received.is_empty() {
-            let taken = self
-                .received
-                .take(buf.remaining(), |part| buf.put_slice(part));
+            let limit = buf.remaining();
+            let taken = self.received.take(limit, |part| buf.put_slice(part));
             // At most one window has been received since the last update, so this fits.
             let taken = u32::try_from(taken).unwrap_or(WINDOW);
             self.consumed = self.consumed.saturating_add(taken);
@@ -303,10 +302,8 @@ impl StreamState {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         if mux_closed {
-            return Err(io::Error::new(
-                io::ErrorKind::BrokenPipe,
-                "session shutdown",
-            ));
+            let kind = io::ErrorKind::BrokenPipe;
+            return Err(io::Error::new(kind, "session shutdown"));
         }
         if self.sending != SendPhase::Open {
             return Err(io::ErrorKind::BrokenPipe.into());

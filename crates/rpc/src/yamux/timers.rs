@@ -1,7 +1,7 @@
 //! The keepalive and write timeouts of a mux.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
@@ -80,14 +80,12 @@ impl Timers {
         if self.sleep.deadline() != next {
             self.sleep.as_mut().reset(next);
         }
-        if self.sleep.as_mut().poll(cx).is_pending() {
-            return Poll::Pending;
-        }
+        ready!(self.sleep.as_mut().poll(cx));
         let now = clock::now();
         if self.write_deadline.is_some_and(|deadline| deadline <= now) {
             return Poll::Ready(TimerEvent::Timeout);
         }
-        if self.pong_deadline.is_some_and(|answer| answer <= now) {
+        if self.pong_deadline.is_some_and(|deadline| deadline <= now) {
             if awaiting_pong() {
                 return Poll::Ready(TimerEvent::Timeout);
             }
@@ -110,11 +108,8 @@ impl Timers {
     }
 
     fn next_deadline(&self) -> Instant {
-        let others = [self.pong_deadline, self.write_deadline];
-        others
-            .into_iter()
-            .flatten()
-            .fold(self.next_ping, Instant::min)
+        let timeouts = self.pong_deadline.into_iter().chain(self.write_deadline);
+        timeouts.fold(self.next_ping, Instant::min)
     }
 }
 

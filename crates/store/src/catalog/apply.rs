@@ -68,12 +68,7 @@ fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), App
     // Validate everything before the first edit: a rejected operation must change nothing.
     let plan = plan(edit.state, &registration)?;
     validate_services(edit.state, &plan, &registration)?;
-    let Registration {
-        node,
-        service,
-        checks,
-        ..
-    } = registration;
+    let (node, checks) = (registration.node, registration.checks);
     let name = node.name.clone();
     match plan {
         NodePlan::Keep => {}
@@ -88,7 +83,7 @@ fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), App
         }
     }
     // The service goes first, because its checks refer to it.
-    let checks = match service {
+    let checks = match registration.service {
         Some(service) => put_service(edit, &name, service, checks)?,
         None => checks,
     };
@@ -158,10 +153,10 @@ fn validate_owner(
     owner: &NodeEntry,
     name: &NodeName,
     id: Option<NodeId>,
-    renames: bool,
+    is_rename: bool,
 ) -> Result<(), CatalogError> {
     let same_node = id.is_none() || owner.node.id == id;
-    let owner_has_no_id = owner.node.id.is_none() && !renames;
+    let owner_has_no_id = owner.node.id.is_none() && !is_rename;
     if same_node || owner_has_no_id || owner.has_failed() {
         return Ok(());
     }
@@ -183,10 +178,8 @@ fn validate_services(
         NodePlan::Rename(old) => state.nodes.get(old),
         NodePlan::Add => None,
     };
-    let Registration {
-        service, checks, ..
-    } = registration;
-    let mut service_ids = checks.iter().filter_map(|c| c.service_id.as_ref());
+    let (service, checks) = (&registration.service, &registration.checks);
+    let mut service_ids = checks.iter().filter_map(|check| check.service_id.as_ref());
     let all_exist = service_ids.all(|id| {
         let in_registration = service.as_ref().is_some_and(|new| new.id == *id);
         in_registration || host().is_some_and(|host| host.instance(id).is_some())

@@ -193,22 +193,19 @@ impl NodeRow {
         let (node, indexes) = self.node.unwrap_or_else(|| placeholder(name));
         state.totals.count_node(&node, true);
         // Group the checks first, because an instance is built together with its checks.
-        let mut checks_by_instance: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
+        let mut instance_checks: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
         let (mut checks, mut own_checks) = (OrdSet::new(), OrdSet::new());
         for entry in self.checks.into_values() {
             state.totals.count_check(&entry, true);
             checks.insert(ByCheckId(Arc::clone(&entry)));
             match &entry.check.service_id {
-                Some(id) => checks_by_instance
-                    .entry(id.clone())
-                    .or_default()
-                    .push(entry),
+                Some(id) => instance_checks.entry(id.clone()).or_default().push(entry),
                 None => drop(own_checks.insert(ByCheckId(entry))),
             }
         }
         let mut instances = OrdSet::new();
         for (id, (service, indexes)) in self.instances {
-            let checks = checks_by_instance.remove(&id).unwrap_or_default();
+            let checks = instance_checks.remove(&id).unwrap_or_default();
             let instance = Arc::new(Instance {
                 node: node.name.clone(),
                 service: Arc::new(service),
@@ -225,14 +222,13 @@ impl NodeRow {
         if self.unreachable {
             state.totals.count_unreachable(true);
         }
+        let check_summary = CheckSummary::from_checks(own_checks.iter().map(|it| &it.0));
         let entry = NodeEntry {
             create_index: indexes.create,
             modify_index: indexes.modify,
             instances,
             checks,
-            check_summary: CheckSummary::from_checks(
-                own_checks.iter().map(|ByCheckId(check)| check),
-            ),
+            check_summary,
             unreachable: self.unreachable,
             own_checks,
             // The slot stays empty: a fragment is never published to DNS.

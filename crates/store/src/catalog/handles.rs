@@ -28,7 +28,7 @@ impl Reader {
 
     /// Returns the DNS index.
     pub fn dns(&self) -> &DnsIndex {
-        &self.shared.projection
+        &self.shared.dns_index
     }
 
     /// Returns whether the catalog contains every name that exists, as on a server.
@@ -46,7 +46,7 @@ impl Writer {
     /// Sets or clears the node or service that owns an address, for reverse lookups on a client
     /// agent.
     pub fn set_owner(&mut self, ip: IpAddr, owner: Option<AddressOwner>) {
-        self.shared.projection.set_owner(ip, owner);
+        self.shared.dns_index.set_owner(ip, owner);
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
         // Compare in both directions, to find added as well as removed instances.
         for instance in changed_instances(after, before).chain(changed_instances(before, after)) {
             let name = &instance.service.name;
-            let instance_keys = changes.dirty.instances.entry(name.clone()).or_default();
+            let instance_keys = changes.dirty.mark_service(name.clone());
             // A service that is in only one of the catalogs is added or removed as a whole.
             if old.services.contains_key(name) && new.services.contains_key(name) {
                 instance_keys.insert((instance.node.clone(), instance.service.id.clone()));
@@ -47,11 +47,7 @@ fn reuse_service_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) 
         // The view holds the name as spelled, so a change of case makes the service dirty even if
         // no instance changed.
         if !entry.name.same_spelling(&old_entry.name) {
-            changes
-                .dirty
-                .instances
-                .entry(entry.name.clone())
-                .or_default();
+            changes.dirty.mark_service(entry.name.clone());
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -80,11 +80,8 @@ pub(super) struct AddressEntry<T> {
 impl<T> AddressEntry<T> {
     /// Creates an entry that assigns `ip` to `owner`.
     pub(super) fn new(ip: IpAddr, owner: T) -> Self {
-        let owner = Some(owner);
-        Self {
-            owner,
-            ..lower_bound(ip)
-        }
+        let (ip, owner) = (address_key(ip), Some(owner));
+        Self { ip, owner }
     }
 
     /// Returns the owner if this entry is for `ip`.
@@ -96,18 +93,17 @@ impl<T> AddressEntry<T> {
 /// Returns an entry that sorts before all owners of `ip`.
 pub(super) fn lower_bound<T>(ip: IpAddr) -> AddressEntry<T> {
     AddressEntry {
-        // `None` sorts before every `Some`.
         ip: address_key(ip),
+        // `None` sorts before every `Some`.
         owner: None,
     }
 }
 
 fn address_key(ip: IpAddr) -> [u8; 16] {
-    let ip: Ipv6Addr = match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-        IpAddr::V6(ip) => ip,
-    };
-    ip.octets()
+    match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
 }
 
 /// Reorders sorted elements so that inserting them packs a B-tree densely.

@@ -32,7 +32,7 @@ mod yielder;
 #[cfg(test)]
 mod tests;
 
-pub(super) use self::edit::{Changes, DirtySet, NodeEvent};
+pub(super) use self::edit::{Changes, DirtySet, InstanceKey, NodeEvent};
 pub use self::handles::{open_client, open_server};
 pub(super) use self::install::take_over;
 pub use self::instance::{CheckEntry, Instance};

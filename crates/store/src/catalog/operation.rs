@@ -166,7 +166,12 @@ impl Operation {
 
     pub(crate) fn decode_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match kind {
-            1 | Self::REGISTER_WITH_PASSTHROUGH => decode_registration(fields),
+            1 | Self::REGISTER_WITH_PASSTHROUGH => Ok(Self::from(Registration {
+                node: fields.required()?,
+                skip_node_update: fields.field()?,
+                service: fields.field()?,
+                checks: fields.field()?,
+            })),
             2 => fields.required().map(Self::Deregister),
             Self::CHECK_OWNERSHIP => {
                 Ok(Self::CheckOwnership(fields.required()?, fields.required()?))
@@ -179,26 +184,17 @@ impl Operation {
     }
 }
 
-fn decode_registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
-    Ok(Operation::Register(Box::new(Registration {
-        node: fields.required()?,
-        skip_node_update: fields.field()?,
-        service: fields.field()?,
-        checks: fields.field()?,
-    })))
-}
-
 impl Stored for Deregistration {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         let node = self.node().clone();
         match self {
-            Self::Node(_) => (0_u16, node).put(out),
-            Self::Service(_, id) => ((1_u16, node), id.clone()).put(out),
-            Self::Check(_, id) => ((2_u16, node), id.clone()).put(out),
+            Self::Node(_) => (0_u16, node).encode(out),
+            Self::Service(_, id) => ((1_u16, node), id.clone()).encode(out),
+            Self::Check(_, id) => ((2_u16, node), id.clone()).encode(out),
         }
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let (tag, node): (u16, _) = from.required()?;
         Ok(match tag {
             0 => Self::Node(node),

@@ -3,6 +3,7 @@
 //! Results keep the order of the input, so they do not depend on the number of cores.
 
 use std::num::NonZero;
+use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, Builder};
 
@@ -26,20 +27,17 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
         }
     };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    // One less, because the calling thread works too.
-    let helpers = cores
-        .min(entries.len().div_ceil(CHUNK_LEN))
-        .saturating_sub(1);
+    let threads = cores.min(entries.len().div_ceil(CHUNK_LEN));
+    // The calling thread is one of the threads.
+    let helpers = threads.saturating_sub(1);
     let mut chunks = thread::scope(|scope| {
         let spawn = |_| Builder::new().spawn_scoped(scope, work);
         // If a thread cannot be spawned, the others do its share.
         let running: Vec<_> = (0..helpers).map_while(|n| spawn(n).ok()).collect();
         let mut chunks = work();
         for helper in running {
-            match helper.join() {
-                Ok(done) => chunks.extend(done),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
+            let done = helper.join().unwrap_or_else(|panic| resume_unwind(panic));
+            chunks.extend(done);
         }
         chunks
     });

@@ -28,10 +28,9 @@ impl DnsIndex {
         new: &Arc<Catalog>,
         changes: &Changes,
     ) -> Result<(), InvariantViolation> {
-        let nodes = changes.dirty.nodes.iter();
-        let nodes = nodes
-            .filter_map(|name| node_update(old, new, name))
-            .collect();
+        let dirty_nodes = changes.dirty.nodes.iter();
+        let nodes = dirty_nodes.filter_map(|name| node_update(old, new, name));
+        let nodes = nodes.collect();
         // Build every update before storing any, so that an error leaves DNS untouched.
         let mut services = Vec::with_capacity(changes.dirty.instances.len());
         let mut yielder = Yielder::default();
@@ -164,13 +163,12 @@ fn patch_view(
     let mut view = current.clone();
     let mut changed = !view.name.same_spelling(&entry.name);
     view.name = entry.name.clone();
-    for owner in instance_keys {
+    for instance_key in instance_keys {
         // The old version gives the sort position at which the instance is currently stored.
-        let before = member_of(old, &entry.name, owner);
-        let after = member_of(new, &entry.name, owner);
-        changed |= view.replace(before, after).ok_or(InvariantViolation(
-            "an instance is not in its service's view",
-        ))?;
+        let before = member_of(old, &entry.name, instance_key);
+        let after = member_of(new, &entry.name, instance_key);
+        let missing = InvariantViolation("an instance is not in its service's view");
+        changed |= view.replace(before, after).ok_or(missing)?;
     }
     Ok(changed.then_some(view))
 }

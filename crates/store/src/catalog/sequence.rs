@@ -12,12 +12,15 @@ use std::iter::FusedIterator;
 use std::ops::{Index, Range};
 use std::sync::Arc;
 
+use smart_default::SmartDefault;
+
 /// Maximum number of elements in a leaf, and of children in a branch.
 const WIDTH: usize = 32;
 
 /// A persistent list of `T`, which should be cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, SmartDefault)]
 pub struct Sequence<T> {
+    #[default(Node::Leaf(Arc::new([])))]
     root: Node<T>,
     length: usize,
 }
@@ -188,22 +191,15 @@ impl<T: Clone> Node<T> {
             Self::Leaf(leaf) => {
                 let (before, after) = (&leaf[..position], &leaf[position + 1..]);
                 let before = before.iter().cloned();
-                Self::Leaf(
-                    before
-                        .chain([element])
-                        .chain(after.iter().cloned())
-                        .collect(),
-                )
+                let elements = before.chain([element]).chain(after.iter().cloned());
+                Self::Leaf(elements.collect())
             }
             Self::Branch(children) => {
                 let child_index = children.partition_point(|child| child.end <= position);
                 let position = position - child_start(children, child_index);
                 let changed = vec![children[child_index].node.set(position, element)];
-                Self::Branch(with_offsets(splice(
-                    children,
-                    child_index..child_index + 1,
-                    changed,
-                )))
+                let nodes = splice(children, child_index..child_index + 1, changed);
+                Self::Branch(with_offsets(nodes))
             }
         }
     }
@@ -223,10 +219,7 @@ impl<T: Clone> Node<T> {
 
 /// Returns the number of elements before the given child.
 fn child_start<T>(children: &[Child<T>], child_index: usize) -> usize {
-    match child_index.checked_sub(1) {
-        Some(before) => children[before].end,
-        None => 0,
-    }
+    children[..child_index].last().map_or(0, |child| child.end)
 }
 
 /// Returns the nodes of `children` with those in `range` replaced.
@@ -259,10 +252,8 @@ fn leaves<T: Clone>(elements: impl Iterator<Item = T>) -> Vec<Node<T>> {
     if elements.len() <= WIDTH {
         return vec![Node::Leaf(elements)];
     }
-    let parts = split_evenly(elements.len());
-    parts
-        .map(|part| Node::Leaf(elements[part].into()))
-        .collect()
+    let leaf = |part: Range<usize>| Node::Leaf(elements[part].into());
+    split_evenly(elements.len()).map(leaf).collect()
 }
 
 /// Packs `nodes` into as few branches as possible, of about equal width.
@@ -270,10 +261,8 @@ fn branches<T: Clone>(nodes: Vec<Node<T>>) -> Vec<Node<T>> {
     if nodes.len() <= WIDTH {
         return vec![Node::Branch(with_offsets(nodes))];
     }
-    let parts = split_evenly(nodes.len());
-    parts
-        .map(|part| Node::Branch(with_offsets(nodes[part].to_vec())))
-        .collect()
+    let branch = |part: Range<usize>| Node::Branch(with_offsets(nodes[part].to_vec()));
+    split_evenly(nodes.len()).map(branch).collect()
 }
 
 /// Splits `length` into as few ranges as possible, of about equal length and none longer than
@@ -289,15 +278,6 @@ fn build_root<T: Clone>(mut nodes: Vec<Node<T>>) -> Node<T> {
         nodes = branches(nodes);
     }
     nodes.pop().unwrap_or_else(|| Node::Leaf(Arc::new([])))
-}
-
-impl<T> Default for Sequence<T> {
-    fn default() -> Self {
-        Self {
-            root: Node::Leaf(Arc::new([])),
-            length: 0,
-        }
-    }
 }
 
 impl<T: Clone> FromIterator<T> for Sequence<T> {
@@ -409,19 +389,19 @@ mod tests {
                 let before = sequence.clone();
                 let old = model.clone();
                 for _ in 0..times {
-                    let child_index = number as usize % (model.len() + 1);
+                    let position = number as usize % (model.len() + 1);
                     match kind {
                         0 | 1 => {
-                            model.insert(child_index, number);
-                            sequence.insert(child_index, number);
+                            model.insert(position, number);
+                            sequence.insert(position, number);
                         }
-                        2 if child_index < model.len() => {
-                            model[child_index] = number;
-                            sequence.set(child_index, number);
+                        2 if position < model.len() => {
+                            model[position] = number;
+                            sequence.set(position, number);
                         }
-                        _ if child_index < model.len() => {
-                            model.remove(child_index);
-                            sequence.remove(child_index);
+                        _ if position < model.len() => {
+                            model.remove(position);
+                            sequence.remove(position);
                         }
                         _ => {}
                     }

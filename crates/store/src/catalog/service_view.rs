@@ -72,13 +72,11 @@ impl ServiceView {
             }
             all.push(eligibility);
         }
-        let by_tag = by_tag.into_iter();
+        let build_subset = |(tag, members)| (tag, Arc::new(Subset::build(members)));
         Self {
             name: name.clone(),
             all: Subset::build(all),
-            by_tag: by_tag
-                .map(|(tag, members)| (tag, Arc::new(Subset::build(members))))
-                .collect(),
+            by_tag: by_tag.into_iter().map(build_subset).collect(),
         }
     }
 
@@ -158,20 +156,17 @@ impl ServiceView {
 
 /// Returns the distinct `by_tag` keys of `tags`, skipping tags that are too long for a query.
 fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
-    let mut keys: Vec<Box<[u8]>> = tags
-        .iter()
-        .filter(|tag| tag.len() <= MAX_TAG_BYTES)
-        .map(|tag| {
-            tag.bytes()
-                .rev()
-                .map(|byte| byte.to_ascii_lowercase())
-                .collect()
-        })
-        .collect();
+    let tags = tags.iter().filter(|tag| tag.len() <= MAX_TAG_BYTES);
+    let mut keys: Vec<_> = tags.map(|tag| reversed_lowercase(tag)).collect();
     // Tags that differ only in case share a key, and must not list the instance twice.
     keys.sort_unstable();
     keys.dedup();
     keys
+}
+
+fn reversed_lowercase(tag: &str) -> Box<[u8]> {
+    let reversed = tag.bytes().rev();
+    reversed.map(|byte| byte.to_ascii_lowercase()).collect()
 }
 
 /// Prepends a dot to the suffix `lowercase`, reverses the bytes, and calls `predicate` with the

@@ -88,14 +88,12 @@ pub(super) fn of_tag(tag: &str) -> u64 {
 }
 
 fn of_definition(definition: &CheckDefinition) -> u64 {
-    let CheckDefinition {
-        http, method, tcp, ..
-    } = definition;
+    let strings = len(&definition.http) + len(&definition.method) + len(&definition.tcp);
     let headers = definition.header.iter().map(|(name, values)| {
         let values = values.iter().map(|value| PAIR + len(value));
         PAIR + len(name) + values.sum::<u64>()
     });
-    count(size_of::<CheckDefinition>()) + len(http) + len(method) + len(tcp) + headers.sum::<u64>()
+    count(size_of::<CheckDefinition>()) + strings + headers.sum::<u64>()
 }
 
 fn of_address(address: &Address) -> u64 {

@@ -119,10 +119,8 @@ impl NodeEntry {
         });
         let checks = registration.checks.iter().map(|new| {
             let (old, new) = (self.check(&new.id), size::of_check(new));
-            (
-                old.map_or(new.min(free_bytes), |it| size::of_check(&it.check)),
-                new,
-            )
+            let old = old.map_or(new.min(free_bytes), |it| size::of_check(&it.check));
+            (old, new)
         });
         let sizes = node.into_iter().chain(service).chain(checks);
         let (old, new) = sizes.fold((0, 0), |sums, (old, new)| (sums.0 + old, sums.1 + new));
@@ -287,17 +285,11 @@ impl Catalog {
             WatchKey::Nodes => tables.nodes,
             WatchKey::Services => tables.services,
             WatchKey::Checks => tables.checks,
-            WatchKey::NodeServices(name) => self.node_index(name, |node| node.services_index),
-            WatchKey::NodeChecks(name) => self.node_index(name, |node| node.checks_index),
-            WatchKey::ServiceInstances(name) => {
-                self.service_index(name, |service| service.instances_index)
-            }
-            WatchKey::ServiceChecks(name) => {
-                self.service_index(name, |service| service.checks_index)
-            }
-            WatchKey::ServiceHealth(name) => {
-                self.service_index(name, |service| service.health_index)
-            }
+            WatchKey::NodeServices(name) => self.node_index(name, |it| it.services_index),
+            WatchKey::NodeChecks(name) => self.node_index(name, |it| it.checks_index),
+            WatchKey::ServiceInstances(name) => self.service_index(name, |it| it.instances_index),
+            WatchKey::ServiceChecks(name) => self.service_index(name, |it| it.checks_index),
+            WatchKey::ServiceHealth(name) => self.service_index(name, |it| it.health_index),
         };
         // A client treats index 0 as "do not block", so returning it would cause a busy loop.
         index.max(Index(1))
@@ -403,11 +395,7 @@ impl Catalog {
 
     /// Returns the number of checks with this status.
     pub fn check_count(&self, status: Status) -> u64 {
-        match status {
-            Status::Passing => self.totals.passing,
-            Status::Warning => self.totals.warning,
-            Status::Critical => self.totals.critical,
-        }
+        self.totals.checks_by_status[status as usize]
     }
 
     fn node_index(&self, name: &NodeName, index: impl Fn(&NodeEntry) -> Index) -> Index {
@@ -443,9 +431,8 @@ pub enum AddressOwner {
 /// # Errors
 /// The reason why the instance is excluded from answers.
 pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
-    let summary = node
-        .check_summary
-        .combine(CheckSummary::from_checks(&instance.checks));
+    let instance_summary = CheckSummary::from_checks(&instance.checks);
+    let summary = node.check_summary.combine(instance_summary);
     match summary.worst {
         // Maintenance checks are critical too, so test this first to count them separately.
         _ if summary.maintenance => Err(Exclusion::Maintenance),

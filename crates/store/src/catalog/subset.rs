@@ -84,10 +84,8 @@ impl Subset {
 
     /// Returns the number of all instances, eligible or not.
     pub fn registered(&self) -> usize {
-        let unreachable = self
-            .unreachable
-            .as_ref()
-            .map_or(0, |group| group.instances.len());
+        let unreachable = self.unreachable.as_ref();
+        let unreachable = unreachable.map_or(0, |group| group.instances.len());
         self.reachable.instances.len() + unreachable + self.excluded()
     }
 
@@ -135,7 +133,10 @@ impl Subset {
 
     /// Replaces the member with the same sort position. Returns `None` if there is none.
     pub(super) fn update_in_place(&mut self, view: &Arc<InstanceView>) -> Option<()> {
-        self.group_of(view)?.update_in_place(view)
+        let group = self.group_of(view)?;
+        let position = group.search(view).ok()?;
+        group.instances.set(position, Arc::clone(view));
+        Some(())
     }
 
     fn group_of(&mut self, view: &InstanceView) -> Option<&mut Eligible> {
@@ -225,12 +226,6 @@ impl Eligible {
         Some(())
     }
 
-    fn update_in_place(&mut self, view: &Arc<InstanceView>) -> Option<()> {
-        let position = self.search(view).ok()?;
-        self.instances.set(position, Arc::clone(view));
-        Some(())
-    }
-
     fn range_of(&self, family: Family) -> Range<usize> {
         self.range(family, false).start..self.range(family, true).end
     }
@@ -240,11 +235,9 @@ impl Eligible {
     fn search(&self, view: &InstanceView) -> Result<usize, usize> {
         let range = self.range(view.family(), view.warning);
         let position = self.partition_point(range.clone(), |other| other.compare(view).is_lt());
-        let found = range.contains(&position)
-            && self
-                .instances
-                .get(position)
-                .is_some_and(|other| other.compare(view).is_eq());
+        let candidate = self.instances.get(position);
+        let is_equal = candidate.is_some_and(|other| other.compare(view).is_eq());
+        let found = range.contains(&position) && is_equal;
         if found { Ok(position) } else { Err(position) }
     }
 
@@ -257,9 +250,8 @@ impl Eligible {
             range.contains(&position) && member.is_some_and(|m| m.compare_record(view).is_eq())
         };
         let same_range = self.range(view.family(), view.warning);
-        let adjacent = position
-            .checked_sub(1)
-            .is_some_and(|before| has(&same_range, before));
+        let previous = position.checked_sub(1);
+        let adjacent = previous.is_some_and(|previous| has(&same_range, previous));
         adjacent || has(&same_range, position) || {
             let other = self.range(view.family(), !view.warning);
             let before = |member: &InstanceView| member.compare_record(view).is_lt();

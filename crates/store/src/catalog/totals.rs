@@ -1,7 +1,7 @@
 //! Running totals of a catalog, updated on each change so that metrics need not count a million
 //! checks.
 
-use herald_types::{Node, Service, ServiceName, Status};
+use herald_types::{Node, Service, ServiceName};
 
 use super::instance::CheckEntry;
 use super::size;
@@ -10,9 +10,8 @@ use super::size;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) instances: u64,
-    pub(super) passing: u64,
-    pub(super) warning: u64,
-    pub(super) critical: u64,
+    /// The number of checks, indexed by `Status as usize`.
+    pub(super) checks_by_status: [u64; 3],
     pub(super) bytes: u64,
     pub(super) unreachable: u64,
 }
@@ -41,11 +40,7 @@ impl Totals {
 
     /// Counts an added or removed check.
     pub(super) fn count_check(&mut self, check: &CheckEntry, added: bool) {
-        let total = match check.check.status {
-            Status::Passing => &mut self.passing,
-            Status::Warning => &mut self.warning,
-            Status::Critical => &mut self.critical,
-        };
+        let total = &mut self.checks_by_status[check.check.status as usize];
         adjust(total, 1, added);
         adjust(&mut self.bytes, size::of_check(&check.check), added);
     }
@@ -58,9 +53,9 @@ impl Totals {
     /// Adds the totals of `other`.
     pub(super) fn add(&mut self, other: Self) {
         self.instances += other.instances;
-        self.passing += other.passing;
-        self.warning += other.warning;
-        self.critical += other.critical;
+        for (total, count) in self.checks_by_status.iter_mut().zip(other.checks_by_status) {
+            *total += count;
+        }
         self.bytes += other.bytes;
         self.unreachable += other.unreachable;
     }

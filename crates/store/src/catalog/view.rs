@@ -104,6 +104,8 @@ impl NodeView {
     pub(super) fn new(node: &Node) -> Self {
         let tagged = |label| node.tagged_addresses.get(label);
         let addresses = Addresses::new(&node.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
+        let meta = node.meta.iter();
+        let txt = meta.filter_map(|(key, value)| rdata::txt(key, value));
         Self {
             labels: rdata::labels(node.name.as_str()),
             name: node.name.clone(),
@@ -111,11 +113,7 @@ impl NodeView {
             v6: addresses.v6,
             any: addresses.any,
             host: node.address.host().and_then(rdata::host),
-            txt: node
-                .meta
-                .iter()
-                .filter_map(|(key, value)| rdata::txt(key, value))
-                .collect(),
+            txt: txt.collect(),
         }
     }
 
@@ -137,8 +135,8 @@ impl InstanceView {
     ///
     /// # Errors
     /// [`Exclusion::Unencodable`].
-    pub fn for_prepared_query(node: &Node, service: &Service, warns: bool) -> Eligibility {
-        let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, warns)?;
+    pub fn for_prepared_query(node: &Node, service: &Service, has_warning: bool) -> Eligibility {
+        let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, has_warning)?;
         // The view was just created, so it is not shared and this always succeeds.
         if let Some(view) = Arc::get_mut(&mut view) {
             view.warning = false;
@@ -230,13 +228,11 @@ impl Addresses {
     fn new(address: &Address, lan_v4: Option<&Address>, lan_v6: Option<&Address>) -> Self {
         let lan_v4 = lan_v4.and_then(v4_of);
         let lan_v6 = lan_v6.and_then(v6_of);
+        let tagged = lan_v6.map(IpAddr::V6).or(lan_v4.map(IpAddr::V4));
         Self {
             v4: lan_v4.or_else(|| v4_of(address)),
             v6: lan_v6.or_else(|| v6_of(address)),
-            any: lan_v6
-                .map(IpAddr::V6)
-                .or(lan_v4.map(IpAddr::V4))
-                .or_else(|| address.ip()),
+            any: tagged.or_else(|| address.ip()),
         }
     }
 }

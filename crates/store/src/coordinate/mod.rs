@@ -60,15 +60,15 @@ impl Coordinates {
     ) {
         for NodeCoordinate { node, coordinate } in coordinates {
             // An unchanged coordinate must not wake blocking queries.
-            let is_unchanged = self
-                .for_node(&node)
-                .is_some_and(|row| row.value.coordinate == coordinate);
+            let stored = self.for_node(&node);
+            let is_unchanged = stored.is_some_and(|row| row.value.coordinate == coordinate);
             // The node may have been removed while its coordinate was in flight.
             if let Some(entry) = catalog.node(&node)
                 && !is_unchanged
             {
                 // Store the catalog's spelling of the name, not the sender's.
-                self.set_coordinate(entry.node.name.clone(), coordinate, ctx);
+                let node = entry.node.name.clone();
+                self.put(&key(&node), NodeCoordinate { node, coordinate }, ctx);
             }
         }
     }
@@ -78,7 +78,8 @@ impl Coordinates {
             NodeEvent::Removed(node) => self.remove(&key(node), ctx),
             NodeEvent::Renamed { from, to } => {
                 if let Some(row) = self.for_node(from) {
-                    self.set_coordinate(to.clone(), row.value.coordinate, ctx);
+                    let (node, coordinate) = (to.clone(), row.value.coordinate);
+                    self.put(&key(to), NodeCoordinate { node, coordinate }, ctx);
                 }
                 // A change of letter case keeps the same key, which must not be removed.
                 if from != to {
@@ -87,15 +88,6 @@ impl Coordinates {
             }
             NodeEvent::CheckLost(..) => {}
         }
-    }
-
-    fn set_coordinate(
-        &mut self,
-        node: NodeName,
-        coordinate: Coordinate,
-        ctx: &mut ApplyContext<'_>,
-    ) {
-        self.put(&key(&node), NodeCoordinate { node, coordinate }, ctx);
     }
 }
 
@@ -130,13 +122,13 @@ fn key(node: &NodeName) -> String {
 }
 
 impl Stored for [f64; Coordinate::DIMENSIONS] {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         for number in self {
-            number.put(out);
+            number.encode(out);
         }
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let mut vector = Self::default();
         for number in &mut vector {
             *number = from.required()?;

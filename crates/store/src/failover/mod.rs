@@ -47,9 +47,8 @@ impl Operation {
     /// Returns whether the instance already has this value. Agents resend it with every check
     /// change, which must not undo a newer value from another instance.
     fn is_repeated(&self, catalog: &Catalog) -> bool {
-        let existing = catalog
-            .node(&self.node)
-            .and_then(|it| it.instance(&self.id));
+        let node = catalog.node(&self.node);
+        let existing = node.and_then(|node| node.instance(&self.id));
         existing.is_some_and(|existing| {
             existing.service.name == self.service
                 && Failover::from_meta(&existing.service.meta)
@@ -77,9 +76,8 @@ pub fn with_policies(mut command: Command) -> Command {
             _ => {}
         }
     }
-    let policies = policies
-        .into_iter()
-        .map(|it| AnyOperation::Failover(Box::new(it)));
+    let policies = policies.into_iter().map(Box::new);
+    let policies = policies.map(AnyOperation::Failover);
     // The failover operations must come first, so that they see each instance as it was before this
     // command.
     command.operations.splice(..0, policies);
@@ -116,9 +114,8 @@ impl Failovers {
         let has_instances =
             |name: &str| name.parse().is_ok_and(|it| catalog.service(&it).is_some());
         // `false` sorts first, so names without instances are evicted before the others.
-        let oldest = self
-            .list("")
-            .min_by_key(|(name, row)| (has_instances(name), row.modify_index));
+        let rows = self.list("");
+        let oldest = rows.min_by_key(|(name, row)| (has_instances(name), row.modify_index));
         if let Some(name) = oldest.map(|(name, _)| name.to_owned()) {
             self.remove(&name, ctx);
         }
@@ -128,11 +125,11 @@ impl Failovers {
 impl Value for Failover {}
 
 impl Stored for Failover {
-    fn put(&self, out: &mut Encoder) {
-        self.to_string().put(out);
+    fn encode(&self, out: &mut Encoder) {
+        self.to_string().encode(out);
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let failover = from.text()?.parse();
         failover.map_err(|_| from.malformed("not a list of datacenters"))
     }

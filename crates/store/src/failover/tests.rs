@@ -1,4 +1,5 @@
-//! Tests of the table through a writer, with each command encoded and decoded.
+//! Tests of the table of failover policies. Each command is encoded, decoded and applied through a
+//! writer.
 
 use herald_types::{Address, Meta, Node, Service, Timestamp};
 
@@ -6,6 +7,8 @@ use super::*;
 use crate::catalog::Deregistration;
 use crate::{LATEST_KIND, Writer, open_server, snapshot, stored};
 
+/// Builds a registration of instance `id` of service `name`, with `failover` as the failover policy
+/// in its metadata.
 fn register(id: &str, name: &str, failover: Option<&str>) -> AnyOperation {
     let mut service = Service::new(id.parse().unwrap(), name.parse().unwrap());
     service.meta = Meta::from_pairs(failover.map(|it| (Failover::KEY.to_owned(), it.to_owned())));
@@ -29,6 +32,7 @@ fn apply(writer: &mut Writer, operation: AnyOperation) {
     writer.apply(vec![(index, command)]).unwrap();
 }
 
+/// Returns `service=datacenters` for each service that has failover enabled.
 fn enabled_failovers(writer: &Writer) -> Vec<String> {
     let state = writer.state();
     state
@@ -44,7 +48,7 @@ fn latest_value_wins_and_outlives_the_instances() {
     for (operation, expected) in [
         (register("a", "Web", Some("dc2")), "web=dc2"),
         (register("b", "web", Some("dc3,dc2")), "web=dc3,dc2"),
-        // An agent resends its instance.
+        // An agent resends an unchanged instance, which does not count as a new value.
         (register("a", "Web", Some("dc2")), "web=dc3,dc2"),
         (register("c", "web", None), "web=dc3,dc2"),
         (register("d", "web", Some("no name")), "web=dc3,dc2"),
@@ -83,10 +87,11 @@ fn older_server_gets_only_the_registration() {
 }
 
 #[test]
-fn full_table_first_evicts_a_name_without_instances() {
+fn full_table_evicts_services_without_instances_first() {
     let (mut writer, _) = open_server();
     apply(&mut writer, register("kept", "kept", Some("dc2")));
-    // All use one ID, so each registration replaces the previous service's instance.
+    // These registrations share one instance ID, so each leaves the previous service without
+    // instances.
     for number in 0..MAX_ROWS {
         apply(
             &mut writer,

@@ -1,4 +1,5 @@
-//! Tests of the history through a writer, with each command encoded and decoded.
+//! Tests of the history of catalog changes. Each command is encoded, decoded and applied through a
+//! writer.
 
 use futures_util::FutureExt as _;
 
@@ -25,7 +26,7 @@ impl TestStore {
         }
     }
 
-    /// Applies a command whose time is a thousand times its index.
+    /// Applies a command whose timestamp is its index times 1,000.
     fn apply(&mut self, operations: impl IntoIterator<Item = Operation>) -> Outcome {
         let index = self.writer.applied().next();
         let bytes = stored::encode(&Command::new(0, operations));
@@ -47,6 +48,7 @@ impl TestStore {
         lines
     }
 
+    /// Returns the timestamp at which check `id` last changed its status.
     fn since(&self, id: &str) -> u64 {
         let catalog = self.reader.catalog();
         let node = catalog.node(&name("n")).unwrap();
@@ -54,6 +56,7 @@ impl TestStore {
     }
 }
 
+/// Formats an entry as `kind node/service/instance from>to output`.
 fn line(entry: &Entry) -> String {
     let instance = entry.instance.as_ref();
     let instance = instance.map(|(name, id)| format!("/{name}/{id}"));
@@ -88,7 +91,7 @@ fn check(id: &str, service: Option<&str>, status: Status, output: &str) -> Check
     }
 }
 
-/// Builds a registration on the node `n`. The instance has the ID `w`.
+/// Builds a registration on node `n`. `service` is the name and port of an instance with ID `w`.
 fn put(service: Option<(&str, u16)>, checks: impl Into<Vec<Check>>) -> Operation {
     let service = service.map(|(service, port)| Service {
         port,
@@ -102,6 +105,7 @@ fn put(service: Option<(&str, u16)>, checks: impl Into<Vec<Check>>) -> Operation
     }))
 }
 
+/// Builds an update of check `c` on instance `w`.
 fn report(status: Status, output: &str) -> Operation {
     put(None, [check("c", Some("w"), status, output)])
 }
@@ -217,9 +221,9 @@ fn command_does_not_inherit_previous_timestamp() {
 }
 
 #[test]
-fn only_recorded_kinds_get_a_timestamp() {
-    let of_keys = stored::encode(&Command::new(0, [Operation::ExpireLockDelays(Vec::new())]));
-    for bytes in [of_keys, Bytes::from_static(b"no command")] {
+fn commands_that_history_does_not_record_get_no_timestamp() {
+    let kv_command = stored::encode(&Command::new(0, [Operation::ExpireLockDelays(Vec::new())]));
+    for bytes in [kv_command, Bytes::from_static(b"no command")] {
         assert_eq!(stored::stamp(bytes.clone(), Timestamp(1)), bytes);
     }
 }
@@ -264,7 +268,8 @@ fn history_is_bounded_and_survives_a_snapshot() {
             .eq(state.history.newest_first())
     );
     assert_eq!(other.since("c"), 2_000);
-    // The last leader's entry was evicted, but its name is still known.
+    // The entry about the previous leader was evicted, but the history still knows that leader's
+    // name.
     other.seen = 10_003;
     assert_eq!(
         other.new_entries(Operation::RecordLeader(name("b"), 2)),

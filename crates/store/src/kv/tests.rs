@@ -1,4 +1,5 @@
-//! Tests of keys, sessions and transactions through a writer and a reader, and against a plain map.
+//! Tests of keys, sessions and transactions, through a writer and a reader. A property test
+//! compares the store with a plain map.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +18,8 @@ use crate::{
     self as store, Command, Outcome, Reader, Reply, Writer, open_server, session, snapshot, stored,
 };
 
-/// A store whose log the test writes directly. It starts with the node `n` and the check `c`.
+/// A store to which tests apply commands directly, without Raft. It starts with node `n` and its
+/// check `c`.
 struct TestStore {
     writer: Writer,
     reader: Reader,
@@ -40,6 +42,7 @@ impl TestStore {
         self.writer.apply(batch).unwrap().remove(0)
     }
 
+    /// Applies an operation and returns whether it succeeded.
     fn accepts(&mut self, operation: impl Into<store::Operation>) -> bool {
         matches!(self.apply(operation), Outcome::Applied { .. })
     }
@@ -63,6 +66,7 @@ impl TestStore {
     }
 }
 
+/// Returns a registration of node `n` whose check `c` has this status.
 fn node(status: Status) -> Registration {
     let check = Check {
         id: "c".parse().unwrap(),
@@ -88,7 +92,8 @@ fn id(number: u8) -> SessionId {
     text.parse().unwrap()
 }
 
-/// Creates a session. Session 2 deletes its keys, and session 3 has a lock-delay.
+/// Returns an operation that creates session `number`. When invalidated, session 2 deletes the keys
+/// that it holds, and the others release them. Only session 3 has a lock-delay.
 fn create(number: u8) -> session::Operation {
     session::Operation::Create(Box::new(Session {
         id: id(number),
@@ -103,6 +108,7 @@ fn create(number: u8) -> session::Operation {
     }))
 }
 
+/// Returns an operation on `key` by session number `session`. The value is that same number.
 fn kv_op(verb: Verb, key: &str, session: u8) -> Operation {
     Operation {
         verb,
@@ -127,7 +133,8 @@ fn store_with_locks() -> TestStore {
 #[test]
 fn lock_transitions_match_consul() {
     let mut store = store_with_locks();
-    // Columns: verb, session, accepted, index advances, then the resulting holder and lock index.
+    // Columns: the verb, the session, whether it is accepted, whether the modify index advances,
+    // and the key's resulting holder and lock index (`None` if the key does not exist).
     for (verb, session, accepted, advances, after) in [
         (Verb::Unlock, 1, false, false, None),
         (Verb::Lock, 9, false, false, None),
@@ -166,7 +173,7 @@ fn sessions_are_invalidated_with_their_check_or_node() {
     let [name, check] = ["n", "c"];
     let mut renamed = node(Status::Passing);
     renamed.node.id = Some(herald_types::NodeId::random());
-    let identified = catalog::Operation::from(renamed.clone());
+    let assign_node_id = catalog::Operation::from(renamed.clone());
     renamed.node.name = "other".parse().unwrap();
     let remove = catalog::Operation::Deregister;
     for (cause, invalidates) in [
@@ -187,7 +194,7 @@ fn sessions_are_invalidated_with_their_check_or_node() {
         ),
     ] {
         let mut store = store_with_locks();
-        assert!(store.accepts(identified.clone()) && store.accepts(cause.clone()));
+        assert!(store.accepts(assign_node_id.clone()) && store.accepts(cause.clone()));
         let state = store.reader.state();
         let counts = [
             state.sessions.count(),
@@ -222,7 +229,8 @@ fn snapshot_preserves_locks_and_lock_delays() {
         format!("{:?}", store.reader.state())
     );
     assert!(!restored.accepts(kv_op(Verb::Lock, "1", 2)));
-    // The delay survives deleting the key, and a command to expire an earlier delay.
+    // The lock-delay survives both the deletion of the key and a command that expires an older
+    // lock-delay on the same key.
     restored.apply(kv_op(Verb::Delete, "3", 0));
     restored.apply(store::Operation::ExpireLockDelays(vec![(
         "3".into(),
@@ -294,17 +302,20 @@ fn failed_transaction_rolls_back_catalog_and_sessions() {
 
 const KEYS: [&str; 5] = ["a", "a/", "a/b", "ab", "b"];
 
-/// The keys as a plain map of value, holder, lock index, and create and modify indexes.
+/// A naive model of the key-value store.
 #[derive(Clone, Debug, Default)]
 struct Model {
+    /// Maps each key to (value, holding session, lock index, `[create index, modify index]`).
     keys: BTreeMap<String, (u8, Option<u8>, u64, [u64; 2])>,
     sessions: Vec<u8>,
+    /// The keys with an active lock-delay.
     delayed: Vec<String>,
 }
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// Verb, key, session, and whether the operation uses the key's current index.
+    /// A transaction. Each step has a verb, a key, a session, and whether it passes the key's
+    /// current modify index.
     Steps(Vec<(Verb, &'static str, u8, bool)>),
     Create(u8),
     Invalidate(u8),
@@ -313,27 +324,29 @@ enum Action {
 }
 
 impl Model {
+    /// Returns the modify index of `key`, or 0 if it does not exist.
     fn index(&self, key: &str) -> u64 {
         self.keys.get(key).map_or(0, |it| it.3[1])
     }
 
-    /// Returns the values that a step reads, or `None` if it fails.
+    /// Applies one step of a transaction at log index `now`. Returns the values that the step
+    /// reads, or `None` if it fails.
     fn step(&mut self, operation: &Operation, now: u64) -> Option<Vec<u8>> {
         let (key, session_number) = (&*operation.key, operation.value[0]);
         let old = self.keys.get(key).copied();
-        let (holder, count) = old.map_or((None, 0), |it| (it.1, it.2));
+        let (holder, lock_index) = old.map_or((None, 0), |it| (it.1, it.2));
         let is_current = self.index(key) == operation.index.0;
         let may_lock =
             self.sessions.contains(&session_number) && !self.delayed.iter().any(|it| it == key);
         let require = |holds: bool| holds.then(Vec::new);
-        let (holder, count) = match operation.verb {
+        let (holder, lock_index) = match operation.verb {
             Verb::Set => (holder, 0),
             Verb::Cas => is_current.then_some((holder, 0))?,
-            Verb::Lock if holder == Some(session_number) => (holder, count),
+            Verb::Lock if holder == Some(session_number) => (holder, lock_index),
             Verb::Lock => {
-                (holder.is_none() && may_lock).then_some((Some(session_number), count + 1))?
+                (holder.is_none() && may_lock).then_some((Some(session_number), lock_index + 1))?
             }
-            Verb::Unlock => (holder == Some(session_number)).then_some((None, count))?,
+            Verb::Unlock => (holder == Some(session_number)).then_some((None, lock_index))?,
             Verb::DeleteCas if old.is_some() && !is_current => return None,
             Verb::Delete | Verb::DeleteCas | Verb::DeleteTree => {
                 let is_tree = operation.verb == Verb::DeleteTree;
@@ -350,10 +363,12 @@ impl Model {
             Verb::CheckSession => return require(holder == Some(session_number)),
             Verb::CheckNotExists => return require(old.is_none()),
         };
-        if old.is_none_or(|old| (old.0, old.1, old.2) != (session_number, holder, count)) {
+        if old.is_none_or(|old| (old.0, old.1, old.2) != (session_number, holder, lock_index)) {
             let indexes = [old.map_or(now, |it| it.3[0]), now];
-            self.keys
-                .insert(key.to_owned(), (session_number, holder, count, indexes));
+            self.keys.insert(
+                key.to_owned(),
+                (session_number, holder, lock_index, indexes),
+            );
         }
         require(true)
     }
@@ -482,8 +497,8 @@ proptest! {
                 prop_assert!(old <= new);
                 prop_assert_eq!(watcher.changed().now_or_never().is_some(), old < new);
                 let key = KEYS[position / 2];
-                let sees = |(name, _): &(&String, _)| *name == key || position % 2 == 1 && name.starts_with(key);
-                let differs = keys_before.iter().filter(sees).ne(model.keys.iter().filter(sees));
+                let is_in_scope = |(name, _): &(&String, _)| *name == key || position % 2 == 1 && name.starts_with(key);
+                let differs = keys_before.iter().filter(is_in_scope).ne(model.keys.iter().filter(is_in_scope));
                 // Several steps may create a key and delete it again.
                 prop_assert!(differs == (old < new) || !is_single && !differs, "{:?}", scope);
             }

@@ -1,4 +1,5 @@
-//! Tests of queries through the writer: names, sessions, snapshots and the stored encoding.
+//! Tests of prepared queries through the writer: names, sessions, snapshots and the stored
+//! encoding.
 
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ fn template(id: &str, prefix: &str) -> Query {
     }
 }
 
+/// Returns an operation that creates `query`, with a limit of five queries in total.
 fn create(query: Query) -> Operation {
     Operation::Create(query, 5)
 }
@@ -43,7 +45,8 @@ fn apply(writer: &mut Writer, operation: impl Into<store::Operation>) -> String 
     }
 }
 
-fn filled() -> Writer {
+/// Returns a store with three templates (IDs 1 to 3) and one plain query (ID 4).
+fn store_with_queries() -> Writer {
     let (mut writer, _) = open_server();
     for query in [
         template("1", ""),
@@ -56,6 +59,7 @@ fn filled() -> Writer {
     writer
 }
 
+/// Returns the ID of the query that `name` resolves to, or an empty string.
 fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
     state
         .queries
@@ -65,7 +69,7 @@ fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
 
 #[test]
 fn exact_name_wins_over_longest_template_prefix() {
-    let state = filled().state();
+    let state = store_with_queries().state();
     let names = [
         "GEO-db",
         "geo-db2",
@@ -83,7 +87,7 @@ fn exact_name_wins_over_longest_template_prefix() {
 
 #[test]
 fn rejected_operation_changes_nothing() {
-    let mut writer = filled();
+    let mut writer = store_with_queries();
     let before = format!("{:?}", writer.state().queries);
     for (operation, text) in [
         (
@@ -117,7 +121,7 @@ fn rejected_operation_changes_nothing() {
 
 #[test]
 fn update_frees_old_name_and_advances_index_only_on_change() {
-    let mut writer = filled();
+    let mut writer = store_with_queries();
     for _ in 0..2 {
         assert_eq!(apply(&mut writer, Operation::Update(query("4", "db"))), "");
     }
@@ -130,7 +134,7 @@ fn update_frees_old_name_and_advances_index_only_on_change() {
 
 #[test]
 fn query_requires_its_session_and_is_deleted_with_it() {
-    let (mut writer, id) = (filled(), SessionId::random());
+    let (mut writer, id) = (store_with_queries(), SessionId::random());
     let bound = Query {
         session: Some(id),
         ..query("5", "mine")
@@ -167,7 +171,7 @@ fn query_requires_its_session_and_is_deleted_with_it() {
 
 #[test]
 fn queries_survive_a_snapshot() {
-    let mut writer = filled();
+    let mut writer = store_with_queries();
     apply(&mut writer, Operation::Delete("3".into()));
     let (state, mut bytes) = (writer.state(), Vec::new());
     snapshot::write(&state, &mut bytes).unwrap();

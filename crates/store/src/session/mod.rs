@@ -132,9 +132,8 @@ impl Session {
 
 impl Value for Session {
     fn heap_bytes(&self) -> usize {
-        let checks = self
-            .all_checks()
-            .map(|id| size_of::<u128>() + id.as_str().len());
+        let check_bytes = |id: &CheckId| size_of::<u128>() + id.as_str().len();
+        let checks = self.all_checks().map(check_bytes);
         self.name.len() + self.ttl.1.len() + checks.sum::<usize>()
     }
 }
@@ -194,9 +193,8 @@ impl Sessions {
         catalog: &Catalog,
         ctx: &mut ApplyContext<'_>,
     ) -> Result<(), SessionError> {
-        let node = catalog
-            .node(&session.node)
-            .ok_or(SessionError::MissingNode)?;
+        let node = catalog.node(&session.node);
+        let node = node.ok_or(SessionError::MissingNode)?;
         for id in session.all_checks() {
             match node.check(id).map(|entry| entry.check.status) {
                 None => return Err(SessionError::MissingCheck(id.to_string())),
@@ -236,10 +234,9 @@ impl Sessions {
 
     fn depending_on(&self, node: &NodeName, check: &str) -> Vec<SessionId> {
         let prefix = dependency_prefix(node, check);
-        let names = self.dependents.list(&prefix);
-        names
-            .filter_map(|(name, _)| name[prefix.len()..].parse().ok())
-            .collect()
+        let rows = self.dependents.list(&prefix);
+        let ids = rows.filter_map(|(name, _)| name[prefix.len()..].parse().ok());
+        ids.collect()
     }
 }
 
@@ -268,19 +265,4 @@ record!(Session, "bytes after the last field of a session" {
     service_checks: field,
 });
 
-impl Stored for Operation {
-    fn put(&self, out: &mut Encoder) {
-        match self {
-            Self::Create(session) => (0_u16, session.clone()).put(out),
-            Self::Invalidate(id) => (1_u16, *id).put(out),
-        }
-    }
-
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        match u16::take(from)? {
-            0 => from.required().map(Self::Create),
-            1 => from.required().map(Self::Invalidate),
-            number => Err(StoredError::newer("operation on a session", number)),
-        }
-    }
-}
+numbered!(Operation, "operation on a session": 0 = Create(session), 1 = Invalidate(id));

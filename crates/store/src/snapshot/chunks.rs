@@ -6,7 +6,7 @@
 
 use std::io::{self, Read};
 
-use crate::stored::{Decoder, Encoder, Record, StoredError};
+use crate::stored::{Encoder, Record, StoredError};
 
 use super::error::SnapshotError;
 
@@ -61,14 +61,14 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     pub(super) fn write_record(
         &mut self,
         section: Section,
-        put: impl FnOnce(&mut Encoder),
+        encode: impl FnOnce(&mut Encoder),
     ) -> io::Result<()> {
         // A chunk holds entries of only one section.
         if section != self.section {
             self.flush()?;
             self.section = section;
         }
-        put(&mut self.pending);
+        encode(&mut self.pending);
         // One large entry can fill several chunks.
         while self.pending.len() >= MAX_CHUNK_BYTES {
             self.write_chunk(MAX_CHUNK_BYTES)?;
@@ -92,11 +92,8 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     fn write_chunk(&mut self, count: usize) -> io::Result<()> {
         let bytes = self.pending.drain(count);
         let length = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
-        let mut header = Encoder::default();
-        header.raw(&self.section.to_le_bytes());
-        header.raw(&VERSION.to_le_bytes());
-        header.raw(&length.to_le_bytes());
-        let header = header.into_bytes();
+        let (section, version) = (self.section.to_le_bytes(), VERSION.to_le_bytes());
+        let header = [&section[..], &version[..], &length.to_le_bytes()[..]].concat();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), &bytes);
         self.out.write_all(&header)?;
         self.out.write_all(&bytes)?;
@@ -121,13 +118,13 @@ impl<'a, R: Read> ChunkReader<'a, R> {
             chunk_offset: 0,
             bytes_read: 0,
         };
-        let magic = match reader.array() {
+        match reader.array::<{ MAGIC.len() }>() {
+            Ok(MAGIC) => {}
             // A file of another type may be shorter than the magic number.
-            Err(SnapshotError::Truncated { .. }) => return Err(SnapshotError::NotASnapshot),
-            magic => magic?,
-        };
-        if magic != MAGIC {
-            return Err(SnapshotError::NotASnapshot);
+            Ok(_) | Err(SnapshotError::Truncated { .. }) => {
+                return Err(SnapshotError::NotASnapshot);
+            }
+            Err(error) => return Err(error),
         }
         let format = u16::from_le_bytes(reader.array()?);
         // No release writes format 0.
@@ -149,19 +146,15 @@ impl<'a, R: Read> ChunkReader<'a, R> {
     ) -> Result<Section, SnapshotError> {
         self.chunk_offset = self.bytes_read;
         let header: [u8; HEADER_BYTES] = self.array()?;
-        let mut fields = Decoder::new(&header, 0);
-        let failed = |cause| SnapshotError::Damaged {
-            at: self.chunk_offset,
-            cause,
-        };
-        let number = fields.array().map(u16::from_le_bytes).map_err(failed)?;
-        let version = fields.array().map(u16::from_le_bytes).map_err(failed)?;
-        let length = fields.array().map(u32::from_le_bytes).map_err(failed)?;
+        let number = u16::from_le_bytes([header[0], header[1]]);
+        let version = u16::from_le_bytes([header[2], header[3]]);
+        let length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
         // The checksum cannot be verified yet, so bound the length before reading that much.
-        let length = usize::try_from(length).ok();
-        let length = length.filter(|length| *length <= MAX_CHUNK_BYTES);
-        let too_long = || fields.malformed("a chunk is longer than 1 MiB");
-        let length = length.ok_or_else(|| failed(too_long()))?;
+        let length = usize::try_from(length).unwrap_or(usize::MAX);
+        if length > MAX_CHUNK_BYTES {
+            let (what, at) = ("a chunk is longer than 1 MiB", HEADER_BYTES);
+            return Err(self.chunk_error(StoredError::Malformed { what, at }));
+        }
         let start = pending.len();
         self.read_into(length, pending)?;
         let expected = u32::from_le_bytes(self.array::<CHECKSUM_BYTES>()?);
@@ -200,9 +193,8 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         let read = u64::try_from(read).unwrap_or(u64::MAX);
         self.bytes_read += read;
         if read < count {
-            return Err(SnapshotError::Truncated {
-                bytes: self.bytes_read,
-            });
+            let bytes = self.bytes_read;
+            return Err(SnapshotError::Truncated { bytes });
         }
         Ok(())
     }

@@ -21,8 +21,8 @@ use self::chunks::{ChunkReader, ChunkWriter, END, Section};
 pub use self::error::SnapshotError;
 use self::error::{COUNT_MISMATCH, EntryError};
 use super::State;
+use super::catalog::snapshot::{self as catalog_sections, Entry, EntryDecoder, StateBuilder};
 use super::change::InvariantViolation;
-use super::first_sections::{self, Entry, EntryDecoder, StateBuilder};
 use super::stored::{Decoder, Stored as _};
 
 /// The lowest number of a table that has its own section.
@@ -34,11 +34,10 @@ const FIRST_TABLE_SECTION: Section = 16;
 /// Any error of `out`. The output is then not a valid snapshot.
 pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let mut chunks = ChunkWriter::start(out)?;
-    let mut counts = first_sections::write(state, &mut chunks)?;
+    let mut counts = catalog_sections::write(state, &mut chunks)?;
     // Tables with lower numbers are stored inside the catalog's sections.
-    let generic = state
-        .tables()
-        .filter(|table| table.number() >= FIRST_TABLE_SECTION);
+    let tables = state.tables();
+    let generic = tables.filter(|table| table.number() >= FIRST_TABLE_SECTION);
     // The reader requires sections in ascending order.
     for table in generic.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
@@ -46,7 +45,7 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
             chunks.write_entry(table.number(), fill)
         })?;
     }
-    chunks.write_record(END, |out| counts.put(out))?;
+    chunks.write_record(END, |out| counts.encode(out))?;
     chunks.finish()
 }
 
@@ -70,12 +69,12 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
             })
             .ok()?;
         let mut builder = StateBuilder::default();
-        let read = queue.iter().try_for_each(|batch| builder.add(batch));
+        let built = queue.iter().try_for_each(|batch| builder.add(batch));
         // Dropping the queue stops the decoder after an error.
         drop(queue);
         let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
         // An error of the builder takes precedence, because it makes the decoder stop early.
-        let decoded = read.map_err(SnapshotError::from).and(decoded);
+        let decoded = built.map_err(SnapshotError::from).and(decoded);
         Some(decoded.and_then(|generic| builder.finish(generic)))
     });
     threaded.unwrap_or_else(|| read_single_threaded(input))
@@ -84,12 +83,12 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
 /// Reads a state without a second thread.
 pub(super) fn read_single_threaded(input: &mut impl io::Read) -> Result<State, SnapshotError> {
     let mut builder = StateBuilder::default();
-    let mut read = Ok(());
+    let mut built = Ok(());
     let decoded = decode(input, |batch| {
-        read = builder.add(batch);
-        read.is_ok()
+        built = builder.add(batch);
+        built.is_ok()
     });
-    read?;
+    built?;
     builder.finish(decoded?)
 }
 
@@ -108,7 +107,7 @@ fn decode(
     let (mut section, mut generic) = (0, State::default());
     loop {
         section = chunks.read_chunk(&mut pending, section, |number| {
-            first_sections::reads_section(number)
+            catalog_sections::reads_section(number)
                 || generic.tables().any(|table| table.number() == number)
         })?;
         let failed = |cause| chunks.chunk_error(cause);
@@ -147,7 +146,7 @@ impl State {
     /// # Panics
     /// Never, since writing to the hasher cannot fail.
     pub fn digest(&self) -> u64 {
-        let state = first_sections::normalize(self);
+        let state = catalog_sections::normalize(self);
         let mut digest = Digest(Digest::OFFSET_BASIS);
         write(&state, &mut digest).expect("writing to a hasher cannot fail");
         digest.0

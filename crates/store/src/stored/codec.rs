@@ -23,27 +23,27 @@ const MAX_VARINT_BYTES: usize = 10;
 /// A value that has a stored encoding.
 pub(crate) trait Stored: Sized {
     /// Writes the value.
-    fn put(&self, out: &mut Encoder);
+    fn encode(&self, out: &mut Encoder);
 
     /// Reads a value.
     ///
     /// # Errors
     /// [`StoredError`].
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError>;
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError>;
 }
 
 /// Encodes a struct as a record of these fields, in this order. A field marked `required` is always
 /// written. A field marked `field` has a default and may be omitted. The string literal is the
 /// error text for unknown bytes after the last field.
 macro_rules! record {
-    ($type:ty, $beyond:literal { $($name:ident: $kind:ident,)* }) => {
+    ($type:ty, $trailing_error:literal { $($name:ident: $kind:ident,)* }) => {
         impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
+            fn encode(&self, out: &mut Encoder) {
                 out.record(|fields| { $(fields.$kind(&self.$name);)* });
             }
 
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-                from.record($beyond, |fields| Ok(Self { $($name: fields.$kind()?),* }))
+            fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                from.record($trailing_error, |fields| Ok(Self { $($name: fields.$kind()?),* }))
             }
         }
     };
@@ -53,13 +53,13 @@ macro_rules! record {
 macro_rules! stored_as {
     ($type:ty, $form:ty, |$value:ident| $to:expr, $back:expr) => {
         impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
+            fn encode(&self, out: &mut Encoder) {
                 let $value = self;
-                <$form>::put(&$to, out);
+                <$form>::encode(&$to, out);
             }
 
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-                <$form>::take(from).map($back)
+            fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                <$form>::decode(from).map($back)
             }
         }
     };
@@ -68,18 +68,24 @@ macro_rules! stored_as {
 /// Encodes an enum as the number of its variant, followed by the variant's fields if it has any.
 /// The string literal is the error text for an unknown number.
 macro_rules! numbered {
-    ($type:ty, $what:literal: $($number:literal = $value:ident),*) => {
+    ($type:ty, $what:literal: $($number:literal = $variant:ident $(($($field:ident),*))?),*) => {
         impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
-                let number: u16 = match self {
-                    $(Self::$value => $number,)*
-                };
-                number.put(out);
+            fn encode(&self, out: &mut Encoder) {
+                match self {
+                    $(Self::$variant $(($($field),*))? => {
+                        u16::encode(&$number, out);
+                        $($(Stored::encode($field, out);)*)?
+                    })*
+                }
             }
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-                match u16::take(from)? {
-                    $($number => Ok(Self::$value),)*
-                    number => Err(StoredError::Newer { what: $what, number: number.into() }),
+
+            fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                match u16::decode(from)? {
+                    $($number => {
+                        $($(let $field = from.required()?;)*)?
+                        Ok(Self::$variant $(($($field),*))?)
+                    })*
+                    number => Err(StoredError::newer($what, number)),
                 }
             }
         }
@@ -134,13 +140,13 @@ impl Encoder {
 
     /// Writes the length of a list whose elements follow.
     pub(super) fn length(&mut self, count: usize) {
-        to_u64(count).put(self);
+        to_u64(count).encode(self);
     }
 
     fn list<T: Stored>(&mut self, values: &[T]) {
         self.length(values.len());
         for value in values {
-            value.put(self);
+            value.encode(self);
         }
     }
 
@@ -183,7 +189,7 @@ pub(crate) struct Record<'a> {
 impl Record<'_> {
     /// Writes a field that has no default.
     pub(crate) fn required<T: Stored>(&mut self, value: &T) {
-        value.put(self.out);
+        value.encode(self.out);
         self.end = self.out.len();
     }
 
@@ -191,7 +197,7 @@ impl Record<'_> {
     pub(crate) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
         // Write the value even if it is the default, since a later field may follow it.
         // `Encoder::record` cuts off the trailing defaults.
-        value.put(self.out);
+        value.encode(self.out);
         if *value != T::default() {
             self.end = self.out.len();
         }
@@ -207,12 +213,9 @@ pub(crate) struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
-    /// Creates a decoder for a slice that starts at offset `offset` of the whole input.
-    pub(crate) fn new(bytes: &'a [u8], offset: usize) -> Self {
-        Self {
-            rest: bytes,
-            offset,
-        }
+    /// Creates a decoder for `rest`, which starts at `offset` in the whole input.
+    pub(crate) fn new(rest: &'a [u8], offset: usize) -> Self {
+        Self { rest, offset }
     }
 
     /// Returns whether all input has been read.
@@ -254,7 +257,7 @@ impl<'a> Decoder<'a> {
     /// [`StoredError`].
     pub(crate) fn record<T>(
         &mut self,
-        beyond: &'static str,
+        what: &'static str,
         read: impl FnOnce(&mut Decoder<'a>) -> Result<T, StoredError>,
     ) -> Result<T, StoredError> {
         let length = self.length()?;
@@ -265,10 +268,8 @@ impl<'a> Decoder<'a> {
             return Ok(value);
         }
         // Leftover bytes are fields of a later release. Ignoring them would let servers diverge.
-        Err(StoredError::Newer {
-            what: beyond,
-            number: to_u64(fields.len()),
-        })
+        let number = to_u64(fields.len());
+        Err(StoredError::Newer { what, number })
     }
 
     /// Returns a decoder for the next record, including its length prefix, or `None` if the record
@@ -286,7 +287,7 @@ impl<'a> Decoder<'a> {
         }
         // Peek with a copy, so that an incomplete record stays unread.
         let mut ahead = Decoder::new(self.rest, self.offset);
-        let length = usize::try_from(u64::take(&mut ahead)?).ok();
+        let length = usize::try_from(u64::decode(&mut ahead)?).ok();
         let total_len = length.and_then(|length| length.checked_add(self.len() - ahead.len()));
         let Some(total_len) = total_len.filter(|total_len| *total_len <= self.len()) else {
             return Ok(None);
@@ -300,7 +301,7 @@ impl<'a> Decoder<'a> {
     /// # Errors
     /// [`StoredError`].
     pub(crate) fn required<T: Stored>(&mut self) -> Result<T, StoredError> {
-        T::take(self)
+        T::decode(self)
     }
 
     /// Reads a field, or returns its default if the record has ended.
@@ -311,21 +312,19 @@ impl<'a> Decoder<'a> {
         if self.is_empty() {
             return Ok(T::default());
         }
-        T::take(self)
+        T::decode(self)
     }
 
     /// Returns an error at the current offset.
     pub(crate) fn malformed(&self, what: &'static str) -> StoredError {
-        StoredError::Malformed {
-            what,
-            at: self.offset,
-        }
+        let at = self.offset;
+        StoredError::Malformed { what, at }
     }
 
     /// Reads the length of a string or list. A length that exceeds the remaining input is rejected,
     /// since every element takes at least one byte.
     pub(super) fn length(&mut self) -> Result<usize, StoredError> {
-        let length = usize::try_from(u64::take(self)?).ok();
+        let length = usize::try_from(u64::decode(self)?).ok();
         let length = length.filter(|length| *length <= self.len());
         length.ok_or_else(|| self.malformed("a length exceeds the remaining input"))
     }
@@ -342,11 +341,11 @@ impl<'a> Decoder<'a> {
 }
 
 impl Stored for u64 {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         let (bytes, count) = encode_varint(*self);
         out.bytes.extend(bytes.into_iter().take(count));
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let mut number = 0_u64;
         for shift in (0..).step_by(7).take(MAX_VARINT_BYTES) {
             let [byte] = from.array()?;
@@ -369,13 +368,13 @@ impl Stored for u64 {
 /// Encodes narrower integers like `u64`. Each string literal is the error text for a value that is
 /// out of range.
 macro_rules! narrow {
-    ($($type:ty: $beyond:literal),*) => { $(
+    ($($type:ty: $range_error:literal),*) => { $(
         impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
-                u64::from(*self).put(out);
+            fn encode(&self, out: &mut Encoder) {
+                u64::from(*self).encode(out);
             }
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-                u64::take(from)?.try_into().map_err(|_| from.malformed($beyond))
+            fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                u64::decode(from)?.try_into().map_err(|_| from.malformed($range_error))
             }
         }
     )* };
@@ -384,11 +383,11 @@ narrow!(u16: "a number is greater than 65,535", u32: "a number has more than 32 
 
 /// Encoded as raw bytes, without a length.
 impl<const N: usize> Stored for [u8; N] {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.raw(self);
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         from.array()
     }
 }
@@ -400,30 +399,30 @@ stored_as!(Timestamp, u64, |time| time.0, Self);
 
 /// Encoded as length-prefixed bytes.
 impl Stored for Arc<[u8]> {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.length(self.len());
         out.raw(self);
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let length = from.length()?;
         from.bytes(length).map(Self::from)
     }
 }
 
 impl Stored for () {
-    fn put(&self, _: &mut Encoder) {}
+    fn encode(&self, _: &mut Encoder) {}
 
-    fn take(_: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(_: &mut Decoder<'_>) -> Result<Self, StoredError> {
         Ok(())
     }
 }
 
 impl Stored for bool {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.raw(&[u8::from(*self)]);
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match from.array()? {
             [0] => Ok(false),
             [1] => Ok(true),
@@ -433,12 +432,12 @@ impl Stored for bool {
 }
 
 impl Stored for Duration {
-    fn put(&self, out: &mut Encoder) {
-        self.as_secs().put(out);
-        u64::from(self.subsec_nanos()).put(out);
+    fn encode(&self, out: &mut Encoder) {
+        self.as_secs().encode(out);
+        u64::from(self.subsec_nanos()).encode(out);
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let (seconds, nanos) = (u64::take(from)?, u64::take(from)?);
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let (seconds, nanos) = (u64::decode(from)?, u64::decode(from)?);
         match u32::try_from(nanos) {
             // `Duration::new` would carry larger values into the seconds, and could panic.
             Ok(nanos @ ..1_000_000_000) => Ok(Self::new(seconds, nanos)),
@@ -450,10 +449,10 @@ impl Stored for Duration {
 macro_rules! text {
     ($($type:ty),*) => { $(
         impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
+            fn encode(&self, out: &mut Encoder) {
                 out.text(self);
             }
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+            fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
                 from.text().map(Self::from)
             }
         }
@@ -462,65 +461,65 @@ macro_rules! text {
 text!(String, Box<str>, Arc<str>);
 
 impl<T: Stored> Stored for Option<T> {
-    fn put(&self, out: &mut Encoder) {
-        self.is_some().put(out);
+    fn encode(&self, out: &mut Encoder) {
+        self.is_some().encode(out);
         if let Some(value) = self {
-            value.put(out);
+            value.encode(out);
         }
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        bool::take(from)?.then(|| T::take(from)).transpose()
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        bool::decode(from)?.then(|| T::decode(from)).transpose()
     }
 }
 
 impl<T: Stored> Stored for Box<T> {
-    fn put(&self, out: &mut Encoder) {
-        T::put(self, out);
+    fn encode(&self, out: &mut Encoder) {
+        T::encode(self, out);
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        T::take(from).map(Self::new)
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        T::decode(from).map(Self::new)
     }
 }
 
 impl<A: Stored, B: Stored> Stored for (A, B) {
-    fn put(&self, out: &mut Encoder) {
-        self.0.put(out);
-        self.1.put(out);
+    fn encode(&self, out: &mut Encoder) {
+        self.0.encode(out);
+        self.1.encode(out);
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        Ok((A::take(from)?, B::take(from)?))
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok((A::decode(from)?, B::decode(from)?))
     }
 }
 
 impl<T: Stored> Stored for Vec<T> {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.list(self);
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let count = from.length()?;
-        (0..count).map(|_| T::take(from)).collect()
+        (0..count).map(|_| T::decode(from)).collect()
     }
 }
 
 impl Stored for Arc<[Arc<str>]> {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.list(self);
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        Vec::take(from).map(Self::from)
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Vec::decode(from).map(Self::from)
     }
 }
 
 impl<K: Stored + Ord, V: Stored> Stored for BTreeMap<K, V> {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.length(self.len());
         for (key, value) in self {
-            key.put(out);
-            value.put(out);
+            key.encode(out);
+            value.encode(out);
         }
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let count = from.length()?;
-        (0..count).map(|_| <(K, V)>::take(from)).collect()
+        (0..count).map(|_| <(K, V)>::decode(from)).collect()
     }
 }

@@ -78,7 +78,7 @@ pub fn encode(command: &Command) -> Bytes {
     frame(command.kind(), |out| {
         out.raw(&command.request.to_le_bytes());
         for operation in &command.operations {
-            operation.put(out);
+            operation.encode(out);
         }
     })
 }
@@ -98,7 +98,7 @@ pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
     // The header must name the highest kind, which may now be that of the timestamp.
     frame(kind.max(time.kind()), |out| {
         out.raw(request);
-        time.put(out);
+        time.encode(out);
         out.raw(operations);
     })
 }
@@ -129,10 +129,10 @@ fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
 pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
     let (kind, body) = parse_frame(bytes)?;
     let mut from = Decoder::new(body, HEADER_BYTES);
-    let request = u128::take(&mut from)?;
+    let request = u128::decode(&mut from)?;
     let mut operations = Vec::new();
     while !from.is_empty() {
-        operations.push(Operation::take(&mut from)?);
+        operations.push(Operation::decode(&mut from)?);
     }
     let command = Command {
         request,
@@ -186,11 +186,7 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
 }
 
 /// Fails if `number` is above `newest`, the highest that this release knows.
-pub(super) fn ensure_known(
-    what: &'static str,
-    number: u16,
-    newest: u16,
-) -> Result<(), StoredError> {
+fn ensure_known(what: &'static str, number: u16, newest: u16) -> Result<(), StoredError> {
     if number > newest {
         return Err(StoredError::newer(what, number));
     }
@@ -199,13 +195,13 @@ pub(super) fn ensure_known(
 
 /// Encoded as the kind followed by a record.
 impl Stored for Operation {
-    fn put(&self, out: &mut Encoder) {
-        self.kind().put(out);
+    fn encode(&self, out: &mut Encoder) {
+        self.kind().encode(out);
         out.record(|fields| self.encode_fields(fields));
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let kind = u16::take(from)?;
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let kind = u16::decode(from)?;
         ensure_known("kind of an operation", kind, LATEST_KIND)?;
         from.record("bytes after the last field of an operation", |fields| {
             Self::decode_fields(kind, fields)

@@ -15,14 +15,14 @@ use super::StoredError;
 use super::codec::{Decoder, Encoder, Stored, numbered, record, stored_as};
 
 macro_rules! name {
-    ($($type:ty, $wrong:literal;)*) => { $(
+    ($($type:ty, $error:literal;)*) => { $(
         impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
+            fn encode(&self, out: &mut Encoder) {
                 out.text(self.as_str());
             }
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+            fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
                 let name = from.text()?.parse();
-                name.map_err(|_| from.malformed($wrong))
+                name.map_err(|_| from.malformed($error))
             }
         }
     )* };
@@ -41,63 +41,43 @@ numbered!(
     8 = Docker, 9 = OsService, 10 = Alias, 11 = Maintenance
 );
 
-impl Stored for Address {
-    fn put(&self, out: &mut Encoder) {
-        match self {
-            Self::None => 0_u16.put(out),
-            Self::V4(ip) => (1_u16, ip.octets()).put(out),
-            Self::V6(ip) => (2_u16, ip.octets()).put(out),
-            Self::Text(text) => {
-                3_u16.put(out);
-                text.put(out);
-            }
-        }
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        Ok(match u16::take(from)? {
-            0 => Self::None,
-            1 => Self::V4(Ipv4Addr::from(from.array::<4>()?)),
-            2 => Self::V6(Ipv6Addr::from(from.array::<16>()?)),
-            3 => Self::Text(from.required()?),
-            number => return Err(StoredError::newer("kind of address", number)),
-        })
-    }
-}
+stored_as!(Ipv4Addr, [u8; 4], |ip| ip.octets(), Self::from);
+stored_as!(Ipv6Addr, [u8; 16], |ip| ip.octets(), Self::from);
+numbered!(Address, "kind of address": 0 = None, 1 = V4(ip), 2 = V6(ip), 3 = Text(text));
 
 stored_as!(NodeId, u128, |id| id.as_u128(), Self::from_u128);
 
 impl Stored for Meta {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.length(self.iter().count());
         for (key, value) in self.iter() {
             out.text(key);
             out.text(value);
         }
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        Vec::<(String, String)>::take(from).map(Self::from_pairs)
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Vec::<(String, String)>::decode(from).map(Self::from_pairs)
     }
 }
 
 /// Encoded as length-prefixed bytes.
 impl Stored for PassthroughFields {
-    fn put(&self, out: &mut Encoder) {
+    fn encode(&self, out: &mut Encoder) {
         out.length(self.as_bytes().len());
         out.raw(self.as_bytes());
     }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let length = from.length()?;
         let fields = Self::new(from.bytes(length)?);
         fields.ok_or_else(|| from.malformed("empty passthrough fields"))
     }
 }
 
-stored_as!(Weights, (u16, u16), |it| (it.passing, it.warning), |(
-    passing,
-    warning,
-)| {
-    Self { passing, warning }
-});
+stored_as! {
+    Weights, (u16, u16),
+    |weights| (weights.passing, weights.warning),
+    |(passing, warning)| Self { passing, warning }
+}
 
 record!(Node, "bytes after the last field of a node" {
     name: required,

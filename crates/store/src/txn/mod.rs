@@ -14,7 +14,7 @@ use herald_types::Index;
 use super::catalog::{self, Deregistration, NodeEntry, Registration};
 use super::change::ApplyError;
 use super::kv::{self, Entries, Entry, Verb};
-use super::stored::{Decoder, Encoder, Stored, StoredError, record};
+use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 use super::{Changes, Operation, Row, State};
 
 /// The kind of the operation.
@@ -224,19 +224,4 @@ record!(CatalogStep, "bytes after the last field of a step" {
     registration: field,
 });
 
-impl Stored for Step {
-    fn put(&self, out: &mut Encoder) {
-        match self {
-            Self::Key(operation) => (0_u16, operation.clone()).put(out),
-            Self::Catalog(step) => (1_u16, step.clone()).put(out),
-        }
-    }
-
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        match u16::take(from)? {
-            0 => from.required().map(Self::Key),
-            1 => from.required().map(Self::Catalog),
-            number => Err(StoredError::newer("step of a transaction", number)),
-        }
-    }
-}
+numbered!(Step, "step of a transaction": 0 = Key(operation), 1 = Catalog(step));

@@ -118,9 +118,8 @@ impl Zone {
         let steps = self.version()?.serial.0.wrapping_sub(serial.0);
         let first = self.journal.len().checked_sub(steps.try_into().ok()?)?;
         let commands = self.journal.skip(first);
-        Some(Revision::from_journal(
-            commands.iter().flat_map(|(_, it)| it.iter()),
-        ))
+        let previous_states = commands.iter().flat_map(|(_, it)| it.iter());
+        Some(Revision::from_journal(previous_states))
     }
 
     /// Resets the zone to `version`. If the serial of `version` is not later than the current one,
@@ -172,15 +171,15 @@ impl Zone {
 impl Value for Version {}
 
 impl Stored for Version {
-    fn put(&self, out: &mut Encoder) {
-        self.serial.0.put(out);
-        self.settings.put(out);
+    fn encode(&self, out: &mut Encoder) {
+        self.serial.0.encode(out);
+        self.settings.encode(out);
     }
 
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         Ok(Self {
-            serial: Serial(Stored::take(from)?),
-            settings: Arc::new(Stored::take(from)?),
+            serial: Serial(Stored::decode(from)?),
+            settings: Arc::new(Stored::decode(from)?),
         })
     }
 }

@@ -3,24 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use herald_types::{NodeName, ServiceId, ServiceName};
+use herald_types::{NodeName, ServiceName};
 
 use super::Settings;
 use crate::catalog::index::{InstanceView, NodeView, eligibility};
-use crate::catalog::{Catalog, DirtySet, Instance};
+use crate::catalog::{Catalog, DirtySet, Instance, InstanceKey};
 
 /// The instances of one service by node and ID; `None` for one that was not in the zone.
-type Instances = BTreeMap<(NodeName, ServiceId), Option<Arc<InstanceView>>>;
+type Instances = BTreeMap<InstanceKey, Option<Arc<InstanceView>>>;
 
 /// A node or an instance as it was before a command; `None` if it was not in the zone.
 #[derive(Debug)]
 pub(super) enum PreviousState {
     Node(NodeName, Option<Arc<NodeView>>),
-    Instance(
-        ServiceName,
-        (NodeName, ServiceId),
-        Option<Arc<InstanceView>>,
-    ),
+    Instance(ServiceName, InstanceKey, Option<Arc<InstanceView>>),
 }
 
 impl PreviousState {
@@ -40,20 +36,15 @@ impl PreviousState {
             }
         }
         for (service, instance_keys) in &dirty.instances {
-            for instance_key @ (node, id) in instance_keys {
+            for key @ (node, id) in instance_keys {
                 // An instance that moved to another service counts as absent from this one.
                 let [before, after] = [old, new].map(|catalog| {
                     let instance = catalog.node(node)?.instance(id)?;
-                    settings
-                        .view(catalog, instance)
-                        .filter(|_| instance.service.name == *service)
+                    let view = settings.view(catalog, instance);
+                    view.filter(|_| instance.service.name == *service)
                 });
                 if before.as_deref().map(content) != after.as_deref().map(content) {
-                    all.push(Self::Instance(
-                        service.clone(),
-                        instance_key.clone(),
-                        before,
-                    ));
+                    all.push(Self::Instance(service.clone(), key.clone(), before));
                 }
             }
         }
@@ -75,15 +66,13 @@ impl Revision {
         for previous in oldest_first {
             match previous {
                 PreviousState::Node(name, view) => {
-                    all.nodes
-                        .entry(name.clone())
-                        .or_insert_with(|| view.clone());
+                    let node = all.nodes.entry(name.clone());
+                    node.or_insert_with(|| view.clone());
                 }
                 PreviousState::Instance(service, instance_key, view) => {
                     let instances = all.services.entry(service.clone()).or_default();
-                    instances
-                        .entry(instance_key.clone())
-                        .or_insert_with(|| view.clone());
+                    let instance = instances.entry(instance_key.clone());
+                    instance.or_insert_with(|| view.clone());
                 }
             }
         }
@@ -111,20 +100,16 @@ impl Revision {
         let unchanged = now.iter().filter(is_unchanged);
         // Changed instances are replaced by their earlier views. Those that were not in the zone
         // then have no view and are omitted.
-        unchanged
-            .chain(changed.values().flatten())
-            .cloned()
-            .collect()
+        let earlier = changed.values().flatten();
+        unchanged.chain(earlier).cloned().collect()
     }
 }
 
 impl Settings {
     /// Returns the instances of a service that are in the zone.
     pub fn instances(&self, catalog: &Catalog, service: &ServiceName) -> Vec<Arc<InstanceView>> {
-        let all = catalog
-            .service(service)
-            .into_iter()
-            .flat_map(|it| it.instances());
+        let entry = catalog.service(service);
+        let all = entry.into_iter().flat_map(|it| it.instances());
         all.filter_map(|it| self.view(catalog, it)).collect()
     }
 
@@ -142,11 +127,6 @@ fn addresses(node: &NodeView) -> impl PartialEq {
 /// Returns the fields of an instance that its records are built from.
 fn content(view: &InstanceView) -> impl PartialEq {
     let addresses = (view.v4, view.v6, &view.target, addresses(&view.node));
-    (
-        addresses,
-        view.port,
-        view.weight,
-        &view.tags,
-        view.unreachable,
-    )
+    let srv_fields = (view.port, view.weight);
+    (addresses, srv_fields, &view.tags, view.unreachable)
 }

@@ -1,4 +1,5 @@
-//! Tests of the serial and the journal through a writer, with each command encoded and decoded.
+//! Tests of the DNS zone's serial and of its journal of changes. Each command is encoded, decoded
+//! and applied through a writer.
 
 use herald_types::{Address, Check, CheckType, Index, Node, Service, Status};
 
@@ -6,6 +7,7 @@ use super::*;
 use crate::catalog::{self, Deregistration, Registration};
 use crate::{Command, Operation, Writer, open_server, snapshot, stored};
 
+/// Returns an operation that sets the zone's settings and proposes `serial` as its serial.
 fn publish(serial: u32, only_passing: bool) -> Operation {
     let settings = Settings {
         only_passing,
@@ -68,7 +70,7 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
         (vec![publish(u32::MAX, false)], Some(u32::MAX)),
         (vec![register(2, Passing, "")], Some(0)),
         (vec![register(2, Passing, "other output")], Some(0)),
-        // Both weights are 1.
+        // The zone does not change, because the passing and warning weights are both 1.
         (vec![register(2, Warning, "")], Some(0)),
         (vec![register(2, Critical, "")], Some(1)),
         (vec![register(3, Critical, "")], Some(1)),
@@ -110,7 +112,7 @@ fn serial_is_independent_of_batching() {
 #[test]
 fn journal_covers_ten_minutes_and_is_cleared_by_a_reset() {
     let (mut writer, _) = open_server();
-    let known = |writer: &Writer| -> Vec<u32> {
+    let serials_in_journal = |writer: &Writer| -> Vec<u32> {
         let state = writer.state();
         (0..20)
             .filter(|it| state.zone.since(Serial(*it)).is_some())
@@ -124,15 +126,15 @@ fn journal_covers_ten_minutes_and_is_cleared_by_a_reset() {
             millis,
         );
     }
-    assert_eq!(known(&writer), [10, 11, 12, 13]);
+    assert_eq!(serials_in_journal(&writer), [10, 11, 12, 13]);
     apply(&mut writer, vec![remove_node()], MAX_JOURNAL_AGE_MILLIS + 2);
-    assert_eq!(known(&writer), [11, 12, 13, 14]);
+    assert_eq!(serials_in_journal(&writer), [11, 12, 13, 14]);
     apply(
         &mut writer,
         vec![publish(0, false)],
         MAX_JOURNAL_AGE_MILLIS + 2,
     );
-    assert_eq!(known(&writer), [15]);
+    assert_eq!(serials_in_journal(&writer), [15]);
 }
 
 #[test]

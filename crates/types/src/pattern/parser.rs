@@ -62,11 +62,10 @@ struct Node {
 
 impl Node {
     fn leaf(hir: Hir) -> Self {
-        let (depth, repeats) = (0, 1);
         Self {
             hir,
-            depth,
-            repeats,
+            depth: 0,
+            repeats: 1,
         }
     }
 
@@ -207,17 +206,9 @@ impl<'a> Parser<'a> {
         if !self.eat(")") {
             return self.fail("missing closing )");
         }
-        let wrapped = inner.wrap(|sub| {
-            if captures {
-                Hir::capture(Capture {
-                    index,
-                    name: None,
-                    sub,
-                })
-            } else {
-                *sub
-            }
-        });
+        let name = None;
+        let capture = |sub| Hir::capture(Capture { index, name, sub });
+        let wrapped = inner.wrap(|sub| if captures { capture(sub) } else { *sub });
         wrapped.map(Some)
     }
 
@@ -256,12 +247,10 @@ impl<'a> Parser<'a> {
             }
         }
         if self.eat(".") {
-            let all = self.has(DOT_ALL);
-            return Ok(Hir::dot(if all {
-                Dot::AnyChar
-            } else {
-                Dot::AnyCharExceptLF
-            }));
+            if self.has(DOT_ALL) {
+                return Ok(Hir::dot(Dot::AnyChar));
+            }
+            return Ok(Hir::dot(Dot::AnyCharExceptLF));
         }
         let class = if self.eat("[") {
             self.bracketed_class()?
@@ -292,11 +281,9 @@ impl<'a> Parser<'a> {
     fn bracketed_class(&mut self) -> Result<ClassUnicode> {
         let (negated, mut class) = (self.eat("^"), ClassUnicode::empty());
         // The first item may be `]` itself.
-        loop {
+        class.union(&self.class_item()?);
+        while !self.eat("]") {
             class.union(&self.class_item()?);
-            if self.eat("]") {
-                break;
-            }
         }
         if negated {
             class.negate();

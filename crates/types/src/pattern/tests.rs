@@ -1,8 +1,10 @@
+//! Tests that regular expressions follow Go's syntax, and that their size and depth are limited.
+
 use super::*;
 
 #[test]
 fn expressions_match_as_in_go() {
-    for (expression, matching, other) in [
+    for (expression, matching, not_matching) in [
         (r"^[\w-.]+$", "a-b.c", "a,b"),
         (r"^\w{1,63}$", "web_1", "wéb"),
         (r"^\d\s$", "1 ", "٣ "),
@@ -21,7 +23,7 @@ fn expressions_match_as_in_go() {
     ] {
         let pattern = Pattern::new(expression).expect(expression);
         assert!(pattern.is_match(matching), "{expression}");
-        assert!(!pattern.is_match(other), "{expression}");
+        assert!(!pattern.is_match(not_matching), "{expression}");
     }
 }
 

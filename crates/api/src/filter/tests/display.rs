@@ -28,16 +28,17 @@ impl fmt::Display for Expression {
     }
 }
 
-fn join(formatter: &mut fmt::Formatter<'_>, parts: &[Expression], word: &str) -> fmt::Result {
+fn join(formatter: &mut fmt::Formatter<'_>, parts: &[Expression], separator: &str) -> fmt::Result {
     for (number, part) in parts.iter().enumerate() {
         if number > 0 {
-            formatter.write_str(word)?;
+            formatter.write_str(separator)?;
         }
         grouped(formatter, part)?;
     }
     Ok(())
 }
 
+/// Prints `part`, in parentheses if it is an `and` or `or` expression.
 fn grouped(formatter: &mut fmt::Formatter<'_>, part: &Expression) -> fmt::Result {
     match part {
         Expression::All(_) | Expression::Any(_) => write!(formatter, "({part})"),

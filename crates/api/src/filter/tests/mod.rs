@@ -1,4 +1,5 @@
-//! Tests of the grammar, every operator on every type, every error, and arbitrary input.
+//! Tests of filter expressions: the grammar, every operator on every type, every error, and
+//! arbitrary input.
 //!
 //! Long, since it is mostly tables of filters with their expected results or errors.
 
@@ -78,12 +79,18 @@ fn catalog_with_checks(checks: Vec<Check>) -> Arc<Catalog> {
     reader.catalog()
 }
 
+/// Returns whether the filter `text` matches an instance that has one check for each status in
+/// `checks`.
 fn filter_matches(checks: &[Status], text: &str) -> bool {
-    let number =
+    let numbered_check =
         |(number, status): (usize, &Status)| check(&format!("c{number}"), *status, Some("web-1"));
-    filter_matches_with_checks(checks.iter().enumerate().map(number).collect(), text)
+    filter_matches_with_checks(
+        checks.iter().enumerate().map(numbered_check).collect(),
+        text,
+    )
 }
 
+/// Returns whether the filter `text` matches the instance `web-1` in a catalog with these checks.
 fn filter_matches_with_checks(checks: Vec<Check>, text: &str) -> bool {
     let state = catalog_with_checks(checks);
     let datacenter: Datacenter = "dc1".parse().unwrap();
@@ -109,6 +116,7 @@ fn assert_each(cases: &[(&str, bool)]) {
     }
 }
 
+/// Returns the error message for a filter that must fail to parse.
 fn error(text: &str) -> String {
     match Filter::parse(text, RowKind::Health) {
         Ok(_) => panic!("{text} should not parse"),
@@ -120,7 +128,7 @@ mod grammar {
     use super::*;
 
     #[test]
-    fn precedence_is_not_then_and_then_or() {
+    fn operators_bind_in_the_order_not_and_or() {
         let (yes, no) = ("Node.Node == n1", "Node.Node == n2");
         for (text, expected) in [
             (format!("{yes} or {no} and {no}"), true),
@@ -167,23 +175,23 @@ mod grammar {
 
     #[test]
     fn syntax_error_reports_position() {
-        let after = r#"no match found, expected: "and", "or", [ \t\r\n] or EOF"#;
-        let start = r#"no match found, expected: "(", "not", [ \t\r\n], selector or value"#;
+        let after_condition = r#"no match found, expected: "and", "or", [ \t\r\n] or EOF"#;
+        let at_start = r#"no match found, expected: "(", "not", [ \t\r\n], selector or value"#;
         let operators = "no match found, expected: \"!=\", \"==\", \"contains\", \"in\", \"is\", \
                          \"matches\" or \"not\"";
         for (text, position, expected) in [
-            ("", "1:1 (0)", start),
-            ("   ", "1:4 (3)", start),
-            (r#"Node.Node == "web 1" x"#, "1:22 (21)", after),
-            ("Node.Node == n1 AND a == b", "1:17 (16)", after),
-            ("Node.Node == web-1", "1:17 (16)", after),
+            ("", "1:1 (0)", at_start),
+            ("   ", "1:4 (3)", at_start),
+            (r#"Node.Node == "web 1" x"#, "1:22 (21)", after_condition),
+            ("Node.Node == n1 AND a == b", "1:17 (16)", after_condition),
+            ("Node.Node == web-1", "1:17 (16)", after_condition),
             ("Node.Node == 'web'", "1:14 (13)", VALUE),
             ("Node.Node ==", "1:13 (12)", VALUE),
             ("Node.Node", "1:10 (9)", operators),
             ("Service.EnableTagOverride", "1:26 (25)", operators),
             ("Node.Node < 3", "1:11 (10)", operators),
             ("Node.Node ==\n\n  )", "3:3 (16)", VALUE),
-            ("\"é\" in Tags )", "1:13 (13)", after),
+            ("\"é\" in Tags )", "1:13 (13)", after_condition),
             (
                 "(Node.Node == n1",
                 "1:17 (16)",
@@ -194,6 +202,7 @@ mod grammar {
         }
     }
 
+    /// The error message for a position where a value is expected.
     const VALUE: &str = "no match found, expected: number, string or word";
 
     /// Filters with a malformed token or condition, each with the error's position and message.
@@ -410,7 +419,7 @@ mod operators {
     }
 
     #[test]
-    fn a_missing_key_equals_nothing() {
+    fn missing_key_matches_only_negated_operators() {
         assert_each(&[
             ("Node.Meta.room == 1", false),
             ("Node.Meta.room == \"\"", false),
@@ -450,7 +459,7 @@ mod operators {
     }
 
     #[test]
-    fn an_empty_list_of_checks_satisfies_nothing() {
+    fn condition_on_check_fields_is_false_without_checks() {
         for text in [
             "Checks.Status == passing",
             "Checks.Status != passing",
@@ -679,8 +688,8 @@ mod properties {
         })
     }
 
-    /// Returns whether the expression has no selector `not`, which parses as a negation unless `==`
-    /// or `!=` follows.
+    /// Returns whether the expression can be printed and parsed back. That fails if a selector is
+    /// the word `not`, which the parser reads as a negation unless `==` or `!=` follows.
     fn is_printable(expression: &Expression) -> bool {
         match expression {
             Expression::All(parts) | Expression::Any(parts) => parts.iter().all(is_printable),

@@ -16,7 +16,8 @@ use crate::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest
 
 const WAIT: Duration = Duration::from_secs(60);
 
-/// A server that records the wait time of each read, and optionally never responds.
+/// A server that records the wait time of each read, in nanoseconds. It responds only if `responds`
+/// is set.
 struct WaitRecorder {
     responds: bool,
     waits: watch::Sender<Vec<i64>>,
@@ -54,6 +55,7 @@ struct TestServer {
 }
 
 impl TestServer {
+    /// Starts a server. If `responds` is false, every call to it hangs.
     fn start(responds: bool) -> Self {
         let (sender, waits) = watch::channel(Vec::new());
         let listener = Listener::bind(rpc::Config {
@@ -115,6 +117,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(20)).await;
     tokio::time::resume();
+    // Stop the first server 20 s into the wait, so that the read is retried on the second.
     servers.set(&[first.address, second.address], &[]);
     assert!(first.tasks.stop(WAIT).await);
     let response = reading.await.unwrap();
@@ -135,6 +138,7 @@ fn expired_wait_becomes_a_non_blocking_read() {
     };
     let datacenter = "dc1".parse().unwrap();
     let options = Header::new(&context, &datacenter, Duration::ZERO);
-    // With an index, a server would read a zero wait as the default of several minutes.
+    // The index is dropped too: given an index and a zero wait, a server would block for its
+    // default of several minutes.
     assert_eq!((options.min_query_index, options.max_query_time), (0, 0));
 }

@@ -1,4 +1,5 @@
-//! Tests of decoding recorded and hostile responses, and of classifying server errors.
+//! Tests of decoding server responses, both recorded from Consul and malformed, and of classifying
+//! server errors.
 
 mod blocking;
 mod rows;
@@ -70,6 +71,7 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
     calls
 }
 
+/// Decodes a response into a partial catalog. Returns the catalog and the index of the response.
 fn decode_catalog(bytes: &[u8], rows: ResponseRows) -> (Catalog, u64) {
     let mut fragment = Fragment::default();
     let meta = read_response(bytes, rows, &mut fragment).unwrap();
@@ -80,14 +82,15 @@ fn text<'a>(row: &'a Value, key: &str) -> &'a str {
     row[key].as_str().unwrap_or_default()
 }
 
-/// Returns whether the row is free of non-text bytes, which recordings mark with `$raw`.
+/// Returns whether all strings in the row are valid UTF-8. The recordings mark other strings with
+/// `$raw`.
 fn is_text(row: &Value) -> bool {
     !row.to_string().contains("$raw")
 }
 
 #[test]
 fn recorded_responses_decode_with_all_rows() {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut methods_with_rows = std::collections::BTreeSet::new();
     for (method, bytes, decoded) in recordings() {
         let Some((_, rows, field)) = KINDS.iter().find(|(name, ..)| name == method) else {
             continue;
@@ -97,7 +100,7 @@ fn recorded_responses_decode_with_all_rows() {
         let list = decoded[field].as_array().cloned().unwrap_or_default();
         for row in list.iter().filter(|row| is_text(row)) {
             assert_row(&state, *rows, row);
-            seen.insert(method.clone());
+            methods_with_rows.insert(method.clone());
         }
         if *rows == ResponseRows::NodeServices && decoded[field].is_object() {
             let node = text(&decoded[field]["Node"], "Node");
@@ -107,17 +110,19 @@ fn recorded_responses_decode_with_all_rows() {
             for row in services.values() {
                 assert_service(&state, node, row);
             }
-            seen.insert(method.clone());
+            methods_with_rows.insert(method.clone());
         }
     }
     // The test would be vacuous for a method that was never recorded with rows.
     let missing: Vec<_> = KINDS
         .iter()
-        .filter(|(name, ..)| !seen.contains(*name))
+        .filter(|(name, ..)| !methods_with_rows.contains(*name))
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
+/// Asserts that the decoded catalog `state` contains the recorded `row`, which is of the kind
+/// `rows`.
 fn assert_row(state: &Catalog, rows: ResponseRows, row: &Value) {
     match rows {
         ResponseRows::Nodes => assert_node(state, row),
@@ -178,7 +183,7 @@ fn assert_check(state: &Catalog, row: &Value) {
 /// Builds a response with `count` distinct nodes.
 fn nodes(count: usize) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut writer = Writer::old(&mut out);
+    let mut writer = Writer::old_dialect(&mut out);
     writer.map(1);
     writer.string("Nodes");
     writer.array(count);
@@ -206,12 +211,13 @@ fn response_with_too_many_rows_is_an_error() {
 #[test]
 fn response_shorter_than_its_declared_length_is_an_error() {
     for (_, rows, field) in KINDS {
+        // The headers of an array and of a map, each declaring `u32::MAX` entries.
         for count in [
             [0xdd, 0xff, 0xff, 0xff, 0xff],
             [0xdf, 0xff, 0xff, 0xff, 0xff],
         ] {
             let mut bytes = Vec::new();
-            let mut writer = Writer::old(&mut bytes);
+            let mut writer = Writer::old_dialect(&mut bytes);
             writer.map(1);
             writer.string(field);
             writer.raw(&count);
@@ -226,7 +232,7 @@ proptest! {
     fn arbitrary_response_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         for (_, rows, field) in KINDS {
             let mut response = vec![0x81];
-            Writer::old(&mut response).string(field);
+            Writer::old_dialect(&mut response).string(field);
             response.extend_from_slice(&bytes);
             let mut fragment = Fragment::default();
             drop(read_response(&response, rows, &mut fragment));
@@ -238,9 +244,9 @@ proptest! {
     fn corrupted_recording_never_panics(
         position in any::<prop::sample::Index>(),
         byte in any::<u8>(),
-        which in any::<prop::sample::Index>(),
+        recording in any::<prop::sample::Index>(),
     ) {
-        let (method, bytes, _) = which.get(recordings());
+        let (method, bytes, _) = recording.get(recordings());
         let mut bytes = bytes.clone();
         let position = position.index(bytes.len().max(1));
         if let Some(damaged) = bytes.get_mut(position) {

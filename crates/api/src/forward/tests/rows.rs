@@ -42,6 +42,7 @@ fn recorded_responses<M: Read>() -> impl Iterator<Item = (&'static [u8], &'stati
 
 #[test]
 fn recorded_responses_render_all_rows() {
+    // Compares the rendered rows with the recorded rows at each of these JSON pointers.
     fn compare<M: Read>(pointers: &[&str]) {
         for (bytes, recorded) in recorded_responses::<M>() {
             let (rows, recorded) = (
@@ -81,7 +82,7 @@ fn recorded_responses_render_all_rows() {
 }
 
 #[test]
-fn failing_rows_are_dropped_if_the_server_ignores_passing() {
+fn client_drops_failing_rows_if_the_server_ignores_the_passing_filter() {
     let passes = |row: &Value| {
         row["Checks"]
             .as_array()
@@ -114,7 +115,7 @@ fn truncated_response_is_an_error_not_a_shorter_list() {
 }
 
 #[test]
-fn response_map_may_exceed_the_request_limit() {
+fn response_map_may_have_more_entries_than_a_request_map() {
     let services = |count: usize| {
         let names = (0..count).map(|number| (format!("s{number:06}").into(), Vec::new()));
         let response = encode(&ServicesReply {
@@ -133,7 +134,7 @@ fn response_map_may_exceed_the_request_limit() {
 fn entry_limit_covers_rows_and_nested_lists() {
     for (rows, checks) in [(400_001, 0), (200, 4_000)] {
         let mut response = Vec::new();
-        let mut writer = Writer::old(&mut response);
+        let mut writer = Writer::old_dialect(&mut response);
         writer.map(1);
         writer.string("Nodes");
         writer.array(rows);

@@ -76,10 +76,8 @@ impl<'a> Fault<'a> {
 
     /// Returns the faults of all unhealthy instances in the catalog.
     pub(super) fn all(catalog: &'a Catalog) -> Vec<(&'a ServiceName, Self)> {
-        catalog
-            .nodes()
-            .flat_map(|node| Self::on_node(node))
-            .collect()
+        let nodes = catalog.nodes();
+        nodes.flat_map(|node| Self::on_node(node)).collect()
     }
 
     /// Returns whether the instance is critical, and so excluded from DNS answers.

@@ -36,9 +36,7 @@ record! {
         "Node" node: Text<'a> => hidden,
         "Tags" tags: Vec<Text<'a>> => omit_zero,
     }
-}
 
-record! {
     /// A node with the status of its own checks, and how many of its instances are up.
     NodeHealth<'a> {
         "Name" name: Text<'a>,
@@ -51,9 +49,7 @@ record! {
         "Output" output: Text<'a> => omit_zero,
         "Meta" meta: Option<Map<'a, Text<'a>>> => omit_empty,
     }
-}
 
-record! {
     /// A locked key.
     LockHolder<'a> {
         "Key" key: Text<'a>,
@@ -128,26 +124,19 @@ impl<'a> NodeHealth<'a> {
         let mut checks = entry.node_checks();
         let serf_health = checks.find(|entry| entry.check.is_serf_health());
         // For a healthy node, report since when its agent has been alive.
-        let since = fault
-            .as_ref()
-            .and_then(|it| it.since)
-            .or(serf_health.map(|it| it.since));
+        let fault_since = fault.as_ref().and_then(|it| it.since);
+        let since = fault_since.or(serf_health.map(|it| it.since));
+        let status = fault.as_ref().map_or(Status::Passing, |it| it.status);
+        let output = fault.map(|it| it.text.to_string()).unwrap_or_default();
         Self {
             name: entry.node.name.as_str().into(),
             address: entry.node.address.to_string().into(),
             has_agent: serf_health.is_some(),
-            status: fault
-                .as_ref()
-                .map_or(Status::Passing, |it| it.status)
-                .as_str()
-                .into(),
+            status: status.as_str().into(),
             up: all - count(Fault::on_node(entry).filter(|(_, it)| it.is_critical())),
             all,
             since: since.unwrap_or_default().0,
-            output: fault
-                .map(|it| it.text.to_string())
-                .unwrap_or_default()
-                .into(),
+            output: output.into(),
             meta: meta_to_wire(&entry.node.meta),
         }
     }

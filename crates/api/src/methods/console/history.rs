@@ -13,7 +13,7 @@ use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};
 use crate::method::{Read, Row};
 use crate::methods::redact::{can_read_node, can_read_service};
 use crate::selection::instances_of;
-use crate::wire::{QueryOptions, Text, record};
+use crate::wire::{QueryOptions, Text, parse_non_empty, record};
 use crate::{MethodError, TokenPermissions};
 
 /// Number of changes returned if the request sets no limit.
@@ -31,9 +31,7 @@ record! {
         "Until" until: u64,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// One entry of the change history; see [`Entry`].
     Change<'a> {
         "ID" id: u64,
@@ -83,9 +81,9 @@ impl Read for ListChanges {
         // Zero means no upper bound.
         let until = Timestamp(request.until).known();
         Ok(Self {
-            service: parse_optional(&request.service).map_err(MethodError::invalid)?,
-            node: parse_optional(&request.node).map_err(MethodError::invalid)?,
-            kind: parse_optional(&request.kind).map_err(unknown_kind)?,
+            service: parse_non_empty(&request.service).map_err(MethodError::invalid)?,
+            node: parse_non_empty(&request.node).map_err(MethodError::invalid)?,
+            kind: parse_non_empty(&request.kind).map_err(unknown_kind)?,
             times: Timestamp(request.since)..=until.unwrap_or(Timestamp(u64::MAX)),
             limit,
         })
@@ -117,10 +115,6 @@ impl Read for ListChanges {
         });
         entries.take(self.limit).map(Change::new)
     }
-}
-
-fn parse_optional<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
-    (!text.is_empty()).then(|| text.parse()).transpose()
 }
 
 impl<'a> Change<'a> {

@@ -54,26 +54,20 @@ record! {
         // Number of rows removed from the lists above because the token may not read them.
         "Hidden" hidden: u64 => omit_zero,
     }
-}
 
-record! {
     /// Counts the voting servers.
     VoterCounts {
         "Alive" alive: u64,
         "All" all: u64,
     }
-}
 
-record! {
     /// Counts services.
     ServiceCounts {
         "All" all: u64,
         "Down" down: u64,
         "Degraded" degraded: u64,
     }
-}
 
-record! {
     /// Counts instances. An instance with a warning counts as both up and troubled.
     InstanceCounts {
         "All" all: u64,
@@ -81,17 +75,13 @@ record! {
         "Troubled" troubled: u64,
         "Maintenance" maintenance: u64,
     }
-}
 
-record! {
     /// Counts nodes. A node is down if one of its own checks is critical.
     NodeCounts {
         "All" all: u64,
         "Down" down: u64,
     }
-}
 
-record! {
     /// A fault that instances have in common. `Kind` is `node` if they are on the same unhealthy
     /// node, and `output` if their checks have the same output.
     Cause<'a> {
@@ -105,9 +95,7 @@ record! {
         // Number of affected services that are not listed.
         "More" more: u64,
     }
-}
 
-record! {
     /// A service, and how many of its instances have a fault.
     AffectedService<'a> {
         "Name" name: Text<'a>,
@@ -150,10 +138,8 @@ impl Read for GetOverview {
 impl<'a> Overview<'a> {
     fn new(state: &'a State) -> Self {
         let catalog = &*state.catalog;
-        let node_faults: Vec<_> = catalog
-            .nodes()
-            .filter_map(|it| Fault::for_node(it))
-            .collect();
+        let node_faults = catalog.nodes().filter_map(|it| Fault::for_node(it));
+        let node_faults: Vec<_> = node_faults.collect();
         let instance_faults = Fault::all(catalog);
         let faults = || instance_faults.iter().map(|(_, fault)| fault);
         let all: u64 = catalog.services().map(|it| it.len() as u64).sum();
@@ -173,10 +159,9 @@ impl<'a> Overview<'a> {
             let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
             service.is_none() || unhealthy.iter().take_while(|it| it.up == 0).any(is_down)
         });
-        let failing_over = failing_over
-            .take(MAX_CAUSES)
-            .map(FailoverRecord::new)
-            .collect();
+        let failing_over = failing_over.map(FailoverRecord::new);
+        let failing_over = failing_over.take(MAX_CAUSES).collect();
+        let mut service_names = catalog.services().map(|it| it.name.as_str());
         let recent = state.history.newest_first().map(|entry| Change {
             output: truncate_utf8(&entry.output, MAX_RECENT_OUTPUT_BYTES).into(),
             ..Change::new(entry)
@@ -192,9 +177,7 @@ impl<'a> Overview<'a> {
                 all: catalog.node_count() as u64,
                 down: count(node_faults.iter().filter(|fault| fault.is_critical())),
             },
-            is_empty: catalog
-                .services()
-                .all(|it| it.name.as_str() == SERVERS_SERVICE),
+            is_empty: service_names.all(|name| name == SERVERS_SERVICE),
             // Count before truncating, so that clients know how many causes are not listed.
             cause_count: count(&causes),
             causes: causes.into_iter().take(MAX_CAUSES).collect(),
@@ -246,43 +229,33 @@ impl<'a> Overview<'a> {
         self
     }
 
+    /// Returns the datacenter's status and the headline.
     fn summarize(&self) -> (Status, String) {
-        let ServiceCounts {
-            all,
-            down,
-            degraded,
-        } = self.services;
+        let (all, degraded) = (self.services.all, self.services.degraded);
         let lost_voters = self.voters.all - self.voters.alive;
-        let warning = |text| (Status::Warning, format!("No service is down, but {text}"));
+        let critical = |headline: String| (Status::Critical, headline);
+        let warning = |number: u64, noun: &str, problem: &str| {
+            let subject = count_with_verb(number, noun);
+            let headline = format!("No service is down, but {subject} {problem}");
+            (Status::Warning, headline)
+        };
         let stopped = self.servers.iter().filter(|server| server.raft_stopped);
         let stopped = stopped.map(|server| &server.name).join(", ");
         // The headline names only the most severe problem.
         if !stopped.is_empty() {
             let advice = "read the log there, then restart the agent";
-            (
-                Status::Critical,
-                format!("Raft has stopped on {stopped}: {advice}"),
-            )
+            critical(format!("Raft has stopped on {stopped}: {advice}"))
         } else if self.leader.is_empty() {
-            (
-                Status::Critical,
-                "No leader: writes fail, DNS still works".to_owned(),
-            )
-        } else if down > 0 {
+            critical("No leader: writes fail, DNS still works".to_owned())
+        } else if self.services.down > 0 {
             let (down, failover) = (self.down_services(), self.failover_clause());
-            (Status::Critical, format!("{down} down{failover}"))
+            critical(format!("{down} down{failover}"))
         } else if lost_voters > 0 {
-            warning(format!(
-                "{} not alive",
-                count_with_verb(lost_voters, "server")
-            ))
+            warning(lost_voters, "server", "not alive")
         } else if degraded > 0 {
-            warning(format!("{} degraded", count_with_verb(degraded, "service")))
+            warning(degraded, "service", "degraded")
         } else if self.cause_count > 0 {
-            warning(format!(
-                "{} unhealthy",
-                count_with_verb(self.cause_count, "node")
-            ))
+            warning(self.cause_count, "node", "unhealthy")
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())
         } else {
@@ -293,10 +266,8 @@ impl<'a> Overview<'a> {
     /// Returns the part of the headline that follows the word "down", such as
     /// ` here; dc2 answers for web`. It is empty if no service has failed over.
     fn failover_clause(&self) -> String {
-        let failed_over = self
-            .failing_over
-            .iter()
-            .filter(|it| !it.answered_by.is_empty());
+        let records = self.failing_over.iter();
+        let failed_over = records.filter(|it| !it.answered_by.is_empty());
         let mut clauses = failed_over
             .take(MAX_NAMED_SERVICES)
             .map(|it| format!("{} answers for {}", it.answered_by, it.name));
@@ -309,10 +280,8 @@ impl<'a> Overview<'a> {
     /// Names the services that are down, followed by the verb: `a, b and 2 more are`.
     fn down_services(&self) -> String {
         let down = self.troubled.iter().filter(|service| service.up == 0);
-        let mut names: Vec<_> = down
-            .take(MAX_NAMED_SERVICES)
-            .map(|it| it.name.to_string())
-            .collect();
+        let names = down.map(|it| it.name.to_string());
+        let mut names: Vec<_> = names.take(MAX_NAMED_SERVICES).collect();
         match self.services.down.saturating_sub(count(&names)) {
             0 => {}
             // Redaction may have removed every name; then report only the count.
@@ -357,14 +326,10 @@ fn group_causes<'a>(
     instance_faults: &[(&'a ServiceName, Fault<'a>)],
 ) -> Vec<Cause<'a>> {
     // A node's fault is a cause even if the node has no instances.
-    let faults = node_faults.iter().map(|fault| (None, fault));
-    let faults = faults.chain(
-        instance_faults
-            .iter()
-            .map(|(name, fault)| (Some(*name), fault)),
-    );
+    let of_nodes = node_faults.iter().map(|fault| (None, fault));
+    let of_instances = instance_faults.iter().map(|(name, it)| (Some(*name), it));
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (service, fault) in faults {
+    for (service, fault) in of_nodes.chain(of_instances) {
         let key = (Reverse(fault.status), &fault.text, fault.node);
         groups.entry(key).or_default().push((service, fault.since));
     }
@@ -376,6 +341,10 @@ fn group_causes<'a>(
         let named = services
             .into_iter()
             .k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));
+        let named = named.map(|(name, instances)| AffectedService {
+            name: name.as_str().into(),
+            instances: instances as u64,
+        });
         let since = group.iter().filter_map(|(_, since)| *since).min();
         let cause = Cause {
             kind: node.map_or("output", |_| "node").into(),
@@ -384,7 +353,7 @@ fn group_causes<'a>(
             status: status.0.as_str().into(),
             instances: instances as u64,
             since: since.unwrap_or_default().0,
-            services: named.map(AffectedService::new).collect(),
+            services: named.collect(),
             more,
         };
         ((status, Reverse(instances)), cause)
@@ -392,15 +361,6 @@ fn group_causes<'a>(
     // The sort is stable, so causes of equal rank stay ordered by text.
     let causes = causes.sorted_by_key(|(rank, _)| *rank);
     causes.map(|(_, cause)| cause).collect()
-}
-
-impl<'a> AffectedService<'a> {
-    fn new((name, instances): (&'a ServiceName, usize)) -> Self {
-        Self {
-            name: name.as_str().into(),
-            instances: instances as u64,
-        }
-    }
 }
 
 impl Row for Overview<'_> {

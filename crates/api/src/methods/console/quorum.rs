@@ -41,10 +41,8 @@ impl Api {
         } else {
             self.lookup::<Voters>(context).await?
         };
-        let servers: Vec<_> = members
-            .iter()
-            .filter_map(tags::Server::from_member)
-            .collect();
+        let servers = members.iter().filter_map(tags::Server::from_member);
+        let servers: Vec<_> = servers.collect();
         let stopped = members.iter().filter(|member| {
             member.status == MemberStatus::Alive && member.tags.contains_key(tags::RAFT_STOPPED)
         });

@@ -25,18 +25,14 @@ record! {
         "ExternalSources" sources: Option<Vec<Text<'a>>>,
         "GatewayConfig" gateway: Map<'a, Text<'a>>,
     }
-}
 
-record! {
     /// Health counts for all nodes together, for each service's instances, and for each check name.
     CatalogSummary<'a> {
         "Nodes" nodes: Option<Vec<HealthSummary<'a>>>,
         "Services" services: Option<Vec<HealthSummary<'a>>>,
         "Checks" checks: Option<Vec<HealthSummary<'a>>>,
     }
-}
 
-record! {
     /// Counts entries by status. A node or an instance has the worst status of its own checks.
     HealthSummary<'a> {
         "Name" name: Text<'a> => omit_zero,
@@ -61,10 +57,8 @@ impl<'a> ServiceSummary<'a> {
     pub fn all(rows: impl Iterator<Item = CheckServiceNode<'a>>) -> impl Iterator<Item = Self> {
         let mut services: BTreeMap<_, ServiceAccumulator<'_>> = BTreeMap::new();
         for row in rows {
-            let (node, service) = (
-                row.node.unwrap_or_default(),
-                row.service.unwrap_or_default(),
-            );
+            let node = row.node.unwrap_or_default();
+            let service = row.service.unwrap_or_default();
             let accumulator = services.entry(service.service).or_default();
             accumulator.nodes.push(node.node);
             accumulator.tags.extend(service.tags.into_iter().flatten());
@@ -111,17 +105,13 @@ impl<'a> CatalogSummary<'a> {
             // All nodes share one unnamed summary.
             nodes.entry(Text::default()).or_default().add(status(""));
             for instance in row.services.into_iter().flatten() {
-                services
-                    .entry(instance.service)
-                    .or_default()
-                    .add(status(&instance.id));
+                let summary = services.entry(instance.service).or_default();
+                summary.add(status(&instance.id));
             }
         }
         let [nodes, services, checks] = [nodes, services, checks].map(|all| {
-            let named = all
-                .into_iter()
-                .map(|(name, it)| HealthSummary { name, ..it });
-            non_empty(named.collect())
+            let all = all.into_iter();
+            non_empty(all.map(|(name, it)| HealthSummary { name, ..it }).collect())
         });
         Self {
             nodes,

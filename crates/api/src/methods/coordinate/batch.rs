@@ -2,11 +2,10 @@
 //! report would flood the Raft log.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
 use tokio::sync::Notify;
@@ -169,26 +168,22 @@ impl PendingCoordinates {
     ///
     /// # Errors
     /// Fails if too many nodes are pending; nothing is queued.
-    pub(super) fn put(&self, node_coordinate: NodeCoordinate) -> Result<(), ProposeError> {
-        let mut newest = self.lock();
-        let full = newest.len() >= MAX_PENDING_NODES;
-        match newest.entry(node_coordinate.node) {
-            // Replacing a pending coordinate takes no more memory, so only new nodes are rejected.
-            Entry::Vacant(_) if full => {
-                return Err(ProposeError::Busy {
-                    limit: MAX_PENDING_NODES,
-                });
-            }
-            Entry::Vacant(entry) => drop(entry.insert(node_coordinate.coordinate)),
-            Entry::Occupied(mut entry) => drop(entry.insert(node_coordinate.coordinate)),
+    pub(super) fn enqueue(&self, node_coordinate: NodeCoordinate) -> Result<(), ProposeError> {
+        let NodeCoordinate { node, coordinate } = node_coordinate;
+        let mut newest = self.newest.lock();
+        // Replacing a pending coordinate takes no more memory, so only new nodes are rejected.
+        if newest.len() >= MAX_PENDING_NODES && !newest.contains_key(&node) {
+            let limit = MAX_PENDING_NODES;
+            return Err(ProposeError::Busy { limit });
         }
+        newest.insert(node, coordinate);
         self.non_empty.notify_one();
         Ok(())
     }
 
     /// Removes and returns up to [`MAX_BATCH_LEN`] coordinates, ordered by node name.
     fn take_batch(&self) -> Vec<NodeCoordinate> {
-        let mut newest = self.lock();
+        let mut newest = self.newest.lock();
         let taken = std::iter::from_fn(|| newest.pop_first());
         let batch = taken.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
         batch.take(MAX_BATCH_LEN).collect()
@@ -196,18 +191,14 @@ impl PendingCoordinates {
 
     /// Requeues coordinates that could not be written, unless a newer one is pending.
     fn requeue(&self, batch: Vec<NodeCoordinate>) {
-        let mut newest = self.lock();
+        let mut newest = self.newest.lock();
         for NodeCoordinate { node, coordinate } in batch {
             newest.entry(node).or_insert(coordinate);
         }
     }
 
     fn len(&self) -> usize {
-        self.lock().len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Coordinate>> {
-        self.newest.lock()
+        self.newest.lock().len()
     }
 }
 
@@ -382,14 +373,14 @@ mod tests {
     fn latest_coordinate_of_a_node_wins() {
         let queue = PendingCoordinates::default();
         for (node, position) in [("b", 1), ("a", 2), ("B", 3)] {
-            queue.put(node_coordinate_at(node, position)).unwrap();
+            queue.enqueue(node_coordinate_at(node, position)).unwrap();
         }
         let taken = queue.take_batch();
         assert_eq!(
             taken,
             [node_coordinate_at("a", 2), node_coordinate_at("b", 3)]
         );
-        queue.put(node_coordinate_at("b", 4)).unwrap();
+        queue.enqueue(node_coordinate_at("b", 4)).unwrap();
         queue.requeue(taken);
         assert_eq!(
             queue.take_batch(),
@@ -402,19 +393,19 @@ mod tests {
         let queue = PendingCoordinates::default();
         for number in 0..MAX_PENDING_NODES {
             queue
-                .put(node_coordinate_at(&format!("n{number}"), 0))
+                .enqueue(node_coordinate_at(&format!("n{number}"), 0))
                 .unwrap();
         }
-        let rejected = queue.put(node_coordinate_at("one-more", 0));
+        let rejected = queue.enqueue(node_coordinate_at("one-more", 0));
         assert_eq!(
             rejected,
             Err(ProposeError::Busy {
                 limit: MAX_PENDING_NODES
             })
         );
-        queue.put(node_coordinate_at("n7", 1)).unwrap();
+        queue.enqueue(node_coordinate_at("n7", 1)).unwrap();
         assert_eq!(queue.len(), MAX_PENDING_NODES);
         assert_eq!(queue.take_batch().len(), MAX_BATCH_LEN);
-        queue.put(node_coordinate_at("one-more", 0)).unwrap();
+        queue.enqueue(node_coordinate_at("one-more", 0)).unwrap();
     }
 }

@@ -18,10 +18,8 @@ use crate::{MethodError, Permission, Resource, TokenPermissions};
 use herald_base::document::Fields;
 use herald_base::msgpack::{Reader, Writer};
 use herald_gossip::pool::Pool;
-use herald_store::Scope;
-use herald_store::State;
-use herald_store::coordinate::Coordinates;
-use herald_store::coordinate::NodeCoordinate;
+use herald_store::coordinate::{Coordinates, NodeCoordinate};
+use herald_store::{Scope, State};
 use herald_types::{
     Coordinate, CoordinateError, Datacenter, Member, MemberStatus, NameError, NodeName,
     RequestContext,
@@ -55,10 +53,8 @@ impl Read for ListNodes {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state
-            .coordinates
-            .list("")
-            .map(|(_, row)| to_record(&row.value))
+        let rows = state.coordinates.list("");
+        rows.map(|(_, row)| to_record(&row.value))
     }
 }
 
@@ -78,11 +74,8 @@ impl Read for GetNode {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![
-            self.0
-                .as_ref()
-                .map_or(Coordinates::prefix_scope(""), Coordinates::scope_of),
-        ]
+        let scope = self.0.as_ref().map(Coordinates::scope_of);
+        vec![scope.unwrap_or_else(|| Coordinates::prefix_scope(""))]
     }
 
     fn estimated_rows(&self, _: &State) -> usize {
@@ -94,10 +87,9 @@ impl Read for GetNode {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        self.0
-            .iter()
-            .filter_map(|name| state.coordinates.for_node(name))
-            .map(|row| to_record(&row.value))
+        let name = self.0.as_ref();
+        let row = name.and_then(|name| state.coordinates.for_node(name));
+        row.map(|row| to_record(&row.value)).into_iter()
     }
 }
 
@@ -136,7 +128,7 @@ impl Write for Update {
 
     async fn run(self, server: &Server, _: &RequestContext) -> Result<(), MethodError> {
         // Only queue the update: a background task commits it with the next batch.
-        Ok(pending(server).put(self.0)?)
+        Ok(pending(server).enqueue(self.0)?)
     }
 }
 
@@ -162,9 +154,8 @@ fn reject_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
     if options.filter.is_empty() {
         return Ok(());
     }
-    Err(MethodError::invalid(
-        "a filter is not supported by this read",
-    ))
+    let reason = "a filter is not supported by this read";
+    Err(MethodError::invalid(reason))
 }
 
 /// Groups the coordinates of the WAN pool's `members` by datacenter, with one record for each
@@ -183,31 +174,26 @@ fn by_datacenter(
         };
         let servers = servers_by_datacenter.entry(datacenter).or_default();
         if let Some(coordinate) = coordinate_of(&member.name) {
-            servers.push(LocationRecord::new(
-                short_name(member, datacenter),
-                &coordinate,
-            ));
+            let node = node_name_in_wan_pool(member, datacenter);
+            servers.push(LocationRecord::new(node, &coordinate));
         }
     }
     // Follow the order of the known datacenters, which is by distance.
-    known
-        .iter()
-        .map(|datacenter| {
-            let mut servers = servers_by_datacenter
-                .remove(datacenter.as_str())
-                .unwrap_or_default();
-            servers.sort_unstable_by(|left, right| left.node.cmp(&right.node));
-            DatacenterRecord {
-                datacenter: datacenter.to_string(),
-                area: "wan".to_owned(),
-                servers,
-            }
-        })
-        .collect()
+    let to_datacenter_record = |datacenter: &Datacenter| {
+        let servers = servers_by_datacenter.remove(datacenter.as_str());
+        let mut servers = servers.unwrap_or_default();
+        servers.sort_unstable_by(|left, right| left.node.cmp(&right.node));
+        DatacenterRecord {
+            datacenter: datacenter.to_string(),
+            area: "wan".to_owned(),
+            servers,
+        }
+    };
+    known.iter().map(to_datacenter_record).collect()
 }
 
 /// Returns a server's node name, without the `.datacenter` suffix that it has in the WAN pool.
-fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
+fn node_name_in_wan_pool<'a>(member: &'a Member, datacenter: &str) -> &'a str {
     let name = member.name.as_str();
     let node = name.strip_suffix(datacenter);
     node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
@@ -262,7 +248,7 @@ impl Serialize for Vector {
 
 #[cfg(any(test, feature = "test-support"))]
 impl crate::wire::schema::Schema for Vector {
-    fn schema(named: &mut crate::wire::schema::Named) -> serde_json::Value {
+    fn schema(named: &mut crate::wire::schema::NamedSchemas) -> serde_json::Value {
         Vec::<f64>::schema(named)
     }
 }
@@ -285,27 +271,21 @@ record! {
         "Adjustment" adjustment: f64,
         "Height" height: f64,
     }
-}
 
-record! {
     /// A node's coordinate. herald has no network segments, so the segment is always empty.
     LocationRecord {
         "Node" node: String,
         "Segment" segment: String,
         "Coord" coordinate: CoordinateRecord,
     }
-}
 
-record! {
     /// A datacenter with its servers.
     DatacenterRecord {
         "Datacenter" datacenter: String,
         "AreaID" area: String,
         "Coordinates" servers: Vec<LocationRecord>,
     }
-}
 
-record! {
     /// A request to set a node's coordinate.
     CoordinateUpdate<'a> {
         "Coord" coordinate: Option<CoordinateRecord>,

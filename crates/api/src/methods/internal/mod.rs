@@ -8,9 +8,8 @@ use itertools::Either;
 use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
 use herald_rpc::{Call, CallResult, ServiceError};
-use herald_store::Scope;
-use herald_store::State;
 use herald_store::catalog::{NodeEntry, WatchKey};
+use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, RequestContext, ServiceName};
 
 use super::select::all_instances;
@@ -23,8 +22,7 @@ use crate::wire::{
     self, CheckServiceNode, DatacenterRequest, Encoded, EventFireRequest, KeyringReply,
     KeyringRequest, NodeRequest, QueryMeta, ServiceDumpRequest, encode,
 };
-use crate::{KeyQueryOptions, PoolKeys, event};
-use crate::{MethodError, Permission, Resource};
+use crate::{KeyQueryOptions, MethodError, Permission, PoolKeys, Resource, event};
 
 /// The error for a keyring operation from a caller without a verified certificate.
 const UNVERIFIED_CALLER_MESSAGE: &str = "keyring operations over RPC are allowed only for callers with a verified \
@@ -149,10 +147,8 @@ impl Read for NodeDump {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state
-            .catalog
-            .nodes()
-            .filter_map(|entry| dump(entry, &self.0, datacenter))
+        let nodes = state.catalog.nodes();
+        nodes.filter_map(|entry| dump(entry, &self.0, datacenter))
     }
 }
 
@@ -162,7 +158,7 @@ pub struct ServiceDump {
     /// `None` means all services. Invalid names are dropped.
     names: Option<BTreeSet<ServiceName>>,
     /// Whether only proxies or gateways are requested, which herald does not have.
-    in_mesh: bool,
+    is_mesh_request: bool,
     selection: Selection,
 }
 
@@ -175,20 +171,15 @@ impl Read for ServiceDump {
     fn new(request: &ServiceDumpRequest<'_>) -> Result<Self, MethodError> {
         let mut selection = Selection::new(&request.options, RowKind::Health)?
             .with_node_options(request.node_meta.as_ref(), &request.source);
-        selection.tags = request
-            .service_tags
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let tags = request.service_tags.iter();
+        selection.tags = tags.map(ToString::to_string).collect();
         selection.health = HealthFilter::from_wire(request.health_filter);
-        let names = request
-            .service_names
-            .iter()
-            .filter_map(|it| it.parse().ok());
+        let names = request.service_names.iter();
+        let names = names.filter_map(|it| it.parse().ok());
         Ok(Self {
             // If every name is invalid, the empty set must match nothing rather than everything.
             names: (!request.service_names.is_empty()).then(|| names.collect()),
-            in_mesh: request.use_kind && !request.kind.is_empty(),
+            is_mesh_request: request.use_kind && !request.kind.is_empty(),
             selection,
         })
     }
@@ -223,7 +214,7 @@ impl Read for ServiceDump {
                 instance,
                 datacenter,
             };
-            !self.in_mesh && self.selection.matches_row(&row)
+            !self.is_mesh_request && self.selection.matches_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
             // Apply the same conditions that a client agent applies to forwarded rows, so that both
@@ -268,9 +259,8 @@ fn dump<'a>(
     datacenter: &Datacenter,
 ) -> Option<wire::NodeInfo<'a>> {
     let node = &entry.node;
-    selection
-        .matches_row(&NodeRow { node, datacenter })
-        .then(|| wire::NodeInfo::new(entry))
+    let is_match = selection.matches_row(&NodeRow { node, datacenter });
+    is_match.then(|| wire::NodeInfo::new(entry))
 }
 
 /// Serves `Internal.KeyringOperation`: runs `list`, `install`, `use` or `remove` on the members of
@@ -295,9 +285,8 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
     let operation = parse_operation(&request)?;
     // Changing the keys of only one pool would leave the two keyrings out of step.
     if request.local_only && operation != KeyOperation::List {
-        return Err(invalid_request(
-            "argument LocalOnly can only be used for list operations",
-        ));
+        let reason = "argument LocalOnly can only be used for list operations";
+        return Err(invalid_request(reason));
     }
     let context = RequestContext {
         token: token(call),
@@ -335,9 +324,8 @@ fn parse_operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Service
         other => {
             // The name comes from the caller, so bound what the error quotes.
             let truncated: String = other.chars().take(MAX_OPERATION_CHARS).collect();
-            Err(invalid_request(format!(
-                "unknown keyring operation {truncated:?}"
-            )))
+            let reason = format!("unknown keyring operation {truncated:?}");
+            Err(invalid_request(reason))
         }
     }
 }

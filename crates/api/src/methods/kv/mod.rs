@@ -11,7 +11,7 @@ use herald_types::{Datacenter, Index, RequestContext};
 
 use crate::method::{Read, Row, Write};
 use crate::server::Server;
-use crate::wire::{Blob, QueryOptions, Text, encode, record};
+use crate::wire::{Blob, QueryOptions, Text, encode, record, text_or_empty};
 use crate::{Limits, MethodError, Permission, Resource, TokenPermissions};
 
 /// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
@@ -38,25 +38,19 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
-}
 
-record! {
     /// A write to one key or one prefix.
     ApplyRequest<'a> {
         "DirEnt" entry: KeyRecord<'a>,
         "Op" verb: Text<'a>,
     }
-}
 
-record! {
     /// A read of one key, or of the keys with a prefix.
     KeyRequest<'a> {
         "Key" key: Text<'a>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// A read of the key names with a prefix.
     ListKeysRequest<'a> {
         "Prefix" prefix: Text<'a>,
@@ -75,10 +69,7 @@ impl<'a> KeyRecord<'a> {
             key: key.into(),
             flags: entry.flags,
             value: Blob((*entry.value).into()),
-            session: entry
-                .session
-                .map(|id| id.to_string().into())
-                .unwrap_or_default(),
+            session: text_or_empty(entry.session),
             create_index: entry.create_index.0,
             modify_index: row.modify_index.0,
         }
@@ -164,7 +155,7 @@ impl Write for Apply {
             Ok(_) => Ok(has_condition),
             // As in Consul, a failed condition is a `false` reply rather than an error.
             Err(MethodError::Rejected(store::StoreError::Key(refusal))) => match refusal {
-                KvError::InvalidSession(_) => Err(MethodError::InvalidCompat(refusal.to_string())),
+                KvError::InvalidSession(_) => Err(MethodError::InvalidAs500(refusal.to_string())),
                 _ => Ok(false),
             },
             Err(error) => Err(error),

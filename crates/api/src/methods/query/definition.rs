@@ -32,22 +32,18 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
-}
 
-record! {
     /// Template settings. A query is a template if the type is set.
     QueryTemplate<'a> {
         "Type" kind: Text<'a>,
         "Regexp" regexp: Text<'a>,
         "RemoveEmptyTags" remove_empty_tags: bool,
     }
-}
 
-record! {
     /// The conditions that instances must meet, and their order.
     ServiceQuery<'a> {
         "Service" service: Text<'a>,
-        "SamenessGroup" sameness_group: Text<'a> [later],
+        "SamenessGroup" sameness_group: Text<'a> [rpc_omit_zero],
         "Failover" failover: QueryFailover<'a>,
         "OnlyPassing" only_passing: bool,
         "IgnoreCheckIDs" ignored_checks: Option<Vec<Text<'a>>>,
@@ -56,28 +52,22 @@ record! {
         "NodeMeta" node_meta: Option<Map<'a, Text<'a>>>,
         "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
         "Connect" connect: bool,
-        "Peer" peer: Text<'a> [later],
+        "Peer" peer: Text<'a> [rpc_omit_zero],
     }
-}
 
-record! {
     /// Where to fail over when no local instance is eligible.
     QueryFailover<'a> {
         "NearestN" nearest: i64,
         "Datacenters" datacenters: Option<Vec<Text<'a>>>,
-        "Targets" targets: Option<Vec<FailoverTarget<'a>>> [later],
+        "Targets" targets: Option<Vec<FailoverTarget<'a>>> [rpc_omit_zero],
     }
-}
 
-record! {
     /// A peered cluster or a datacenter.
     FailoverTarget<'a> {
         "Peer" peer: Text<'a>,
         "Datacenter" datacenter: Text<'a>,
     }
-}
 
-record! {
     /// The DNS settings of a query.
     QueryDns<'a> {
         "TTL" ttl: Text<'a>,
@@ -186,8 +176,8 @@ impl ServiceQuery<'_> {
     fn validate(&self) -> Result<(), String> {
         let failover = &self.failover;
         let has_targets = failover.targets.iter().flatten().count() > 0;
-        let has_datacenters =
-            failover.nearest != 0 || failover.datacenters.iter().flatten().count() > 0;
+        let datacenters = failover.datacenters.iter().flatten();
+        let has_datacenters = failover.nearest != 0 || datacenters.count() > 0;
         if self.service.is_empty() {
             return Err("Must provide a Service name to query".to_owned());
         }
@@ -218,14 +208,11 @@ impl<'a> QueryFailover<'a> {
     /// Returns the named targets in the order in which they are tried, from both `Datacenters` and
     /// `Targets`.
     pub(super) fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
-        let datacenters = self
-            .datacenters
-            .iter()
-            .flatten()
-            .map(|name| FailoverTarget {
-                datacenter: name.clone(),
-                ..FailoverTarget::default()
-            });
+        let names = self.datacenters.iter().flatten();
+        let datacenters = names.map(|name| FailoverTarget {
+            datacenter: name.clone(),
+            ..FailoverTarget::default()
+        });
         datacenters.chain(self.targets.iter().flatten().cloned())
     }
 }

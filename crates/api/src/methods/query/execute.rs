@@ -24,12 +24,13 @@ use super::template::{self, PatternCache};
 use crate::call::Route;
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::error::QueryLookupError;
+use crate::methods::redact::{can_read_node, can_read_service};
 use crate::rpc::{self, RpcService};
 use crate::selection::{HealthFilter, Selection, instances_of};
 use crate::wire::{
     CheckServiceNode, QueryMeta, QuerySource, decode, decode_response, encode, with_header,
 };
-use crate::{Api, MethodError, ReadMeta, Resource, TokenPermissions};
+use crate::{Api, MethodError, ReadMeta, TokenPermissions};
 
 /// The agent RPC method name.
 pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
@@ -54,10 +55,8 @@ impl QueryInstances {
             let mut checks = row.checks.iter().flatten();
             // The query may ignore a critical check, so anything but passing counts as a warning.
             let has_warning = checks.any(|check| check.status != Status::Passing.as_str());
-            let (mut node, mut service) = (
-                row.node?.into_model().ok()?,
-                row.service?.into_model().ok()?,
-            );
+            let mut node = row.node?.into_model().ok()?;
+            let mut service = row.service?.into_model().ok()?;
             if translate_addresses {
                 node.translate_to_wan();
                 service.translate_to_wan();
@@ -100,11 +99,8 @@ impl Api {
         };
         // With no scopes, this only ensures the requested consistency.
         let (state, meta) = server.blocking_query(context, &[]).await?;
-        let query = resolve(
-            &state,
-            &request.name,
-            &server.unreplicated::<PatternCache>(),
-        );
+        let patterns = server.unreplicated::<PatternCache>();
+        let query = resolve(&state, &request.name, &patterns);
         // Authorize first: an unknown token must not learn which queries exist.
         let permissions = self.query_permissions(context, query.as_ref().ok())?;
         let query = query?;
@@ -137,10 +133,10 @@ impl Api {
     ) -> Result<(Bytes, ReadMeta), MethodError> {
         let policy = context.cache.unwrap_or_default();
         // An execution has no index to block on, so the cache refreshes its result by polling.
-        let mut cached = self
+        let read = self
             .caches
-            .read(&self.config, context, EXECUTE, request, true)
-            .await?;
+            .read(&self.config, context, EXECUTE, request, true);
+        let mut cached = read.await?;
         let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
         let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);
         if let Some(fresh) = cached.take_if(|_| !is_expired) {
@@ -198,44 +194,34 @@ fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, Me
 pub(crate) async fn serve_execute(service: &RpcService, call: Call<'_>) -> CallResult {
     let (request, context) = (rpc::decode(call)?, service.context(call)?);
     let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
-    Ok(service
-        .api
-        .execute_query(&context, &request, &service.limiter, encoder)
-        .await??)
+    let (api, limiter) = (&service.api, &service.limiter);
+    let response = api.execute_query(&context, &request, limiter, encoder);
+    Ok(response.await??)
 }
 
 /// Serves `PreparedQuery.ExecuteRemote`: executes a query sent by another datacenter, without
 /// failover.
 pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -> CallResult {
-    let (request, mut context): (ExecuteRemoteRequest<'_>, _) =
-        (rpc::decode(call)?, service.context(call)?);
+    let request: ExecuteRemoteRequest<'_> = rpc::decode(call)?;
+    let mut context = service.context(call)?;
     let api = &service.api;
     // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
     let permissions = api.query_permissions(&context, Some(&request.query))?;
     request.query.validate_size()?;
     context.index = None;
-    let (state, meta) = api
-        .server()?
-        .blocking_query(&context, &[])
-        .await
-        .map_err(MethodError::from)?;
+    let read = api.server()?.blocking_query(&context, &[]).await;
+    let (state, meta) = read.map_err(MethodError::from)?;
     let requested = ExecuteRequest {
         limit: request.limit,
         connect: request.connect,
         source: request.source,
         ..ExecuteRequest::default()
     };
-    let execution = Execution::new(
-        &state,
-        &request.query,
-        &requested,
-        api.datacenter(),
-        permissions,
-    );
-    Ok(execution
-        .run(&service.limiter, move |result| encode_result(&result, meta))
-        .await??)
+    let (query, datacenter) = (&request.query, api.datacenter());
+    let execution = Execution::new(&state, query, &requested, datacenter, permissions);
+    let encoder = move |result: QueryResult<'_>| encode_result(&result, meta);
+    Ok(execution.run(&service.limiter, encoder).await??)
 }
 
 /// Finds a query by ID, or else by name.
@@ -274,7 +260,7 @@ struct Execution {
     near: Option<NodeName>,
     limit: Option<usize>,
     /// Whether mesh proxies are requested, which herald does not have.
-    in_mesh: bool,
+    is_mesh_request: bool,
     datacenter: Datacenter,
     permissions: Arc<dyn TokenPermissions>,
 }
@@ -296,7 +282,7 @@ impl Execution {
             near: near_node(state, &query.service, request),
             // Zero or a negative limit means unlimited.
             limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
-            in_mesh: request.connect,
+            is_mesh_request: request.connect,
             datacenter: datacenter.clone(),
             permissions,
         }
@@ -329,37 +315,29 @@ impl Execution {
         query: &ServiceQuery<'_>,
     ) -> Vec<(&'a NodeEntry, &'a Instance)> {
         // herald has neither a mesh nor peers, so such a query matches nothing.
-        let is_local = !(self.in_mesh || query.connect) && query.peer.is_empty();
-        let name = query
-            .service
-            .parse::<ServiceName>()
-            .ok()
-            .filter(|_| is_local);
+        let is_local = !(self.is_mesh_request || query.connect) && query.peer.is_empty();
+        let name = query.service.parse::<ServiceName>();
+        let name = name.ok().filter(|_| is_local);
         let mut selection = Selection::default()
             .with_node_options(query.node_meta.as_ref(), &QuerySource::default());
         selection.near.clone_from(&self.near);
         let instances = name.iter().flat_map(|name| instances_of(state, name));
-        let mut instances: Vec<_> = instances
-            .filter(|(node, instance)| {
-                selection.matches_node(&node.node)
-                    && matches_query(query, node, instance)
-                    && self
-                        .permissions
-                        .allows(Resource::NODE.read(node.node.name.as_str()))
-                    && self
-                        .permissions
-                        .allows(Resource::SERVICE.read(instance.service.name.as_str()))
-            })
-            .collect();
+        let permissions = &*self.permissions;
+        let instances = instances.filter(|(node, instance)| {
+            selection.matches_node(&node.node)
+                && matches_query(query, node, instance)
+                && can_read_node(permissions, node.node.name.as_str())
+                && can_read_service(permissions, instance.service.name.as_str())
+        });
+        let mut instances: Vec<_> = instances.collect();
         // Instances on unreachable nodes are returned only if there are no others.
         if instances.iter().any(|(node, _)| !node.unreachable) {
             instances.retain(|(node, _)| !node.unreachable);
         }
         // The sorts are stable, so instances at the same distance stay shuffled.
         instances.shuffle(&mut rand::rng());
-        let mut instances: Vec<_> = selection
-            .sort_by_distance(state, instances.into_iter(), |(node, _)| node)
-            .collect();
+        let sorted = selection.sort_by_distance(state, instances.into_iter(), |(node, _)| node);
+        let mut instances: Vec<_> = sorted.collect();
         // A node is nearest to itself, even before it has a coordinate.
         instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
         // Truncate last, so that the nearest instances remain.
@@ -376,28 +354,20 @@ fn matches_query(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance
         HealthFilter::NotCritical
     };
     let is_ignored = |id: &str| {
-        query
-            .ignored_checks
-            .iter()
-            .flatten()
-            .any(|it| it.eq_ignore_ascii_case(id))
+        let mut ignored = query.ignored_checks.iter().flatten();
+        ignored.any(|it| it.eq_ignore_ascii_case(id))
     };
-    let mut checks = node
-        .node_checks()
-        .chain(&instance.checks)
-        .map(|entry| &entry.check);
+    let entries = node.node_checks().chain(&instance.checks);
+    let mut checks = entries.map(|entry| &entry.check);
+    let mut tags = query.tags.iter().flatten();
     let mut pairs = query.service_meta.iter().flat_map(|map| &map.0);
     let service = &instance.service;
     checks.all(|check| health.accepts(check.status) || is_ignored(check.id.as_str()))
         && pairs.all(|(key, value)| service.meta.get(key) == Some(value))
-        && query
-            .tags
-            .iter()
-            .flatten()
-            .all(|tag| match tag.strip_prefix('!') {
-                Some(unwanted) => !service.has_tag(unwanted),
-                None => service.has_tag(tag),
-            })
+        && tags.all(|tag| match tag.strip_prefix('!') {
+            Some(unwanted) => !service.has_tag(unwanted),
+            None => service.has_tag(tag),
+        })
 }
 
 /// Returns the node from which distances are measured. The request overrides the definition.
@@ -406,12 +376,11 @@ fn near_node(
     query: &ServiceQuery<'_>,
     request: &ExecuteRequest<'_>,
 ) -> Option<NodeName> {
-    let requested = &request.source.node;
-    match if requested.is_empty() {
-        &*query.near
-    } else {
-        requested
-    } {
+    let near = match &*request.source.node {
+        "" => &*query.near,
+        requested => requested,
+    };
+    match near {
         // `_agent` is the agent that received the request; `_ip` is the node that has the client's
         // address.
         "_agent" => request.agent.node.parse().ok(),

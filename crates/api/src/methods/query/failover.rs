@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 
 use herald_types::{Datacenter, RequestContext};
 
-use super::definition::{FailoverTarget, QueryFailover};
+use super::definition::QueryFailover;
 use super::messages::{ExecuteRemoteRequest, QueryResult};
 use crate::server::Server;
 use crate::wire::{DecodeError, QueryMeta, Text, encode, record, response_field, with_header};
@@ -55,12 +55,8 @@ pub(super) async fn fail_over(
         };
         match execute_remote(server, context, &datacenter, request).await {
             Ok(Some(bytes)) => {
-                return Ok(with_header(
-                    &bytes,
-                    &Attempts {
-                        count: empty.failovers,
-                    },
-                )?);
+                let count = empty.failovers;
+                return Ok(with_header(&bytes, &Attempts { count })?);
             }
             Ok(None) => {
                 // As in Consul, an empty result names the last datacenter that was tried.
@@ -79,27 +75,18 @@ fn destinations<'a>(
     failover: &QueryFailover<'a>,
     remote_datacenters: &[Datacenter],
 ) -> Vec<Destination<'a>> {
-    let nearest = remote_datacenters
-        .iter()
-        .take(failover.nearest.try_into().unwrap_or(0));
-    let named = failover
-        .targets()
-        .filter_map(|FailoverTarget { peer, datacenter }| {
-            if !peer.is_empty() {
-                return Some(Destination::Peer(peer));
-            }
-            datacenter
-                .parse()
-                .ok()
-                .filter(|it| remote_datacenters.contains(it))
-                .map(Destination::Datacenter)
-        });
-    nearest
-        .cloned()
-        .map(Destination::Datacenter)
-        .chain(named)
-        .unique()
-        .collect()
+    let nearest_count = failover.nearest.try_into().unwrap_or(0);
+    let nearest = remote_datacenters.iter().take(nearest_count).cloned();
+    let nearest = nearest.map(Destination::Datacenter);
+    let named = failover.targets().filter_map(|target| {
+        if !target.peer.is_empty() {
+            return Some(Destination::Peer(target.peer));
+        }
+        let datacenter: Datacenter = target.datacenter.parse().ok()?;
+        let is_known = remote_datacenters.contains(&datacenter);
+        is_known.then_some(Destination::Datacenter(datacenter))
+    });
+    nearest.chain(named).unique().collect()
 }
 
 /// Returns the encoded result of one datacenter, or `None` if it has no instances.
@@ -109,16 +96,12 @@ async fn execute_remote(
     datacenter: &Datacenter,
     request: &ExecuteRemoteRequest<'_>,
 ) -> Result<Option<Vec<u8>>, MethodError> {
-    // Skip it immediately, or every query would wait for the timeout.
-    if server
-        .wan_router
-        .as_ref()
-        .is_some_and(|wan| wan.is_unreachable(datacenter, context.consistency))
+    // Skip a datacenter that is known to be unreachable, or every query would wait for the timeout.
+    if let Some(wan) = &server.wan_router
+        && wan.is_unreachable(datacenter, context.consistency)
     {
-        return Err(RemoteError::Unavailable(
-            "the datacenter is known to be unreachable".to_owned(),
-        )
-        .into());
+        let reason = "the datacenter is known to be unreachable".to_owned();
+        return Err(RemoteError::Unavailable(reason).into());
     }
     let context = RequestContext {
         datacenter: Some(datacenter.clone()),
@@ -126,9 +109,8 @@ async fn execute_remote(
         ..context.clone()
     };
     let forwarder = server.remote(datacenter)?;
-    let response = forwarder
-        .read(&context, EXECUTE_REMOTE, &encode(request))
-        .await;
+    let encoded = encode(request);
+    let response = forwarder.read(&context, EXECUTE_REMOTE, &encoded).await;
     // Remember the failure, so that the next queries skip this datacenter without waiting for a
     // timeout.
     if response.as_ref().is_err_and(|error| !error.is_rejection()) {
@@ -136,8 +118,7 @@ async fn execute_remote(
     }
     let bytes = response?;
     // Read only the length; the rows are passed on without being decoded.
-    let rows = response_field(&bytes, "Nodes")?
-        .array()
-        .map_err(DecodeError::from)?;
+    let mut nodes = response_field(&bytes, "Nodes")?;
+    let rows = nodes.array().map_err(DecodeError::from)?;
     Ok((rows > 0).then_some(bytes))
 }

@@ -17,9 +17,7 @@ record! {
         "Agent" agent: QuerySource<'a>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// The instances that a query selected, in order.
     QueryResult<'a> {
         "Service" service: Text<'a>,
@@ -27,12 +25,10 @@ record! {
         "Nodes" nodes: Vec<CheckServiceNode<'a>>,
         "DNS" dns: QueryDns<'a>,
         "Datacenter" datacenter: Text<'a>,
-        "PeerName" peer: Text<'a> [later],
+        "PeerName" peer: Text<'a> [rpc_omit_zero],
         "Failovers" failovers: u64,
     }
-}
 
-record! {
     /// A request from another datacenter to execute its query here, because it has no eligible
     /// instance itself.
     ExecuteRemoteRequest<'a> {
@@ -40,7 +36,7 @@ record! {
         "Limit" limit: i64,
         "Connect" connect: bool,
         // The node to sort by distance from. Only herald servers use it.
-        "Source" source: QuerySource<'a> [later],
+        "Source" source: QuerySource<'a> [rpc_omit_zero],
         flatten { options: QueryOptions<'a> }
     }
 }

@@ -21,7 +21,7 @@ use self::template::PatternCache;
 use crate::error::QueryLookupError;
 use crate::method::{Read, Write};
 use crate::server::Server;
-use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record};
+use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record, text_or_empty};
 use crate::{AccessDenied, MethodError, Permission, Resource, TokenPermissions};
 use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Query, QueryRow};
 use herald_store::{self as store, Scope, State};
@@ -33,9 +33,7 @@ record! {
         "Op" verb: Text<'a>,
         "Query" query: PreparedQuery<'a>,
     }
-}
 
-record! {
     /// A read of one query by ID.
     QueryIdRequest<'a> {
         "QueryID" id: Text<'a>,
@@ -54,9 +52,8 @@ impl Apply {
     /// The query has an ID or is invalid.
     pub fn create(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
         if !query.id.is_empty() {
-            return Err(MethodError::invalid(
-                "ID must be empty when creating a new prepared query",
-            ));
+            let reason = "ID must be empty when creating a new prepared query";
+            return Err(MethodError::invalid(reason));
         }
         Ok(Self(Operation::Create(validate(query)?, MAX_QUERIES)))
     }
@@ -112,10 +109,8 @@ impl Write for Apply {
             Operation::Update(_) => "update",
             Operation::Delete(_) => "delete",
         };
-        let mut query = self
-            .new_query()
-            .map(PreparedQuery::from_query)
-            .unwrap_or_default();
+        let query = self.new_query().map(PreparedQuery::from_query);
+        let mut query = query.unwrap_or_default();
         query.id = self.id().into();
         encode(&ApplyRequest {
             verb: verb.into(),
@@ -134,11 +129,8 @@ impl Write for Apply {
                 }
                 _ => Resource::QUERY.write(&query.name),
             };
-        let mut required: Vec<_> = old
-            .into_iter()
-            .chain(self.new_query())
-            .map(permission)
-            .collect();
+        let queries = old.into_iter().chain(self.new_query());
+        let mut required: Vec<_> = queries.map(permission).collect();
         if old.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
             // yet. So require write permission on all queries.
@@ -155,20 +147,12 @@ impl Write for Apply {
         if let Operation::Create(query, _) = &mut self.0 {
             // Generate the ID before the command, because applying a command must be deterministic.
             query.id = uuid::Uuid::new_v4().to_string().into();
-            query.creator = context
-                .source
-                .map(|ip| ip.to_string().into())
-                .unwrap_or_default();
-            let (state, limit) = (
-                server.reader.state(),
-                server.config.limits.max_prepared_queries_per_client,
-            );
+            query.creator = text_or_empty(context.source).into();
+            let state = server.reader.state();
+            let limit = server.config.limits.max_prepared_queries_per_client;
             // Limit each client, so that a single one cannot use up the datacenter's queries.
-            let by_creator = state
-                .queries
-                .all()
-                .filter(|row| row.value.0.creator == query.creator);
-            if by_creator.count() >= limit {
+            let creators = state.queries.all().map(|row| &row.value.0.creator);
+            if creators.filter(|it| **it == query.creator).count() >= limit {
                 return Err(MethodError::TooMany(format!(
                     "failed inserting query: {} has created {limit} prepared queries, which is the limit \
                      (limits.max_prepared_queries_per_client)",
@@ -256,13 +240,8 @@ impl Read for Get {
         state: &State,
         permissions: &dyn TokenPermissions,
     ) -> Result<(), MethodError> {
-        require_read(
-            state
-                .queries
-                .find(&self.0)
-                .ok_or(QueryLookupError::NotFound)?,
-            permissions,
-        )
+        let row = state.queries.find(&self.0);
+        require_read(row.ok_or(QueryLookupError::NotFound)?, permissions)
     }
 
     fn estimated_rows(&self, _: &State) -> usize {
@@ -274,11 +253,8 @@ impl Read for Get {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state
-            .queries
-            .find(&self.0)
-            .map(PreparedQuery::from_row)
-            .into_iter()
+        let row = state.queries.find(&self.0);
+        row.map(PreparedQuery::from_row).into_iter()
     }
 }
 
@@ -335,8 +311,8 @@ fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
 /// Checks permission to read a query. Anyone who knows its ID may read an unnamed query.
 fn require_read(row: &QueryRow, permissions: &dyn TokenPermissions) -> Result<(), MethodError> {
     let query = &row.value.0;
-    let is_allowed = !query.is_named() || permissions.allows(Resource::QUERY.read(&query.name));
-    Ok(is_allowed
-        .then_some(())
-        .ok_or(AccessDenied::MissingPermission)?)
+    if query.is_named() && !permissions.allows(Resource::QUERY.read(&query.name)) {
+        return Err(AccessDenied::MissingPermission.into());
+    }
+    Ok(())
 }

@@ -77,9 +77,8 @@ pub(super) fn render(
     };
     for text in templated_strings(&mut query.service).filter(|text| text.contains("${")) {
         let output = variables.substitute(text);
-        *text = output
-            .ok_or_else(|| TemplateError::Format(text.to_string()))?
-            .into();
+        let invalid = || TemplateError::Format(text.to_string());
+        *text = output.ok_or_else(invalid)?.into();
     }
     if let Some(tags) = &mut query.service.tags {
         // Filter after substitution, because a variable may expand to an empty string.
@@ -98,9 +97,8 @@ fn templated_strings<'s, 'a>(
         &mut service.ignored_checks,
         &mut failover.datacenters,
     ];
-    let maps = [&mut service.node_meta, &mut service.service_meta]
-        .into_iter()
-        .flatten();
+    let maps = [&mut service.node_meta, &mut service.service_meta];
+    let maps = maps.into_iter().flatten();
     let targets = failover.targets.iter_mut().flatten();
     [&mut service.service, &mut service.near, &mut service.peer]
         .into_iter()
@@ -150,9 +148,8 @@ impl Variables<'_> {
                 let number = call.strip_prefix("match(")?.strip_suffix(')')?.trim();
                 let group = usize::try_from(number.parse::<i64>().ok()?).ok();
                 // A group that does not exist is empty rather than an error.
-                group
-                    .and_then(|group| self.groups.get(group).copied())
-                    .unwrap_or_default()
+                let text = group.and_then(|group| self.groups.get(group));
+                text.copied().unwrap_or_default()
             }
         })
     }

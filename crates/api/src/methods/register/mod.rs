@@ -12,7 +12,7 @@ use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, is_dns
 use crate::method::Write;
 use crate::server::Server;
 use crate::wire::{
-    AgentDeregisterRequest, DeregisterRequest, NodeService, RegisterRequest, encode,
+    AgentDeregisterRequest, DeregisterRequest, NodeService, RegisterRequest, encode, text_or_empty,
 };
 use crate::{MethodError, Permission, Resource};
 
@@ -48,10 +48,8 @@ impl Write for Register {
     type Reply = ();
 
     fn new(request: RegisterRequest<'_>) -> Result<Self, MethodError> {
-        let in_mesh = request
-            .service
-            .as_ref()
-            .is_some_and(NodeService::is_in_mesh);
+        let service = request.service.as_ref();
+        let in_mesh = service.is_some_and(NodeService::is_in_mesh);
         let (_, registration) = request.validate().map_err(MethodError::invalid)?;
         Ok(Self {
             by_agent: true,
@@ -71,15 +69,10 @@ impl Write for Register {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let (registration, mut operations) = (self.registration, Vec::new());
         if self.by_agent {
-            let own = claim_node(
-                server,
-                context,
-                &registration.node.name,
-                registration.node.id,
-            )
-            .await?;
+            let node = &registration.node;
+            let ownership_check = claim_node(server, context, &node.name, node.id).await?;
             // A registration that updates the node performs the same ownership check by itself.
-            operations.extend(own.filter(|_| registration.skip_node_update));
+            operations.extend(ownership_check.filter(|_| registration.skip_node_update));
         }
         warn_about_names(&registration, &server.reader.catalog());
         // Warn only for a new service, or every anti-entropy sync would log it again.
@@ -122,21 +115,19 @@ impl Write for Deregister {
     type Request<'a> = AgentDeregisterRequest<'a>;
     type Reply = ();
 
-    fn new(own: AgentDeregisterRequest<'_>) -> Result<Self, MethodError> {
-        let (_, target) = own.request.validate().map_err(MethodError::invalid)?;
+    fn new(request: AgentDeregisterRequest<'_>) -> Result<Self, MethodError> {
+        let AgentDeregisterRequest { node_id, request } = request;
+        let (_, target) = request.validate().map_err(MethodError::invalid)?;
         Ok(Self {
             target,
-            node_id: own.node_id.parse().ok(),
+            node_id: node_id.parse().ok(),
             by_agent: true,
         })
     }
 
     fn encode_request(&self) -> Vec<u8> {
         encode(&AgentDeregisterRequest {
-            node_id: self
-                .node_id
-                .map(|id| id.to_string().into())
-                .unwrap_or_default(),
+            node_id: text_or_empty(self.node_id),
             request: DeregisterRequest::new(&self.target),
         })
     }
@@ -176,19 +167,17 @@ pub(crate) fn register_permissions<'a>(
     let Some(node_entry) = node_entry else {
         return permissions;
     };
-    let new = service.map(|service| &service.id);
+    let new_instance_id = service.map(|service| &service.id);
     // Reusing an instance ID overwrites that instance, which may belong to another service.
-    let replaced = new.filter(|id| node_entry.instance(id).is_some());
+    let replaced = new_instance_id.filter(|id| node_entry.instance(id).is_some());
     permissions.extend(replaced.map(|id| write_permission(node_entry, Some(id))));
     for check in &registration.checks {
         let replaced = node_entry.check(&check.id).map(|entry| &entry.check);
         // A check needs permission on both its old and its new owner.
-        let owners = replaced
-            .into_iter()
-            .chain([check])
-            .map(|it| it.service_id.as_ref());
+        let checks = replaced.into_iter().chain([check]);
+        let owners = checks.map(|it| it.service_id.as_ref());
         // The service being registered is already covered above.
-        let others = owners.filter(|owner| owner.is_none() || *owner != new);
+        let others = owners.filter(|owner| owner.is_none() || *owner != new_instance_id);
         permissions.extend(others.map(|owner| write_permission(node_entry, owner)));
     }
     permissions
@@ -243,14 +232,11 @@ async fn claim_node(
     if let (Some(membership), Some(source)) = (&server.membership, context.source)
         && membership.lan.rejected_name_claim(node.as_str(), source)
     {
-        let owner = server
-            .reader
-            .catalog()
-            .node(node)
-            .and_then(|entry| entry.node.id);
+        let catalog = server.reader.catalog();
+        let owner = catalog.node(node).and_then(|entry| entry.node.id);
         let error = CatalogError::NodeNameTaken {
             name: node.to_string(),
-            owner: owner.map(|id| id.to_string()).unwrap_or_default(),
+            owner: text_or_empty(owner).into(),
         };
         return Err(MethodError::Rejected(error.into()));
     }
@@ -268,19 +254,18 @@ fn warn_about_names(registration: &Registration, catalog: &Catalog) {
             "node name is hard to look up over DNS: use a-z, 0-9, - and ."
         );
     }
-    if let Some(service) = &registration.service
-        && let Err(error) = Failover::from_meta(&service.meta)
-        && catalog
-            .node(node)
-            .is_none_or(|it| it.instance(&service.id).is_none())
+    let Some(service) = &registration.service else {
+        return;
+    };
+    let node_entry = catalog.node(node);
+    if let Err(error) = Failover::from_meta(&service.meta)
+        && node_entry.is_none_or(|it| it.instance(&service.id).is_none())
     {
-        // A Consul agent has accepted the value, and the instance must not be lost because of it.
+        // Only warn: a Consul agent has already accepted this invalid failover setting, and
+        // rejecting it here would keep the instance out of the catalog.
         tracing::warn!(service = %service.name, "{error}; it has no effect");
     }
-    if let Some(service) = &registration.service
-        && catalog.service(&service.name).is_none()
-        && !is_dns_label(service.name.as_str())
-    {
+    if catalog.service(&service.name).is_none() && !is_dns_label(service.name.as_str()) {
         tracing::warn!(
             service = %service.name,
             "service name is hard to look up over DNS: use a-z, 0-9 and -"

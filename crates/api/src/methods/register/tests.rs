@@ -32,11 +32,13 @@ fn node_request(node: &str) -> NodeRequest<'_> {
     }
 }
 
+/// Returns the encoded list of the services on `node`.
 async fn services(fixture: &Fixture, node: &str) -> Vec<u8> {
     let request = node_request(node);
     fixture.call_ok("Catalog.NodeServiceList", &request).await
 }
 
+/// Returns the encoded list of the checks on `node`.
 async fn checks(fixture: &Fixture, node: &str) -> Vec<u8> {
     fixture
         .call_ok("Health.NodeChecks", &node_request(node))
@@ -58,8 +60,8 @@ fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
     assert_eq!(&stored, sent);
 }
 
-/// About once a minute, agents compare the server's copy with what they sent, distinguishing nil
-/// from empty, and register anything that differs again.
+/// About once a minute, an agent compares the server's copy with what it sent, and treats nil and
+/// empty as different. If anything differs, the agent registers it again.
 #[tokio::test]
 async fn agent_registration_reads_back_unchanged() {
     let fixture = Fixture::new().await;
@@ -70,7 +72,7 @@ async fn agent_registration_reads_back_unchanged() {
         }
         let sent: RegisterRequest<'_> = from_msgpack(&call.request);
         if sent.service.as_ref().is_some_and(|it| it.weights.is_none()) {
-            // Sent by another client, which omits more fields than agents do.
+            // The test client sent this request. It omits more fields than agents do.
             continue;
         }
         fixture.call_ok("Catalog.Register", &sent).await;
@@ -131,7 +133,7 @@ fn json_to_msgpack(value: &Value) -> Vec<u8> {
         }
     }
     let mut bytes = Vec::new();
-    put(value, &mut Writer::old(&mut bytes));
+    put(value, &mut Writer::old_dialect(&mut bytes));
     bytes
 }
 
@@ -202,12 +204,13 @@ async fn newer_agent_fields_round_trip_and_reregistration_is_a_no_op() {
             assert_eq!(Some(&stored), sent.check.as_ref(), "{field}");
             indexes.push(reply.meta.index);
         }
+        // The second, identical registration must not have changed either index.
         assert_eq!(indexes[..2], indexes[2..], "{field}");
     }
 }
 
 #[tokio::test]
-async fn zero_fields_are_not_stored() {
+async fn fields_with_zero_values_are_not_stored_as_passthrough() {
     let fixture = Fixture::new().await;
     let mut service = newer_service();
     (service["Tags"], service["Meta"]) = (json!(["a"]), json!({"k": "v"}));
@@ -223,7 +226,7 @@ async fn zero_fields_are_not_stored() {
 }
 
 #[tokio::test]
-async fn empty_fields_are_nil_in_node_rows_and_empty_in_service_rows() {
+async fn omitted_tags_and_meta_are_nil_when_read_by_node_and_empty_when_read_by_service() {
     let fixture = Fixture::new().await;
     let service = NodeService {
         service: "web".into(),
@@ -261,7 +264,8 @@ async fn empty_fields_are_nil_in_node_rows_and_empty_in_service_rows() {
     assert_eq!(row.service_tagged_addresses, None);
 }
 
-/// Consul agents do not say whose node they are writing to.
+/// Consul agents do not always send their node ID, so the server tells the two agents apart by IP
+/// address.
 #[tokio::test]
 async fn agent_with_a_conflicting_name_cannot_change_the_node() {
     let other = Ipv4Addr::new(127, 0, 0, 99);
@@ -297,6 +301,8 @@ async fn agent_with_a_conflicting_name_cannot_change_the_node() {
     }
 }
 
+/// Asserts that each request fails with an error that starts with the paired text, and that the
+/// catalog stays empty.
 async fn assert_rejected(invalid: &[(RegisterRequest<'_>, &str)]) {
     let fixture = Fixture::new().await;
     for (invalid, expected) in invalid {
@@ -313,27 +319,30 @@ async fn assert_rejected(invalid: &[(RegisterRequest<'_>, &str)]) {
 
 #[tokio::test]
 async fn invalid_node_is_rejected_and_changes_nothing() {
-    let without = |change: fn(&mut RegisterRequest<'_>)| {
+    let request_with = |change: fn(&mut RegisterRequest<'_>)| {
         let mut invalid = request();
         change(&mut invalid);
         invalid
     };
     assert_rejected(&[
         (
-            without(|it| it.datacenter = Text::default()),
+            request_with(|it| it.datacenter = Text::default()),
             "No path to datacenter",
         ),
         (
-            without(|it| it.datacenter = "dc2".into()),
+            request_with(|it| it.datacenter = "dc2".into()),
             "No path to datacenter",
         ),
-        (without(|it| it.node = Text::default()), "Must provide node"),
         (
-            without(|it| it.address = Text::default()),
+            request_with(|it| it.node = Text::default()),
+            "Must provide node",
+        ),
+        (
+            request_with(|it| it.address = Text::default()),
             "Must provide address if SkipNodeUpdate is not set",
         ),
         (
-            without(|it| it.id = "not-a-uuid".into()),
+            request_with(|it| it.id = "not-a-uuid".into()),
             "Bad node ID: node id \"not-a-uuid\" is not a UUID",
         ),
     ])
@@ -420,7 +429,7 @@ async fn unknown_check_status_is_rejected() {
 }
 
 #[tokio::test]
-async fn check_and_checks_are_both_registered_with_their_types() {
+async fn single_check_and_check_list_are_both_registered_with_their_types() {
     let fixture = Fixture::new().await;
     let check = |name: &'static str, kind: &'static str| HealthCheck {
         name: name.into(),
@@ -469,8 +478,9 @@ async fn mesh_service_is_registered_like_any_other() {
     assert_eq!((&*stored.kind, stored.port), ("connect-proxy", 21_000));
 }
 
-/// With `EnableTagOverride`, an agent copies the tags from the response. Its copy of no tags is an
-/// empty list, so nil would make it re-register forever.
+/// With `EnableTagOverride`, an agent copies the tags from the response, and nil becomes an empty
+/// list in its copy. If the server returned nil, the two would always differ and the agent would
+/// re-register forever.
 #[tokio::test]
 async fn overridable_tags_are_never_nil() {
     let fixture = Fixture::new().await;

@@ -11,6 +11,7 @@ pub use self::record::{ApplyRequest, RenewReply, ServiceCheck, SessionRecord, Se
 pub(super) use self::timers::start;
 use super::kv::KeyRequest;
 use crate::config::MAX_SESSION_TTL;
+use crate::forward::Forwarder;
 use crate::method::{Read, Row, Write};
 use crate::server::{ReadMeta, Server};
 use crate::wire::{Encoded, Map, NodeRequest, Text, encode, nanoseconds};
@@ -51,9 +52,8 @@ impl Write for Apply {
             "create" => Some(Operation::Create(Box::new(request.session.validate()?))),
             "destroy" => request.session.id.parse().ok().map(Operation::Invalidate),
             verb => {
-                return Err(MethodError::Invalid(format!(
-                    "Invalid Session operation '{verb}'"
-                )));
+                let message = format!("Invalid Session operation '{verb}'");
+                return Err(MethodError::Invalid(message));
             }
         };
         // Retain the original request for forwarding; the server generates its own session ID.
@@ -98,7 +98,7 @@ fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), 
         let [min, max] = [limits.min_session_ttl, MAX_SESSION_TTL].map(duration::format);
         let ttl = ttl.as_nanos();
         let text = format!("Invalid Session TTL '{ttl}', must be between [{min}={max}]");
-        return Err(MethodError::InvalidCompat(text));
+        return Err(MethodError::InvalidAs500(text));
     }
     let limit = limits.max_sessions_per_node;
     // Check the total first, to avoid listing the node's sessions in the common case.
@@ -242,9 +242,12 @@ impl Api {
     ) -> HashMap<String, Duration> {
         let call = async {
             // Consul's servers do not have this method.
-            self.other_servers()
-                .is_none_or(|it| !it.has_consul_servers())
-                .then_some(())?;
+            if self
+                .other_servers()
+                .is_some_and(Forwarder::has_consul_servers)
+            {
+                return None;
+            }
             let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
             let Map::<u64>(remaining) = reply.decode().ok()?;
             // Never report zero for a timer that is still listed.
@@ -348,10 +351,8 @@ impl Read for NodeSessions {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let ids = self
-            .0
-            .iter()
-            .flat_map(|node| state.sessions.ids_for_node(node));
+        let node = self.0.iter();
+        let ids = node.flat_map(|node| state.sessions.ids_for_node(node));
         records_for(ids, state)
     }
 }

@@ -32,36 +32,28 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
         // Filled in from the leader's timers by the agent that serves the HTTP request.
-        "ExpiresIn" expires_in: i64 [later] => duration,
+        "ExpiresIn" expires_in: i64 [rpc_omit_zero] => duration,
     }
-}
 
-record! {
     /// Identifies a service check.
     ServiceCheck<'a> {
         "ID" id: Text<'a>,
         "Namespace" namespace: Text<'a>,
     }
-}
 
-record! {
     /// Creates or destroys a session.
     ApplyRequest<'a> {
         "Op" verb: Text<'a>,
         "Session" session: SessionRecord<'a>,
     }
-}
 
-record! {
     /// Identifies one session. Agents send the ID under both keys; either is accepted.
     SessionRequest<'a> {
         "Session" session: Text<'a>,
         "SessionID" id: Text<'a>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// The renewed session, or none if it has been invalidated.
     RenewReply<'a> {
         "Sessions" sessions: Option<Vec<SessionRecord<'a>>>,
@@ -130,14 +122,11 @@ impl<'a> SessionRecord<'a> {
         }
         // No request can end a lock-delay early, so limit its length. Otherwise a typo could block
         // a key for years.
-        let lock_delay = u64::try_from(self.lock_delay)
-            .ok()
-            .map(Duration::from_nanos);
-        let Some(lock_delay) = lock_delay.filter(|delay| *delay <= MAX_SESSION_TTL) else {
+        let lock_delay = u64::try_from(self.lock_delay).map(Duration::from_nanos);
+        let Some(lock_delay) = lock_delay.ok().filter(|delay| *delay <= MAX_SESSION_TTL) else {
             let max = duration::format(MAX_SESSION_TTL);
-            return Err(invalid(format!(
-                "Invalid LockDelay: it must be from 0s to {max}"
-            )));
+            let message = format!("Invalid LockDelay: it must be from 0s to {max}");
+            return Err(invalid(message));
         };
         let services = self.service_checks.iter().flatten();
         Ok(Session {
@@ -169,8 +158,6 @@ fn parse_ttl(text: &str) -> Result<Duration, MethodError> {
 fn parse_check_ids<'a>(
     texts: impl Iterator<Item = &'a Text<'a>>,
 ) -> Result<Vec<CheckId>, MethodError> {
-    let ids = texts
-        .unique()
-        .map(|text| text.parse().map_err(MethodError::invalid));
-    ids.collect()
+    let ids = texts.unique().map(|text| text.parse::<CheckId>());
+    ids.map(|id| id.map_err(MethodError::invalid)).collect()
 }

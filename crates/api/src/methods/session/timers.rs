@@ -179,15 +179,12 @@ async fn commit(
     expired: &Counter,
 ) -> Result<(), MethodError> {
     for expiries in commands {
-        let sessions = expiries
-            .iter()
-            .filter(|operation| matches!(operation, Operation::Session(_)));
-        let count = sessions.count() as u64;
+        let is_session = |operation: &&Operation| matches!(operation, Operation::Session(_));
+        let count = expiries.iter().filter(is_session).count() as u64;
         // Never forward this command to a new leader. If this server has lost leadership, for
         // example during a pause, it may have missed renewals.
-        server
-            .commit_as_leader(&RequestContext::default(), expiries)
-            .await?;
+        let context = RequestContext::default();
+        server.commit_as_leader(&context, expiries).await?;
         expired.inc_by(count);
     }
     Ok(())

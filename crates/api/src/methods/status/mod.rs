@@ -64,9 +64,7 @@ record! {
         "Servers" servers: Vec<RaftServer>,
         "Index" index: u64,
     }
-}
 
-record! {
     /// A server of the cluster.
     RaftServer {
         "ID" id: String,
@@ -165,10 +163,8 @@ pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResul
         _ = status.wait_for(|status| status.leader.is_none()) => {}
     }
     // Read again, so that the metadata is current whichever branch ended the wait.
-    let (_, meta) = server
-        .blocking_query(&non_blocking, &scopes)
-        .await
-        .map_err(MethodError::from)?;
+    let read = server.blocking_query(&non_blocking, &scopes).await;
+    let (_, meta) = read.map_err(MethodError::from)?;
     Ok(encode(&QueryMeta::from(meta)))
 }
 

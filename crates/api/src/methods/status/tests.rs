@@ -1,5 +1,5 @@
-//! Tests against recorded responses, which a server at the recorded address must match byte for
-//! byte.
+//! Tests of the `Status` methods against responses recorded from Consul. The test server has the
+//! same address as the recorded one, so its responses must match byte for byte.
 
 use super::*;
 use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls};

@@ -26,6 +26,7 @@ fn encoded_request(service: &str, index: u64) -> Vec<u8> {
     to_msgpack(&request(service, index))
 }
 
+/// Builds a query that blocks for up to 160 s after `index`. With index 0, it does not block.
 fn request(service: &str, index: u64) -> ServiceRequest<'_> {
     ServiceRequest {
         datacenter: "dc1".into(),
@@ -40,7 +41,7 @@ fn request(service: &str, index: u64) -> ServiceRequest<'_> {
 }
 
 /// Returns the index of the response to `request`.
-async fn index(fixture: &Fixture, request: &[u8]) -> u64 {
+async fn response_index(fixture: &Fixture, request: &[u8]) -> u64 {
     let response = fixture.call("Health.ServiceNodes", request).await.unwrap();
     from_msgpack::<CheckServiceNodesReply<'_>>(&response)
         .meta
@@ -53,9 +54,9 @@ async fn blocking_query_wakes_only_for_its_service() {
     fixture
         .call_ok("Catalog.Register", &register("web", 1))
         .await;
-    let seen = index(&fixture, &encoded_request("web", 0)).await;
+    let seen = response_index(&fixture, &encoded_request("web", 0)).await;
     let request = encoded_request("web", seen);
-    let mut waiting = pin!(index(&fixture, &request));
+    let mut waiting = pin!(response_index(&fixture, &request));
     let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(pending.await.is_err());
     fixture
@@ -86,11 +87,11 @@ async fn invalid_service_name_returns_no_rows() {
 async fn timed_out_query_returns_the_same_index() {
     let fixture = Fixture::new().await;
     let mut request = request("nothing", 1);
-    // A stale read does not wait for another thread, during which the paused clock would jump
-    // ahead.
+    // Use a stale read. Other reads wait for another thread, and the paused clock would jump ahead
+    // during that wait.
     request.options.allow_stale = true;
     let start = herald_base::clock::now();
-    assert_eq!(index(&fixture, &to_msgpack(&request)).await, 1);
+    assert_eq!(response_index(&fixture, &to_msgpack(&request)).await, 1);
     let elapsed = herald_base::clock::now() - start;
     assert!((160..=170).contains(&elapsed.as_secs()), "{elapsed:?}");
 }
@@ -121,11 +122,11 @@ async fn request_must_name_a_known_datacenter() {
             "No path to datacenter",
         ),
     ] {
-        let fault = fixture
+        let actual = fixture
             .call("Health.ServiceNodes", &request)
             .await
             .unwrap_err();
-        assert_eq!(fault.to_string(), error);
+        assert_eq!(actual.to_string(), error);
     }
     let nodes = fixture
         .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")

@@ -9,7 +9,8 @@ use crate::wire::{
     ServiceNodesReply, ServiceRequest, ServicesReply, StateRequest,
 };
 
-/// Registers a node with a `web` instance tagged `tag`, a service check and a node check.
+/// Builds the registration of a node with a `web` instance tagged `tag`, a service check and a node
+/// check.
 fn instance<'a>(
     node: &'a str,
     tag: &'a str,
@@ -69,6 +70,8 @@ fn options<'a>(peer: &'a str, filter: &'a str) -> QueryOptions<'a> {
 async fn server_applies_the_health_filter() {
     let fixture = populated_fixture().await;
     let all = ["a-well", "b-warns", "c-fails", "d-node-fails"];
+    // Filter 1 excludes critical instances and 2 keeps only passing ones. Any other value selects
+    // all.
     for (number, expected) in [
         (0, &all[..]),
         (1, &["a-well", "b-warns"]),
@@ -178,7 +181,7 @@ async fn list_services_filter_selects_matching_instances_and_their_tags() {
             assert_eq!(name, "web");
             tags
         });
-        // The order of the tags varies with changes.
+        // The order of the tags changes from write to write, so sort them.
         let mut tags: Vec<_> = tags.collect();
         tags.sort_unstable();
         assert_eq!(tags, expected, "{filter}");

@@ -14,7 +14,8 @@ use crate::methods::METHODS;
 use crate::methods::fixture::Fixture;
 use crate::{Authorizer, Permission, TokenPermissions, wire};
 
-/// Treats a token as a name, and allows everything except that name. Rejects anonymous callers.
+/// Treats a token as the one name that its holder may not access, and allows every other name.
+/// Rejects anonymous callers.
 #[derive(Debug)]
 struct AllBut(String);
 
@@ -30,8 +31,8 @@ impl TokenPermissions for AllBut {
     }
 }
 
-/// Calls `method` with a request that is valid for every method, about the service `vault` on the
-/// node `safe`.
+/// Calls `method` with a request that is valid for every method. The request refers to the service
+/// `vault` on the node `safe`. The fields of `overrides` replace those of the request.
 async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) -> CallResult {
     let mut request = json!({
         "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",
@@ -59,7 +60,7 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
         request[key] = value.clone();
     }
     let mut body = Vec::new();
-    wire::json::write(&request, &mut Writer::old(&mut body));
+    wire::json::write(&request, &mut Writer::old_dialect(&mut body));
     fixture.call(method, &body).await
 }
 
@@ -100,6 +101,8 @@ async fn every_method_rejects_an_unknown_token() {
 #[tokio::test]
 async fn no_read_reveals_a_forbidden_name() {
     let fixture = fixture_with_acl().await;
+    // Each name comes with the minimum number of methods that must reveal it to a token that allows
+    // it. Without that minimum, the test could pass on empty responses.
     for (name, expected) in [("safe", 23), ("vault", 15)] {
         let mut revealing_reads = 0;
         for (method, _) in METHODS
@@ -115,7 +118,7 @@ async fn no_read_reveals_a_forbidden_name() {
         }
         assert!(
             revealing_reads >= expected,
-            "{revealing_reads} reads show {name} at all"
+            "only {revealing_reads} reads reveal {name} when it is allowed"
         );
     }
 }
@@ -163,6 +166,7 @@ async fn no_write_changes_a_forbidden_entry() {
         );
     }
     assert_eq!(fixture.service.api.reader().applied(), applied);
+    // With `SkipNodeUpdate`, the caller needs no permission on the node.
     let service_only = json!({"SkipNodeUpdate": true});
     assert!(
         call(&fixture, "Catalog.Register", "safe", service_only)

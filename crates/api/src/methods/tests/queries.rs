@@ -11,6 +11,7 @@ use super::tree::Tree;
 use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls};
 use crate::{Authorizer, Permission, TokenPermissions, wire};
 
+/// Calls `method` in the fixture's datacenter, with the request and the response as JSON.
 pub(super) async fn call(
     fixture: &Fixture,
     method: &str,
@@ -18,13 +19,14 @@ pub(super) async fn call(
 ) -> Result<Value, String> {
     request["Datacenter"] = fixture.service.api.datacenter().as_str().into();
     let mut body = Vec::new();
-    wire::json::write(&request, &mut Writer::old(&mut body));
+    wire::json::write(&request, &mut Writer::old_dialect(&mut body));
     let response = fixture.call(method, &body).await;
     response
         .map(|bytes| value(&bytes))
         .map_err(|error| error.to_string())
 }
 
+/// Converts msgpack to JSON.
 pub(super) fn value(bytes: &[u8]) -> Value {
     wire::json::read(&mut Reader::new(bytes)).unwrap()
 }
@@ -40,18 +42,21 @@ fn replace_id(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn responses_match_the_recordings() {
-    // Agents send an empty map for no tagged addresses and get it back; the test client omitted the
-    // field.
+    // Indexes and empty tagged addresses are not compared. herald returns an empty map for no
+    // tagged addresses, as agents expect. The recordings can have nil there, because the test
+    // client omitted the field.
     let is_compared = |key: &str, item: &Tree| {
         !(key.ends_with("Index") || key == "TaggedAddresses" && item.is_nil_or_empty())
     };
     let normalize = |bytes: &[u8]| Tree::parse(bytes).filtered(&is_compared);
     let mut compared = 0;
     for file in ["agent_preparedquery.json", "check_preparedquery.json"] {
+        // `ids` holds the current query's ID in the recording, and its ID on this server.
         let (mut fixture, mut ids) = (Fixture::new().await, <(String, String)>::default());
         for recorded in recorded_calls(file) {
             let (request, response) = (value(&recorded.request), value(&recorded.response));
-            // Each create starts a separate recording, made on a different catalog.
+            // Each `create` call starts a separate part of the recording, made on a different
+            // catalog.
             if request["Op"] == "create" {
                 fixture = Fixture::new().await;
             }
@@ -114,7 +119,8 @@ impl TokenPermissions for ListAuthorizer {
     }
 }
 
-/// Registers `db` on the nodes `a` and `b`, and a query `q` for it with this token.
+/// Registers `db` on the nodes `a` and `b`, and a query `q` for it that stores `token`. Returns the
+/// server and the query's ID.
 async fn with_query(token: &str) -> (Fixture, Value) {
     let fixture = Fixture::new().await;
     for node in ["a", "b"] {
@@ -140,6 +146,7 @@ async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
     (fixture, id)
 }
 
+/// Executes the query `q` with `token`, and returns the names of the nodes in the result.
 async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
     let request = json!({"QueryIDOrName": "q", "Token": token, "Source": {"Node": "a"}});
     let result = call(fixture, "PreparedQuery.Execute", request)
@@ -150,7 +157,7 @@ async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn query_is_visible_to_readers_and_its_token_to_writers() {
+async fn readers_see_a_query_but_only_writers_see_its_token() {
     let (fixture, id) = with_query_and_acl("secret").await;
     for (method, token_pointer, without_permission) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
@@ -165,20 +172,20 @@ async fn query_is_visible_to_readers_and_its_token_to_writers() {
             Err("Permission denied".to_owned()),
         ),
     ] {
-        let seen = async |token: &str| {
+        let visible_token = async |token: &str| {
             let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
             call(&fixture, method, request)
                 .await
                 .map(|it| it.pointer(token_pointer).cloned())
         };
-        assert_eq!(seen("none").await, without_permission, "{method}");
+        assert_eq!(visible_token("none").await, without_permission, "{method}");
         assert_eq!(
-            seen("query:read").await,
+            visible_token("query:read").await,
             Ok(Some("<hidden>".into())),
             "{method}"
         );
         assert_eq!(
-            seen("query:read query:write").await,
+            visible_token("query:read query:write").await,
             Ok(Some("secret".into())),
             "{method}"
         );

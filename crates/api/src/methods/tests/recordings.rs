@@ -18,8 +18,9 @@ fn round_trip<'a, T: Decode<'a> + Encode>(bytes: &'a [u8]) -> Vec<u8> {
     to_msgpack(&record)
 }
 
-/// Round-trips the request of a call. Returns `None` for methods whose request fields are unused.
-fn request(call: &RecordedCall) -> Option<Vec<u8>> {
+/// Decodes and re-encodes the request of a call. Returns `None` for methods that this test does not
+/// cover.
+fn round_trip_request(call: &RecordedCall) -> Option<Vec<u8>> {
     let bytes = &call.request;
     Some(match call.method.as_str() {
         "Catalog.Register" => round_trip::<RegisterRequest<'_>>(bytes),
@@ -41,8 +42,9 @@ fn request(call: &RecordedCall) -> Option<Vec<u8>> {
     })
 }
 
-/// Round-trips the response of a call. Returns `None` for methods that return a plain value.
-fn result(call: &RecordedCall) -> Option<Vec<u8>> {
+/// Decodes and re-encodes the response of a call. Returns `None` for methods that this test does
+/// not cover.
+fn round_trip_response(call: &RecordedCall) -> Option<Vec<u8>> {
     let bytes = &call.response;
     Some(match call.method.as_str() {
         "Catalog.ListNodes" => round_trip::<NodesReply<'_>>(bytes),
@@ -76,9 +78,9 @@ fn calls() -> impl Iterator<Item = RecordedCall> {
 
 #[test]
 fn agent_requests_round_trip() {
-    let mut equal = 0;
+    let mut byte_identical = 0;
     for call in calls().filter(|call| call.canonical) {
-        let Some(encoded) = request(&call) else {
+        let Some(encoded) = round_trip_request(&call) else {
             continue;
         };
         // Go writes user-supplied maps in random order.
@@ -89,17 +91,17 @@ fn agent_requests_round_trip() {
             call.method
         );
         if encoded == call.request {
-            equal += 1;
+            byte_identical += 1;
         }
     }
-    assert_eq!(equal, 32);
+    assert_eq!(byte_identical, 32);
 }
 
 #[test]
 fn responses_round_trip() {
-    let (mut equal, mut reordered) = (0, 0);
+    let (mut byte_identical, mut reordered) = (0, 0);
     for call in calls().filter(|call| call.error.is_empty() && !call.acl_enabled) {
-        let Some(encoded) = result(&call) else {
+        let Some(encoded) = round_trip_response(&call) else {
             continue;
         };
         assert_eq!(
@@ -109,10 +111,10 @@ fn responses_round_trip() {
             call.method
         );
         if encoded == call.response {
-            equal += 1;
+            byte_identical += 1;
         } else {
             reordered += 1;
         }
     }
-    assert_eq!((equal, reordered), (71, 83));
+    assert_eq!((byte_identical, reordered), (71, 83));
 }

@@ -13,8 +13,8 @@ const PREFIX_ONLY_ERRORS: [&str; 3] = [
     "Bad node ID: ",
 ];
 
-/// Strips what differs between servers from a response: indexes, and the recorded server's other
-/// nodes and services.
+/// Removes the parts of a response that differ between servers: the indexes, and the nodes and
+/// services that the recorded server had besides the test client's.
 fn normalize(bytes: &[u8]) -> Tree {
     let is_unrelated = |item: &Tree| {
         let node = item
@@ -24,20 +24,22 @@ fn normalize(bytes: &[u8]) -> Tree {
     };
     Tree::parse(bytes).filtered(&|key, item| {
         let index = matches!(key, "CreateIndex" | "ModifyIndex" | "Index");
-        // Agents send an empty map for no tagged addresses and get it back; this client omits the
-        // field.
+        // herald returns an empty map for no tagged addresses, as agents expect. The recordings can
+        // have nil there, because the test client omitted the field.
         let no_addresses = key == "TaggedAddresses" && item.is_nil_or_empty();
         !index && !no_addresses && !matches!(key, "web" | "consul") && !is_unrelated(item)
     })
 }
 
-/// Returns the position of the write that produced the index of a recorded `Health` response, which
-/// was blocking on a separate connection. Returns 0 for any other response.
+/// Returns the replay position of the write that woke a recorded blocking `Health` query, or 0 for
+/// any other call. Such queries ran on a separate connection, so their sequence numbers do not give
+/// their order.
 fn waking_write_position(call: &RecordedCall) -> u64 {
     if !call.method.starts_with("Health.") || !call.error.is_empty() {
         return 0;
     }
     let index = from_msgpack::<QueryMeta<'_>>(&call.response).index;
+    // The Raft index and the replay position of each write that woke a query.
     let writes = [
         (179, 93),
         (180, 94),
@@ -57,13 +59,14 @@ async fn replayed_client_gets_the_recorded_responses() {
     for file in ["check_catalog.json", "check_health.json"] {
         let mut position = 0;
         for call in recorded_calls(file) {
-            // Sequence numbers restart on each connection. Such a call follows the previous one, or
-            // the write that produced its index.
-            let actual = position.max(call.sequence);
+            // Sequence numbers restart on each connection. A call from another connection is
+            // therefore replayed after the preceding call or, if it was a blocking query, after the
+            // write that woke it.
+            let latest = position.max(call.sequence);
             position = if call.sequence < position {
-                actual.max(waking_write_position(&call))
+                latest.max(waking_write_position(&call))
             } else {
-                actual
+                latest
             };
             calls.push((position, call));
         }
@@ -96,7 +99,7 @@ async fn replayed_client_gets_the_recorded_responses() {
     }
     assert!(
         mismatches.is_empty(),
-        "{matching} alike, else\n{}",
+        "{matching} responses match, but these do not:\n{}",
         mismatches.join("\n")
     );
     assert_eq!(matching, 171);

@@ -9,6 +9,7 @@ use herald_base::msgpack::Reader;
 pub(super) enum Tree {
     List(Vec<Self>),
     Map(BTreeMap<String, Self>),
+    /// A scalar, as its encoded bytes.
     Other(Vec<u8>),
 }
 
@@ -38,9 +39,9 @@ impl Tree {
         }
     }
 
-    /// Removes the fields for which `is_wanted` returns false. A list that becomes empty turns into
-    /// nil, like a result without rows. Lists that were already empty stay, because agents
-    /// distinguish them from nil.
+    /// Removes the fields and list items for which `is_wanted` returns false. List items are passed
+    /// with an empty key. A list that becomes empty turns into nil, like a result without rows. A
+    /// list that was already empty is kept, because agents distinguish it from nil.
     pub(super) fn filtered(self, is_wanted: &impl Fn(&str, &Self) -> bool) -> Self {
         match self {
             Self::List(items) if !items.is_empty() => {

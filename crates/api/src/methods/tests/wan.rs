@@ -51,14 +51,14 @@ async fn wan_calls_match_the_recordings() {
     let mut matching = 0;
     for recorded in &calls {
         let label = format!("{} {}", recorded.sequence, recorded.method);
-        // Mirror what the recorded datacenter's agents did in the meantime.
+        // Register the instances that the recorded datacenter had at the time of this call.
         register_rows(&fixture, &value(&recorded.response)).await;
         let response = fixture
             .call_as(false, &recorded.method, &recorded.request)
             .await;
         match (
             &*recorded.method,
-            response.map_err(|fault| fault.to_string()),
+            response.map_err(|error| error.to_string()),
         ) {
             ("Internal.KeyringOperation", response) => {
                 assert!(response.unwrap_err().contains("verified certificate"));
@@ -84,7 +84,7 @@ async fn wan_calls_match_the_recordings() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn secondary_gets_empty_lists_and_its_queries_block() {
+async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
     let (fixture, calls) = (
         Fixture::new().await,
         recorded_calls("../wan/secondary.json"),
@@ -102,14 +102,14 @@ async fn secondary_gets_empty_lists_and_its_queries_block() {
             continue;
         }
         let (response, expected) = (value(&response), value(&recorded.response));
-        let (list, _) = expected
+        let (list_field, _) = expected
             .as_object()
             .unwrap()
             .iter()
             .find(|(_, it)| it.is_array())
             .unwrap();
         assert_eq!(
-            (&response[list], &response["Index"]),
+            (&response[list_field], &response["Index"]),
             (&json!([]), &json!(1)),
             "{}",
             recorded.method

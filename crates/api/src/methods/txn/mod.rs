@@ -67,11 +67,9 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 Err(reason) => failures.push((position, reason)),
             }
         }
+        let steps = failures.is_empty().then_some(steps);
         Ok(Self {
-            steps: failures
-                .is_empty()
-                .then_some(steps)
-                .ok_or(TxnFailures(failures)),
+            steps: steps.ok_or(TxnFailures(failures)),
             request: encoded,
         })
     }
@@ -105,18 +103,12 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let outcome = match self.steps {
             Err(rejected) => Err(rejected),
             Ok(steps) if WRITES => {
-                if let Some(response) = server
-                    .call_leader(context, Self::METHOD, || self.request)
-                    .await?
-                {
-                    // As after any write, this server's DNS and stale reads should reflect it.
-                    drop(
-                        tokio::time::timeout(
-                            LOCAL_APPLY_TIMEOUT,
-                            server.ensure_consistency(Consistency::Default),
-                        )
-                        .await,
-                    );
+                let forwarded = server.call_leader(context, Self::METHOD, || self.request);
+                if let Some(response) = forwarded.await? {
+                    // Wait until this server has applied the transaction, so that its DNS answers
+                    // and stale reads reflect it, as after any other write.
+                    let applied = server.ensure_consistency(Consistency::Default);
+                    drop(tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await);
                     return Ok(Encoded(response));
                 }
                 commit(steps, server, context).await?
@@ -127,18 +119,14 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             }
         };
         let (step_results, failures) = match outcome {
-            Ok(TxnResults {
-                found: Some(step_results),
-            }) => (step_results, Vec::new()),
-            Ok(TxnResults { found: None }) => {
-                return Err(results_unavailable(WRITES, "another server has them"));
+            Ok(TxnResults { found }) => {
+                let unavailable = || results_unavailable(WRITES, "another server has them");
+                (found.ok_or_else(unavailable)?, Vec::new())
             }
             Err(TxnFailures(failures)) => (Vec::new(), failures),
         };
-        let (datacenter, bytes) = (
-            server.config.datacenter.clone(),
-            estimate_bytes(&step_results),
-        );
+        let datacenter = server.config.datacenter.clone();
+        let bytes = estimate_bytes(&step_results);
         // Each `get-tree` operation can return the whole KV store, so check the size before
         // encoding anything.
         if bytes > MAX_RESULTS_BYTES {
@@ -147,9 +135,8 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         }
         let encode = move || encode_reply(&step_results, failures, meta, &datacenter);
         let limiter = server.unreplicated::<EncodeLimiter>();
-        let encoded = limiter
-            .run_sized(bytes.div_ceil(TYPICAL_ROW_BYTES), encode)
-            .await;
+        let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
+        let encoded = limiter.run_sized(rows, encode).await;
         encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))
     }
 }
@@ -166,10 +153,8 @@ async fn commit(
             kv::prepare(operation, server).await?;
         }
     }
-    match server
-        .commit_as_leader(context, vec![Operation::Transaction(steps)])
-        .await
-    {
+    let operations = vec![Operation::Transaction(steps)];
+    match server.commit_as_leader(context, operations).await {
         Ok((_, mut replies)) => Ok(Ok(match replies.pop() {
             Some(Reply::Transaction(results)) => results,
             _ => TxnResults { found: None },
@@ -200,7 +185,7 @@ fn estimate_bytes(results: &[StepResult]) -> usize {
         bytes <= MAX_RESULTS_BYTES
     };
     // `all` is used only to stop early; the result is the running total.
-    let _fits = results.iter().all(|step_results| match step_results {
+    let _fits = results.iter().all(|result| match result {
         StepResult::Key(key, row) => count(key.len() + row.value.value.len()),
         StepResult::Tree(prefix, entries) => {
             (entries.list(prefix)).all(|(key, row)| count(key.len() + row.value.value.len()))
@@ -219,17 +204,14 @@ fn encode_reply(
     meta: Option<ReadMeta>,
     datacenter: &Datacenter,
 ) -> Encoded {
-    let results = step_results
-        .iter()
-        .flat_map(|it| TxnResult::from_step_result(it, datacenter));
+    let results = step_results.iter();
+    let results = results.flat_map(|it| TxnResult::from_step_result(it, datacenter));
     let errors = failures.into_iter().map(|(position, reason)| TxnError {
         op_index: position as u64,
         reason,
     });
-    let (errors, meta) = (
-        non_empty(errors.collect()),
-        meta.map(QueryMeta::from).unwrap_or_default(),
-    );
+    let errors = non_empty(errors.collect());
+    let meta = meta.map(QueryMeta::from).unwrap_or_default();
     Encoded(encode(&TxnReply {
         results: errors.is_none().then(|| results.collect()),
         errors,

@@ -20,9 +20,7 @@ record! {
         "Ops" operations: Vec<TxnOperation<'a>>,
         flatten { options: QueryOptions<'a> }
     }
-}
 
-record! {
     /// One operation. Exactly one field is set.
     TxnOperation<'a> {
         "KV" key: Option<KeyOperation<'a>>,
@@ -30,52 +28,40 @@ record! {
         "Service" service: Option<Box<ServiceOperation<'a>>>,
         "Check" check: Option<Box<CheckOperation<'a>>>,
     }
-}
 
-record! {
     /// An operation on keys.
     KeyOperation<'a> {
         "Verb" verb: Text<'a>,
         "DirEnt" entry: KeyRecord<'a>,
     }
-}
 
-record! {
     /// An operation on a node.
     NodeOperation<'a> {
         "Verb" verb: Text<'a>,
         "Node" node: Node<'a>,
     }
-}
 
-record! {
     /// An operation on a service.
     ServiceOperation<'a> {
         "Verb" verb: Text<'a>,
         "Node" node: Text<'a>,
         "Service" service: NodeService<'a>,
     }
-}
 
-record! {
     /// An operation on a check.
     CheckOperation<'a> {
         "Verb" verb: Text<'a>,
         "Check" check: HealthCheck<'a>,
     }
-}
 
-record! {
     /// The outcome of a transaction: results or errors.
     TxnReply<'a> {
         "Results" results: Option<Vec<TxnResult<'a>>>,
         "Errors" errors: Option<Vec<TxnError>>,
-        "KnownLeader" known_leader: bool [later] => hidden,
-        "LastContact" last_contact: i64 [later] => hidden,
+        "KnownLeader" known_leader: bool [rpc_omit_zero] => hidden,
+        "LastContact" last_contact: i64 [rpc_omit_zero] => hidden,
     }
-}
 
-record! {
     /// One result. Exactly one field is set.
     TxnResult<'a> {
         "KV" key: Option<KeyRecord<'a>> => omit_zero,
@@ -83,9 +69,7 @@ record! {
         "Service" service: Option<Box<NodeService<'a>>> => omit_zero,
         "Check" check: Option<Box<HealthCheck<'a>>> => omit_zero,
     }
-}
 
-record! {
     /// A failed operation, identified by its zero-based position.
     TxnError {
         "OpIndex" op_index: u64,
@@ -156,13 +140,9 @@ impl TxnOperation<'_> {
             (RegisterRequest::default(), DeregisterRequest::default());
         let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
             (Some(KeyOperation { verb, entry }), None, None, None) => {
-                let verb = verb
-                    .parse()
-                    .map_err(|_| format!("unknown KV verb {verb:?}"))?;
-                return entry
-                    .to_operation(verb)
-                    .map(Step::Key)
-                    .map_err(|it| it.to_string());
+                let unknown = |_| format!("unknown KV verb {verb:?}");
+                let operation = entry.to_operation(verb.parse::<Verb>().map_err(unknown)?);
+                return operation.map(Step::Key).map_err(|it| it.to_string());
             }
             (None, Some(operation), None, None) => {
                 let NodeOperation { verb, node } = *operation;
@@ -172,24 +152,20 @@ impl TxnOperation<'_> {
                 ("Node", verb, node.modify_index)
             }
             (None, None, Some(operation), None) => {
-                let ServiceOperation {
-                    verb,
-                    node,
-                    service,
-                } = *operation;
+                let service = operation.service;
                 identity.service_id = id_or_name(&service.id, &service.service, "service")?;
                 let index = service.modify_index;
+                (register.node, register.service) = (operation.node, Some(service));
                 // A service or check operation must leave the node itself unchanged.
-                (register.node, register.service, register.skip_node_update) =
-                    (node, Some(service), true);
-                ("Service", verb, index)
+                register.skip_node_update = true;
+                ("Service", operation.verb, index)
             }
             (None, None, None, Some(operation)) => {
                 let CheckOperation { verb, check } = *operation;
                 identity.check_id = id_or_name(&check.id, &check.name, "check")?;
                 let (index, node) = (check.modify_index, check.node.clone());
-                (register.node, register.check, register.skip_node_update) =
-                    (node, Some(check), true);
+                (register.node, register.check) = (node, Some(check));
+                register.skip_node_update = true;
                 ("Check", verb, index)
             }
             _ => return Err("an operation must have one of KV, Node, Service and Check".to_owned()),
@@ -202,10 +178,8 @@ impl TxnOperation<'_> {
         };
         identity.node.clone_from(&register.node);
         // A get or a delete needs only the entry's identity, so skip validating the rest.
-        let registration = parsed_verb
-            .sets_value()
-            .then(|| register.validate())
-            .transpose();
+        let registration = parsed_verb.sets_value().then(|| register.validate());
+        let registration = registration.transpose();
         Ok(Step::Catalog(Box::new(CatalogStep {
             verb: parsed_verb,
             entry: identity.validate().map_err(|it| it.to_string())?.1,
@@ -217,8 +191,8 @@ impl TxnOperation<'_> {
 
 /// Returns the ID of a service or check, defaulting to its name. Fails if both are empty, because
 /// the operation would then target the node.
-fn id_or_name<'a>(id: &Text<'a>, identity: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
-    let text = [id, identity].into_iter().find(|text| !text.is_empty());
+fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
+    let text = [id, name].into_iter().find(|text| !text.is_empty());
     text.cloned()
         .ok_or_else(|| format!("Must provide {kind} ID"))
 }
@@ -234,7 +208,7 @@ impl<'a> TxnResult<'a> {
             ..Self::default()
         };
         match step_result {
-            StepResult::Key(identity, row) => vec![key((&**identity, row))],
+            StepResult::Key(name, row) => vec![key((&**name, row))],
             StepResult::Tree(prefix, entries) => entries.list(prefix).map(key).collect(),
             StepResult::Catalog(entry, node) => {
                 Vec::from_iter(Self::from_catalog(entry, node, datacenter))

@@ -17,7 +17,7 @@
 //! are replication calls from a Consul secondary datacenter.
 
 use herald_base::msgpack::Reader;
-use herald_rpc::{CallResult, ServiceError};
+use herald_rpc::ServiceError;
 
 use crate::MethodError;
 use crate::rpc::{MethodEntry, RpcService};
@@ -30,16 +30,10 @@ const MAX_NAME_CHARS: usize = 128;
 const DISABLED_GROUPS: [&str; 1] = ["ConnectCA"];
 
 /// Returns the error for a method that is not in the table.
-pub(super) fn reject(method: &str, table: &[MethodEntry]) -> CallResult {
-    Err(error_for(method, table))
-}
-
-fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
+pub(super) fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
+    let shown = sanitize(method);
     let Some((group, name)) = method.rsplit_once('.') else {
-        let text = format!(
-            "rpc: service/method request ill-formed: {}",
-            sanitize(method)
-        );
+        let text = format!("rpc: service/method request ill-formed: {shown}");
         return ServiceError::BadRequest(text);
     };
     let disabled = match (group, name) {
@@ -55,8 +49,7 @@ fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
             let mut groups = table.iter().filter_map(|(name, _)| name.split('.').next());
             let known = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
             let kind = if known { "method" } else { "service" };
-            let text = format!("rpc: can't find {kind} {}", sanitize(method));
-            return ServiceError::BadRequest(text);
+            return ServiceError::BadRequest(format!("rpc: can't find {kind} {shown}"));
         }
     };
     ServiceError::Method(disabled.to_owned())

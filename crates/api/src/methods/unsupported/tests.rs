@@ -1,4 +1,5 @@
-//! Checks the error messages against the recordings and the table in the module docs.
+//! Checks the errors for unsupported methods against calls recorded from Consul, and against the
+//! table in the parent module's documentation.
 
 use proptest::prelude::*;
 
@@ -149,7 +150,7 @@ async fn malformed_snapshot_request_gets_an_error_response() {
 }
 
 #[test]
-fn operations_are_quoted_as_characters() {
+fn operation_numbers_are_quoted_like_go_runes() {
     for (number, shown) in [
         (2, "'\\x02'"),
         (7, "'\\a'"),

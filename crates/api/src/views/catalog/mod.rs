@@ -139,9 +139,8 @@ impl ViewCatalog {
         };
         indexes.has_view = false;
         let state = self.writer.catalog();
-        let has_instances = state
-            .node(name)
-            .is_some_and(|it| it.instances().count() > 0);
+        let entry = state.node(name);
+        let has_instances = entry.is_some_and(|it| it.instances().count() > 0);
         if !has_instances {
             self.nodes.remove(name);
             let node = Deregistration::Node(name.clone());
@@ -316,11 +315,7 @@ impl ServiceDiff<'_> {
         }
         for (node, ids) in removed {
             let entry = self.before.node(node);
-            let has_view = self
-                .views
-                .nodes
-                .get(node)
-                .is_some_and(|indexes| indexes.has_view);
+            let has_view = self.views.indexes_of(node).has_view;
             let has_other_instances = entry.is_some_and(|it| it.instances().count() > ids.len());
             // Removing the node removes its instances too.
             if !has_view && !has_other_instances && !rows.contains_key(node) {

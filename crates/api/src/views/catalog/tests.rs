@@ -1,4 +1,5 @@
-//! Checks the merged views of single services against a complete catalog.
+//! Checks that a client agent's views (cached copies of single services and nodes), merged into one
+//! catalog, match the servers' complete catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,26 +15,34 @@ use super::*;
 
 const NODES: u8 = 3;
 const SERVICES: u8 = 3;
+/// The number of distinct instance IDs per node.
 const IDS: u8 = 2;
 
-/// An event on the servers or in a view.
+/// An event on the servers or in a view. The numbers identify nodes, instances, services and
+/// checks.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A node gets another address.
+    /// Changes the address of a node: node and last byte of the address.
     Move(u8, u8),
     /// Registers an instance: node, instance ID, service and port.
     Instance(u8, u8, u8, u16),
-    /// Sets the status of a node or instance check.
+    /// Sets the status of a check: node, check ID, instance ID (`None` for a node check) and
+    /// status.
     Check(u8, u8, Option<u8>, Status),
+    /// Deregisters an instance: node and instance ID.
     RemoveInstance(u8, u8),
+    /// Deregisters a check: node and check ID.
     RemoveCheck(u8, u8),
     RemoveNode(u8),
     /// Reads a service from a server; the response is then in flight.
     Fetch(u8),
-    /// Delivers the response.
+    /// Delivers the in-flight response for a service to the client agent.
     Deliver(u8),
+    /// Evicts the view of a service.
     Drop(u8),
+    /// Reads a node from a server and caches it immediately.
     FetchNode(u8),
+    /// Evicts the view of a node.
     DropNode(u8),
 }
 
@@ -116,7 +125,7 @@ fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
     }
 }
 
-/// Returns what a server would respond for a service.
+/// Returns a server's response to a read of the service `name`, as a partial catalog.
 fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
     let mut fragment = Fragment::default();
     let entry = state.service(name).into_iter();
@@ -150,8 +159,11 @@ struct TestCatalogs {
     servers_reader: Reader,
     catalog: ViewCatalog,
     reader: Reader,
+    /// The services that have a view.
     views: BTreeSet<ServiceName>,
+    /// The nodes that have a view.
     nodes: BTreeSet<NodeName>,
+    /// The responses that have been fetched but not yet delivered.
     in_flight: BTreeMap<ServiceName, (Catalog, Index)>,
 }
 
@@ -177,6 +189,8 @@ impl TestCatalogs {
         drop(self.servers.apply(vec![(index, command)]).unwrap());
     }
 
+    /// Registers node `number` on the servers. If `address` is `None`, an existing node keeps its
+    /// address.
     fn register(
         &mut self,
         number: u8,
@@ -282,7 +296,8 @@ impl TestCatalogs {
         assert!(self.catalog.services.keys().eq(&self.views));
     }
 
-    /// Refreshes all views and asserts that DNS sees the same as on the servers.
+    /// Refreshes all views and asserts that DNS gets the same data on the client agent as on the
+    /// servers.
     fn assert_equal(&mut self) {
         for name in self.views.clone() {
             self.fetch(&name);
@@ -306,7 +321,8 @@ impl TestCatalogs {
     }
 }
 
-/// Returns what DNS sees of a service.
+/// Describes the DNS data of a service: one line per eligible instance, then the number of critical
+/// and of registered instances.
 fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
     let view = slot.load();
@@ -354,7 +370,7 @@ proptest! {
 }
 
 #[test]
-fn slot_survives_service_changes() {
+fn dns_slot_stays_valid_when_a_service_changes() {
     let mut world = TestCatalogs::new();
     world.step(Step::Instance(0, 0, 0, 80));
     let name = service_name(0);

@@ -2,8 +2,9 @@
 
 use super::*;
 
-/// Counts heartbeats, full reads and contact reports during the next minute.
-async fn count_a_minute(world: &TestViews) -> [usize; 3] {
+/// Waits 5 s to settle, then returns the number of heartbeats, watcher reads and reports of server
+/// contact during the next minute.
+async fn count_calls_for_a_minute(world: &TestViews) -> [usize; 3] {
     let servers = &world.servers;
     let take = || {
         [&servers.heartbeats, &servers.watches, &world.contacts]
@@ -20,13 +21,13 @@ async fn count_a_minute(world: &TestViews) -> [usize; 3] {
 async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
     let world = TestViews::new(Config::default());
     world.servers.set("consul", Some(8300));
-    assert_eq!(count_a_minute(&world).await, [0, 0, 30]);
+    assert_eq!(count_calls_for_a_minute(&world).await, [0, 0, 30]);
     world.servers.set("consul", Some(8301));
     advance(SECOND / 100).await;
     assert_eq!(world.port("consul"), Some(8301));
     advance(SECOND * 5).await;
     world.servers.down.store(true, Ordering::Relaxed);
-    let [.., contacts] = count_a_minute(&world).await;
+    let [.., contacts] = count_calls_for_a_minute(&world).await;
     assert_eq!(contacts, 0);
 }
 
@@ -42,16 +43,16 @@ async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
         } else {
             world.servers.partitioned.store(true, Ordering::Relaxed);
         }
-        let counts = count_a_minute(&world).await;
+        let counts = count_calls_for_a_minute(&world).await;
         assert!(matches!(counts, [29..=30, 0..=1, _]), "{counts:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_without_heartbeats_are_read_every_interval() {
+async fn servers_without_heartbeat_support_are_polled_instead() {
     let world = TestViews::new(Config::default());
     world.servers.is_consul.store(true, Ordering::Relaxed);
-    let counts = count_a_minute(&world).await;
+    let counts = count_calls_for_a_minute(&world).await;
     assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
 }
 
@@ -62,13 +63,14 @@ async fn blocking_queries_follow_the_heartbeat_to_another_server() {
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     advance(SECOND * 5).await;
-    let [_, staying, _] = count_a_minute(&world).await;
-    let moves = async {
+    let [_, reads_without_switches, _] = count_calls_for_a_minute(&world).await;
+    let switch_servers = async {
         for _ in 0..5 {
             advance(SECOND * 10).await;
-            world.servers.moved.store(true, Ordering::Relaxed);
+            world.servers.server_changed.store(true, Ordering::Relaxed);
         }
     };
-    let ([_, moving, _], ()) = tokio::join!(count_a_minute(&world), moves);
-    assert_eq!((staying, moving), (1, 5));
+    let ([_, reads_with_switches, _], ()) =
+        tokio::join!(count_calls_for_a_minute(&world), switch_servers);
+    assert_eq!((reads_without_switches, reads_with_switches), (1, 5));
 }

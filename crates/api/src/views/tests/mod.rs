@@ -1,4 +1,5 @@
-//! Tests of views with fake servers and a paused clock.
+//! Tests of views (a client agent's cached copies of catalog entries), with fake servers and a
+//! paused clock.
 
 mod heartbeats;
 mod remote;
@@ -21,21 +22,26 @@ use super::*;
 /// Fake servers whose services each have one instance.
 #[derive(Debug, Default)]
 struct FakeServers {
+    /// The port and the modify index of each service's instance.
     ports: Mutex<BTreeMap<ServiceName, (u16, Index)>>,
     index: Mutex<u64>,
     changed: Notify,
     down: AtomicBool,
-    /// Whether they have no leader, so that their data may be old.
+    /// Whether the servers have no leader, so that their data may be stale.
     partitioned: AtomicBool,
+    /// The number of one-time reads.
     reads: AtomicUsize,
+    /// The number of reads made by watchers, which keep existing views up to date.
     watches: AtomicUsize,
     heartbeats: AtomicUsize,
-    /// Whether they do not support heartbeats, like Consul's.
+    /// Whether the servers act like Consul servers, which do not support heartbeats.
     is_consul: AtomicBool,
-    moved: AtomicBool,
+    /// Whether the agent has switched to another server since the last `take_server_changed` call.
+    server_changed: AtomicBool,
 }
 
 impl FakeServers {
+    /// Registers the service `name` with this port, or removes it if `port` is `None`.
     fn set(&self, name: &str, port: Option<u16>) {
         let name: ServiceName = name.parse().unwrap();
         let mut index = self.index.lock();
@@ -111,7 +117,7 @@ impl ViewSource for FakeServers {
     }
 
     fn take_server_changed(&self) -> bool {
-        self.moved.swap(false, Ordering::Relaxed)
+        self.server_changed.swap(false, Ordering::Relaxed)
     }
 
     fn heartbeat(
@@ -146,6 +152,7 @@ fn node() -> Node {
     }
 }
 
+/// Builds a catalog with one instance of `name`, on the node `n1`.
 fn state_of(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog {
     let service = Service {
         id: name.as_str().parse().unwrap(),
@@ -174,6 +181,7 @@ struct TestViews {
     views: Views,
     reader: Reader,
     metrics: Metrics,
+    /// How many times the views have reported contact with a server.
     contacts: Arc<AtomicUsize>,
     _tasks: Tasks,
 }
@@ -208,6 +216,7 @@ impl TestViews {
         self.views.fetch(service(name)).await
     }
 
+    /// Returns the port of the service's instance in the local cache, without fetching it.
     fn port(&self, name: &str) -> Option<u16> {
         let slot = self.reader.dns().service(name.as_bytes())?;
         let view = slot.load();
@@ -219,6 +228,8 @@ impl TestViews {
             .map(|it| it.port)
     }
 
+    /// Returns the value of a metric. Callers end `name` with a space, so that longer names do not
+    /// match.
     fn metric(&self, name: &str) -> f64 {
         let text = self.metrics.to_openmetrics();
         let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -348,7 +359,7 @@ async fn unused_view_is_evicted_and_used_one_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn views_survive_an_outage_but_new_names_fail() {
+async fn cached_views_survive_an_outage_but_fetching_new_names_fails() {
     let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
@@ -418,7 +429,7 @@ async fn least_recently_used_views_are_evicted_at_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fresh_read_starts_after_its_request() {
+async fn fresh_fetch_does_not_share_a_read_already_in_flight() {
     let world = TestViews::new(Config::default());
     world.servers.set("web", Some(80));
     let early = world.views.fetch_fresh(service("web"));
@@ -473,12 +484,13 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     }
     let watches = world.servers.watches.load(Ordering::Relaxed);
     assert!(watches > 100, "the watcher keeps reading: {watches}");
-    // Nor is their claim accepted that the service is gone; they may never have heard of it.
+    // The view also ignores leaderless servers that report the service as missing: they may never
+    // have received its registration.
     world.servers.set("web", None);
     *world.servers.index.lock() = 3;
     advance(SECOND * 60).await;
     assert_eq!(world.port("web"), Some(99));
-    // They have a leader again, whose indexes were reset.
+    // The servers have a leader again, so the view accepts their lower indexes as a reset.
     world.servers.partitioned.store(false, Ordering::Relaxed);
     world.servers.set("web", Some(8));
     advance(SECOND * 130).await;

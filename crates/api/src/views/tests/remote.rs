@@ -1,4 +1,5 @@
-//! Tests of what remote datacenter views add: watched names and a memory limit.
+//! Tests of features specific to the views of a remote datacenter: watching names that do not
+//! exist, and a memory limit.
 
 use super::*;
 
@@ -32,6 +33,7 @@ async fn watched_name_stays_missing_without_further_fetches() {
 #[tokio::test(start_paused = true)]
 async fn oldest_views_are_evicted_at_the_memory_limit() {
     let names = ["a", "b", "c", "d"];
+    // Measure the size of two views, and use it as the limit.
     let measured = TestViews::new(Config::remote());
     for name in &names[..2] {
         measured.servers.set(name, Some(80));

@@ -66,10 +66,7 @@ impl DeregisterRequest<'_> {
 fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     let tagged = row.tagged_addresses.iter().flat_map(|all| &all.0);
     // Check the ports here, because `into_model` turns an invalid one into 0.
-    for port in [row.port]
-        .into_iter()
-        .chain(tagged.map(|(_, address)| address.port))
-    {
+    for port in std::iter::once(row.port).chain(tagged.map(|(_, it)| it.port)) {
         u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
     }
     if row.service.is_empty() && !row.id.is_empty() {

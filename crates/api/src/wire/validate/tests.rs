@@ -15,6 +15,7 @@ fn validated(request: RegisterRequest<'_>) -> Registration {
     request.validate().unwrap().1
 }
 
+/// Validates a registration of this service, and returns the validated service.
 fn service(request: NodeService<'_>) -> Result<Service, RegisterError> {
     let registration = RegisterRequest {
         service: Some(request),
@@ -24,6 +25,7 @@ fn service(request: NodeService<'_>) -> Result<Service, RegisterError> {
     Ok(registration.service.unwrap())
 }
 
+/// Validates a registration of this check, and returns the validated check.
 fn check(request: HealthCheck<'_>) -> Result<Check, RegisterError> {
     let registration = RegisterRequest {
         checks: Some(vec![request]),
@@ -58,7 +60,7 @@ fn empty_datacenter_and_id_are_unset() {
 }
 
 #[test]
-fn invalid_datacenter_name_is_no_path_to_datacenter() {
+fn invalid_datacenter_name_fails_with_no_path_to_datacenter() {
     let invalid = RegisterRequest {
         datacenter: "no such name".into(),
         ..base_request()

@@ -74,13 +74,11 @@ impl TlsConfig {
     /// and a description of what it requires.
     pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
         let authorities = "ca_file or ca_path: peers are verified against these CAs";
+        let identity = "cert_file and key_file: without them a server takes no TLS in";
         match (&self.cert_file, &self.key_file) {
             (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
             (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),
-            (None, None) if self.verify_incoming => Some((
-                "verify_incoming",
-                "cert_file and key_file: without them a server takes no TLS in",
-            )),
+            (None, None) if self.verify_incoming => Some(("verify_incoming", identity)),
             _ if self.has_ca() => None,
             _ if self.verify_incoming => Some(("verify_incoming", authorities)),
             _ if self.verify_outgoing => Some(("verify_outgoing", authorities)),
@@ -163,10 +161,8 @@ impl Tls {
             let reason = "no certificate is configured";
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         };
-        acceptor
-            .accept(connection)
-            .await
-            .map_err(|error| explain_handshake_error(&error))
+        let accepted = acceptor.accept(connection).await;
+        accepted.map_err(|error| explain_handshake_error(&error))
     }
 
     /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are
@@ -200,10 +196,9 @@ impl Tls {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        let connected = self.connector.connect(self.server_name.clone(), connection);
-        connected
-            .await
-            .map_err(|error| explain_handshake_error(&error))
+        let name = self.server_name.clone();
+        let connected = self.connector.connect(name, connection).await;
+        connected.map_err(|error| explain_handshake_error(&error))
     }
 }
 

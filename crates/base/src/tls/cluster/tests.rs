@@ -1,4 +1,4 @@
-//! Handshakes over in-memory connections, with test CAs.
+//! Tests of TLS handshakes over in-memory connections with test CAs, and of loading TLS settings.
 
 use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -58,14 +58,17 @@ impl Authority {
         self.directory.0.join("ca.pem")
     }
 
-    /// Returns settings with only a certificate for `name`, valid between the two years.
+    /// Issues a certificate for `name` that is valid from the year `from` to the year `to`. Returns
+    /// settings that contain only this certificate and its key.
     fn sign_for(&self, name: &str, [from, to]: [i32; 2]) -> TlsConfig {
         let key = KeyPair::generate().unwrap();
         let mut parameters = CertificateParams::new([name.to_owned()]).unwrap();
         parameters.not_before = rcgen::date_time_ymd(from, 1, 1);
         parameters.not_after = rcgen::date_time_ymd(to, 1, 1);
         let certificate = parameters.signed_by(&key, &self.issuer).unwrap();
-        let write = |end: &str, text: &str| self.directory.write(&format!("{name}.{end}"), text);
+        let write = |extension: &str, text: &str| {
+            self.directory.write(&format!("{name}.{extension}"), text)
+        };
         TlsConfig {
             cert_file: Some(write("pem", &certificate.pem())),
             key_file: Some(write("key", &key.serialize_pem())),
@@ -73,6 +76,7 @@ impl Authority {
         }
     }
 
+    /// Issues a currently valid certificate for `name`, and returns settings that use it.
     fn sign(&self, name: &str) -> TlsConfig {
         self.sign_for(name, [2_000, 4_000])
     }
@@ -174,14 +178,14 @@ async fn verify_incoming_requires_client_certificate_from_ca() {
 #[tokio::test]
 async fn client_is_verified_only_with_verify_incoming() {
     let authority = Authority::new("a");
-    let open = authority.sign(NAME);
+    let permissive = authority.sign(NAME);
     let strict = TlsConfig {
         ca_file: Some(authority.file()),
         verify_incoming: true,
-        ..open.clone()
+        ..permissive.clone()
     };
     let client = authority.sign("client");
-    for (server, expected) in [(open, false), (strict, true)] {
+    for (server, expected) in [(permissive, false), (strict, true)] {
         let (server, client) = (load(&server), load(&client));
         let (server_io, client_io) = tokio::io::duplex(65_536);
         let (accepted, connected) =
@@ -199,7 +203,7 @@ async fn expired_and_self_signed_certificates_are_rejected() {
     let reason = client.unwrap_err();
     assert!(reason.contains("certificate expired"), "{reason}");
     // Use the CA's own certificate as the server certificate.
-    let alone = TlsConfig {
+    let self_signed = TlsConfig {
         cert_file: Some(authority.file()),
         key_file: Some(
             authority
@@ -208,7 +212,7 @@ async fn expired_and_self_signed_certificates_are_rejected() {
         ),
         ..TlsConfig::default()
     };
-    let [_, client] = handshake(&alone, &authority.trusting_client()).await;
+    let [_, client] = handshake(&self_signed, &authority.trusting_client()).await;
     let expected = "certificate is self-signed or a CA certificate, so it does not authenticate \
                     the peer";
     assert_eq!(client.unwrap_err(), expected);
@@ -232,7 +236,7 @@ async fn all_files_in_ca_path_are_trusted() {
 
 #[tokio::test]
 async fn accept_fails_without_certificate() {
-    let (server_io, _far) = tokio::io::duplex(1_024);
+    let (server_io, _client_io) = tokio::io::duplex(1_024);
     let error = load(&TlsConfig::default())
         .accept(server_io)
         .await
@@ -300,7 +304,7 @@ fn errors_name_missing_or_invalid_files() {
 fn incomplete_settings_are_rejected() {
     let authority = Authority::new("a");
     let good = authority.sign("x");
-    let alone = |change: fn(&mut TlsConfig)| {
+    let error_with_only = |change: fn(&mut TlsConfig)| {
         let mut config = TlsConfig::default();
         change(&mut config);
         load_error(&config)
@@ -311,28 +315,28 @@ fn incomplete_settings_are_rejected() {
     };
     let expected = "cert_file needs key_file: a certificate requires its key";
     assert_eq!(load_error(&keyless), expected);
-    let bare = TlsConfig {
+    let no_certificate = TlsConfig {
         cert_file: None,
         ..good.clone()
     };
     let expected = "key_file needs cert_file: a key requires its certificate";
-    assert_eq!(load_error(&bare), expected);
+    assert_eq!(load_error(&no_certificate), expected);
     let expected = "verify_incoming needs cert_file and key_file: without them a server takes no \
                     TLS in";
-    assert_eq!(alone(|config| config.verify_incoming = true), expected);
-    let unchecked = TlsConfig {
+    assert_eq!(
+        error_with_only(|config| config.verify_incoming = true),
+        expected
+    );
+    let no_ca = TlsConfig {
         verify_incoming: true,
         ..good
     };
-    let authorities = "needs ca_file or ca_path: peers are verified against these CAs";
-    assert_eq!(
-        load_error(&unchecked),
-        format!("verify_incoming {authorities}")
-    );
-    let text = alone(|config| config.verify_outgoing = true);
-    assert_eq!(text, format!("verify_outgoing {authorities}"));
-    let text = alone(|config| config.verify_server_hostname = true);
-    assert_eq!(text, format!("verify_server_hostname {authorities}"));
+    let needs_ca = "needs ca_file or ca_path: peers are verified against these CAs";
+    assert_eq!(load_error(&no_ca), format!("verify_incoming {needs_ca}"));
+    let text = error_with_only(|config| config.verify_outgoing = true);
+    assert_eq!(text, format!("verify_outgoing {needs_ca}"));
+    let text = error_with_only(|config| config.verify_server_hostname = true);
+    assert_eq!(text, format!("verify_server_hostname {needs_ca}"));
 }
 
 #[test]

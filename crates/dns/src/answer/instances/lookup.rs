@@ -51,12 +51,8 @@ impl<'n> ServiceLabels<'n> {
         if labels.len() != 2 {
             return None;
         }
-        let (b'_', service) = name.label(labels.start).split_first()? else {
-            return None;
-        };
-        let (b'_', tag) = name.label(labels.start + 1).split_first()? else {
-            return None;
-        };
+        let service = name.label(labels.start).strip_prefix(b"_")?;
+        let tag = name.label(labels.start + 1).strip_prefix(b"_")?;
         let tag: &[u8] = if tag == b"tcp" { b"" } else { tag };
         Some(Self {
             service,
@@ -120,27 +116,18 @@ impl<'v> Candidates<'v> {
         kind: RecordKind,
         capacity: usize,
     ) -> Selection<'v, 't> {
-        let spans = Spans::for_kind(self.eligible, kind, context.settings.only_passing);
-        let WorkerState {
-            scratch, random, ..
-        } = state;
+        let eligible = self.eligible;
+        let spans = Spans::for_kind(eligible, kind, context.settings.only_passing);
+        let (scratch, random) = (&mut state.scratch, &mut state.random);
         if let Some(order) = self.order {
-            return Selection::in_order(self.eligible, kind, order, scratch, random);
+            return Selection::in_order(eligible, kind, order, scratch, random);
         }
         // No subset is indexed by several tags, so the matching instances are listed first.
         if let Some(tags) = self.tags {
-            scratch.list(self.eligible, &spans, |view| tags.matches(view));
+            scratch.list(eligible, &spans, |view| tags.matches(view));
         }
         let is_listed = self.tags.is_some();
-        Selection::new(
-            self.eligible,
-            kind,
-            spans,
-            is_listed,
-            capacity,
-            scratch,
-            random,
-        )
+        Selection::new(eligible, kind, spans, is_listed, capacity, scratch, random)
     }
 
     /// Returns the only instance, if there is exactly one and it can produce a record of `kind`.
@@ -441,12 +428,8 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         };
         return Err((no_match, on_match));
     };
-    let candidates = match match_tags(
-        context,
-        state,
-        view,
-        name.wire(labels.start, labels.end - 1),
-    ) {
+    let tag_labels = name.wire(labels.start, labels.end - 1);
+    let candidates = match match_tags(context, state, view, tag_labels) {
         TagMatch::Missing => return Err((NoMatch::Missing, on_match)),
         TagMatch::EmptyNonTerminal => return Err((NoMatch::EmptyNonTerminal, on_match)),
         TagMatch::TooExpensive => return Err((NoMatch::TooExpensive, on_match)),

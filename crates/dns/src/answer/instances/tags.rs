@@ -162,12 +162,8 @@ impl Exclusions {
 
 impl fmt::Display for Exclusions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let noun = if self.instances == 1 {
-            "instance"
-        } else {
-            "instances"
-        };
-        write!(formatter, "{} {noun}", self.instances)?;
+        let plural = if self.instances == 1 { "" } else { "s" };
+        write!(formatter, "{} instance{plural}", self.instances)?;
         let reasons = [
             (self.critical, "critical"),
             (self.maintenance, "in maintenance"),

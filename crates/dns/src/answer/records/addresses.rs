@@ -84,10 +84,8 @@ pub(crate) fn write_service_addresses(
         return AddressOutcome::Done { truncated: false };
     }
     // A name can have only one CNAME, so pick one of the host names at random.
-    let Some((_, instance)) = candidates
-        .select(context, state, RecordKind::Host, 1)
-        .next()
-    else {
+    let mut hosts = candidates.select(context, state, RecordKind::Host, 1);
+    let Some((_, instance)) = hosts.next() else {
         return AddressOutcome::Done { truncated: false };
     };
     match instance.host() {
@@ -109,12 +107,13 @@ fn write_addresses<'v>(
     kind: RecordKind,
     selection: impl Iterator<Item = (usize, &'v InstanceView)>,
 ) -> (usize, Option<AnswerLimit>) {
+    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
     let mut written = 0;
     for (_, instance) in selection {
         if written == context.settings.a_record_limit {
             return (written, Some(AnswerLimit::Addresses));
         }
-        if destination.section == Section::Answer && message.answer_count() >= context.max_answers {
+        if section == Section::Answer && message.answer_count() >= context.max_answers {
             return (written, Some(AnswerLimit::Answers));
         }
         let ip = match kind {
@@ -123,10 +122,7 @@ fn write_addresses<'v>(
             RecordKind::Any | RecordKind::Target | RecordKind::Host => instance.any(),
         };
         let Some(ip) = ip else { continue };
-        if message
-            .write_address(destination.section, destination.owner, destination.ttl, ip)
-            .is_err()
-        {
+        if message.write_address(section, owner, ttl, ip).is_err() {
             return (written, Some(AnswerLimit::MessageSize));
         }
         written += 1;
@@ -149,11 +145,9 @@ pub(crate) fn write_node_address(
         _ => None,
     };
     if let Some(ip) = ip {
-        let written =
-            message.write_address(destination.section, destination.owner, destination.ttl, ip);
-        return AddressOutcome::Done {
-            truncated: written.is_err(),
-        };
+        let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
+        let truncated = message.write_address(section, owner, ttl, ip).is_err();
+        return AddressOutcome::Done { truncated };
     }
     let wants_address = matches!(
         context.qtype,
@@ -174,14 +168,8 @@ fn write_cname(
     destination: RecordTarget<'_>,
     host: &[u8],
 ) -> AddressOutcome {
-    let target = NameParts::Whole(host);
-    match message.write_name_record(
-        destination.section,
-        destination.owner,
-        rtype::CNAME,
-        destination.ttl,
-        target,
-    ) {
+    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
+    match message.write_name_record(section, owner, rtype::CNAME, ttl, NameParts::Whole(host)) {
         Ok(span) => AddressOutcome::Alias(span),
         Err(WriteError::Full) => AddressOutcome::Done { truncated: true },
         // A retry over TCP would not help, so TC is not set.

@@ -7,7 +7,7 @@ use super::addresses::{AddressOutcome, RecordTarget, write_node_address, write_s
 use super::zone;
 use crate::answer::instances::lookup;
 use crate::answer::instances::select::RecordKind;
-use crate::answer::query_name::{DatacenterMatch as Named, QueryName};
+use crate::answer::query_name::{DatacenterMatch, QueryName};
 use crate::answer::state::{Context, PendingAlias, WorkerState, matches_qtype};
 use crate::config::settings::{Zone, ZoneMatch};
 use crate::wire::compress::{NameParts, NameSpan};
@@ -35,7 +35,7 @@ pub(crate) fn follow(
     let mut followed = [None; MAX_DEPTH];
     let mut span = alias;
     // Assume that the chain stays unfinished; each exit that completes it clears `pending`.
-    let (mut truncated, mut pending) = (false, Some(PendingAlias::Internal));
+    let (mut is_truncated, mut pending) = (false, Some(PendingAlias::Internal));
     let start = message.mark();
     for depth in 0..MAX_DEPTH {
         let host = message.name_bytes(span);
@@ -72,19 +72,14 @@ pub(crate) fn follow(
         match resolve(&context, state, message, destination, &name, zone) {
             None => break,
             Some((AddressOutcome::Alias(next), _)) => span = next,
-            Some((
-                AddressOutcome::Done {
-                    truncated: is_truncated,
-                },
-                keyword,
-            )) => {
-                truncated = is_truncated;
+            Some((AddressOutcome::Done { truncated }, soa_label)) => {
+                is_truncated = truncated;
                 if message.offset > start_offset {
                     pending = None;
-                } else if !is_truncated && matches!(context.qtype, rtype::A | rtype::AAAA) {
+                } else if !truncated && matches!(context.qtype, rtype::A | rtype::AAAA) {
                     // Stub resolvers query both address families, so NODATA must stay on the fast
                     // path too.
-                    let owner = span.without_first(name.start(keyword));
+                    let owner = span.without_first(name.start(soa_label));
                     zone::write_negative(message, Rcode::NoError, NameParts::Existing(owner));
                     pending = None;
                 }
@@ -101,7 +96,7 @@ pub(crate) fn follow(
         Section::Additional if pending.is_some() => message.rewind(start),
         _ => {}
     }
-    truncated
+    is_truncated
 }
 
 /// Writes the address records of `name`. Also returns the index of the label at which the owner
@@ -116,44 +111,34 @@ fn resolve(
     zone: &Zone,
 ) -> Option<(AddressOutcome, usize)> {
     let settings = context.settings;
-    let zone_label = name.label_count() - zone.label_count;
-    let (query_name, span) = QueryName::parse(name, zone_label, settings);
-    // In a remote datacenter's catalog, a name without a datacenter label still means the local
-    // one.
-    let is_answered_here = match span {
-        Named::Local => true,
-        Named::Unspecified => !settings.is_remote,
-        Named::Remote => false,
+    let zone_start = name.label_count() - zone.label_count;
+    let (query_name, datacenter) = QueryName::parse(name, zone_start, settings);
+    // A name without a datacenter label always refers to this agent's datacenter, so a remote
+    // datacenter's catalog cannot answer it.
+    let is_answered_here = match datacenter {
+        DatacenterMatch::Local => true,
+        DatacenterMatch::Unspecified => !settings.is_remote,
+        DatacenterMatch::Remote => false,
     };
+    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
     match query_name {
         // An `addr` name carries its own answer, whatever its datacenter.
         QueryName::Address(ip) => {
             let truncated = matches_qtype(context.qtype, ip)
-                && message
-                    .write_address(destination.section, destination.owner, destination.ttl, ip)
-                    .is_err();
-            Some((AddressOutcome::Done { truncated }, zone_label))
+                && message.write_address(section, owner, ttl, ip).is_err();
+            Some((AddressOutcome::Done { truncated }, zone_start))
         }
         _ if !is_answered_here => None,
         QueryName::NameServer => {
-            zone::write_server_addresses(
-                context,
-                state,
-                message,
-                destination.section,
-                destination.owner,
-            );
-            Some((AddressOutcome::Done { truncated: false }, zone_label))
+            zone::write_server_addresses(context, state, message, section, owner);
+            Some((AddressOutcome::Done { truncated: false }, zone_start))
         }
         QueryName::Node { labels } => {
             let guard = state.node_by_labels(name.wire(0, labels)).ok()?;
             let step = write_node_address(context, state, message, destination, guard.as_deref()?);
             Some((step, labels))
         }
-        QueryName::Service {
-            labels,
-            implied: false,
-        } => {
+        QueryName::Service { labels, implied } if !implied => {
             let step = lookup::resolve(context, state, name, labels, |state, found| {
                 // Without an eligible instance the name may fail over.
                 let is_served = found.candidates.count(context, state, RecordKind::Target) > 0;

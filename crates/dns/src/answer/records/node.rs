@@ -24,9 +24,7 @@ pub(crate) fn answer(
     };
     let guard = match state.node_by_labels(name.wire(0, labels)) {
         Ok(guard) => guard,
-        // RFC 8020: the parent of existing names exists.
-        Err(true) => return negative(message, Rcode::NoError),
-        Err(false) => return negative(message, Rcode::NxDomain),
+        Err(rcode) => return negative(message, rcode),
     };
     let Some(node) = guard.as_deref() else {
         return negative(message, Rcode::NxDomain);
@@ -64,14 +62,9 @@ fn write_metadata(
     destination: RecordTarget<'_>,
     node: &NodeView,
 ) -> Result<(), WriteError> {
+    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
     for rdata in &node.txt {
-        message.write_raw_record(
-            destination.section,
-            destination.owner,
-            rtype::TXT,
-            destination.ttl,
-            rdata,
-        )?;
+        message.write_raw_record(section, owner, rtype::TXT, ttl, rdata)?;
     }
     Ok(())
 }

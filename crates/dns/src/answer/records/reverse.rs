@@ -100,14 +100,8 @@ fn write_ptr(
         }
     };
     let target = target.ok_or(WriteError::Unencodable)?;
-    let ttl = context.settings.node_ttl;
-    message.write_name_record(
-        Section::Answer,
-        NameParts::Question,
-        rtype::PTR,
-        ttl,
-        target,
-    )
+    let (name, ttl) = (NameParts::Question, context.settings.node_ttl);
+    message.write_name_record(Section::Answer, name, rtype::PTR, ttl, target)
 }
 
 /// Encodes the labels of a dotted name into `wire`, without the root.
@@ -154,11 +148,8 @@ fn parse_v4(name: &Name) -> Option<IpAddr> {
         let is_padded = digits.len() > 1 && digits.starts_with(b"0");
         // Check the digits explicitly, because `parse` would accept `+1` and `01`.
         let is_number = digits.iter().all(u8::is_ascii_digit) && !is_padded;
-        *byte = std::str::from_utf8(digits)
-            .ok()
-            .filter(|_| is_number)?
-            .parse()
-            .ok()?;
+        let text = str::from_utf8(digits).ok().filter(|_| is_number)?;
+        *byte = text.parse().ok()?;
     }
     Some(Ipv4Addr::from(bytes).into())
 }

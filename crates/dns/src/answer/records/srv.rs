@@ -192,12 +192,8 @@ fn write_glue(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), 
         let [v4, v6] = glue.addresses;
         has_both |= v4.is_some() && v6.is_some();
         if let Some(ip) = v4.or(v6) {
-            message.write_address(
-                Section::Additional,
-                NameParts::Existing(glue.target),
-                ttl,
-                ip,
-            )?;
+            let owner = NameParts::Existing(glue.target);
+            message.write_address(Section::Additional, owner, ttl, ip)?;
         }
     }
     if !has_both {
@@ -205,12 +201,8 @@ fn write_glue(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), 
     }
     for glue in glue {
         if let [Some(_), Some(ip)] = glue.addresses {
-            message.write_address(
-                Section::Additional,
-                NameParts::Existing(glue.target),
-                ttl,
-                ip,
-            )?;
+            let owner = NameParts::Existing(glue.target);
+            message.write_address(Section::Additional, owner, ttl, ip)?;
         }
     }
     Ok(())

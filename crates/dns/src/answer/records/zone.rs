@@ -71,13 +71,8 @@ pub(crate) fn answer_name_server(
     state: &mut WorkerState,
     message: &mut Message<'_>,
 ) -> Outcome {
-    write_server_addresses(
-        context,
-        state,
-        message,
-        Section::Answer,
-        NameParts::Question,
-    );
+    let (section, owner) = (Section::Answer, NameParts::Question);
+    write_server_addresses(context, state, message, section, owner);
     match message.answer_count() {
         0 => write_negative(message, Rcode::NoError, NameParts::Apex),
         _ => Outcome::answered(false),
@@ -92,9 +87,8 @@ pub(crate) fn write_server_addresses(
     section: Section,
     owner: NameParts<'_>,
 ) {
-    let servers = pick_servers(context, state, |node| {
-        node.v4.is_some() || node.v6.is_some()
-    });
+    let has_address = |node: &NodeView| node.v4.is_some() || node.v6.is_some();
+    let servers = pick_servers(context, state, has_address);
     let local_node = match servers {
         [None, ..] => state.node(&context.settings.node_folded),
         _ => None,
@@ -159,20 +153,10 @@ fn pick_servers(
     };
     let only_passing = context.settings.only_passing;
     let eligible = view.all.eligible(only_passing);
-    let spans = Spans::for_kind(eligible, RecordKind::Target, only_passing);
-    let WorkerState {
-        scratch, random, ..
-    } = state;
-    let capacity = MAX_NAME_SERVERS;
-    let selection = Selection::new(
-        eligible,
-        RecordKind::Target,
-        spans,
-        false,
-        capacity,
-        scratch,
-        random,
-    );
+    let (kind, capacity) = (RecordKind::Target, MAX_NAME_SERVERS);
+    let spans = Spans::for_kind(eligible, kind, only_passing);
+    let (scratch, random) = (&mut state.scratch, &mut state.random);
+    let selection = Selection::new(eligible, kind, spans, false, capacity, scratch, random);
     for (_, instance) in selection {
         let node = &instance.node;
         let is_same_node = |other: &Arc<NodeView>| other.name == node.name;

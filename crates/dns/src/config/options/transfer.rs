@@ -1,6 +1,5 @@
 //! The settings of zone transfer.
 
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -47,27 +46,19 @@ impl TransferOptions {
 
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
-        self.notify
-            .iter()
-            .any(|it| it.ip().to_canonical() == client)
-            || self.allow.iter().any(|network| network.contains(client))
+        let is_client = |secondary: &SocketAddr| secondary.ip().to_canonical() == client;
+        self.notify.iter().any(is_client) || self.allow.iter().any(|it| it.contains(client))
     }
 }
 
 /// The secret of a TSIG key. It never appears in messages or logs.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, derive_more::Debug, PartialEq, Eq)]
+#[debug("Secret")]
 pub struct Secret(pub(crate) Vec<u8>);
 
 impl Secret {
     fn read(field: &mut Field<'_>) -> Option<Self> {
-        field
-            .parse("a secret in base64 as a string", parse_tsig_secret)
-            .map(Self)
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Secret")
+        let bytes = field.parse("a secret in base64 as a string", parse_tsig_secret);
+        bytes.map(Self)
     }
 }

@@ -139,24 +139,12 @@ impl Settings {
         if options.transfer.key_name.is_some() != options.transfer.key_secret.is_some() {
             return Err(SettingsError::IncompleteKey);
         }
-        validate_range(
-            "dns_config.udp_answer_limit",
-            options.udp_answer_limit,
-            1,
-            usize::MAX,
-        )?;
-        validate_range(
-            "dns_config.max_udp_size",
-            options.max_udp_size.unwrap_or(MAX_UDP_BYTES).into(),
-            MIN_UDP_BYTES.into(),
-            MAX_UDP_BYTES.into(),
-        )?;
-        validate_range(
-            "the EDNS size",
-            options.edns_size.into(),
-            MIN_UDP_BYTES.into(),
-            u16::MAX.into(),
-        )?;
+        let (answer_limit, edns_size) = (options.udp_answer_limit, options.edns_size);
+        let udp_size = options.max_udp_size.unwrap_or(MAX_UDP_BYTES);
+        let (min, max) = (usize::from(MIN_UDP_BYTES), usize::from(MAX_UDP_BYTES));
+        validate_range("dns_config.udp_answer_limit", answer_limit, 1, usize::MAX)?;
+        validate_range("dns_config.max_udp_size", udp_size.into(), min, max)?;
+        validate_range("the EDNS size", edns_size.into(), min, u16::MAX.into())?;
         // The names above a zone exist as empty non-terminals (RFC 8020), so they are collected
         // once here.
         let apexes = catalog_zones.iter().map(|zone| &zone.wire);
@@ -286,14 +274,10 @@ impl Settings {
             ZoneMatch::External => 0,
             _ => depth + 1,
         };
-        let max = self
-            .max_static_zone_labels
-            .unwrap_or(0)
-            .min(name.label_count());
-        (min..=max).rev().any(|labels| {
-            self.static_zones
-                .contains(name.suffix(name.label_count() - labels))
-        })
+        let label_count = name.label_count();
+        let max = self.max_static_zone_labels.unwrap_or(0).min(label_count);
+        let mut suffixes = (min..=max).rev().map(|it| name.suffix(label_count - it));
+        suffixes.any(|suffix| self.static_zones.contains(suffix))
     }
 
     /// Returns `domain` and `alt_domain` in wire format.
@@ -311,21 +295,18 @@ impl Settings {
             .expect("`catalog_zones` puts `domain` first")
     }
 
-    /// Returns whether the labels of `name` before `zone_label` end in a catalog zone again, as in
+    /// Returns whether the labels of `name` before `zone_start` end in a catalog zone again, as in
     /// `web.service.consul.consul`. Resolvers with a search list send such names, and they never
     /// exist.
-    pub(crate) fn repeats_zone(&self, name: &Name, zone_label: usize) -> bool {
+    pub(crate) fn repeats_zone(&self, name: &Name, zone_start: usize) -> bool {
         // A datacenter that is named like the zone is not a repetition.
         self.catalog_zones.iter().any(|zone| {
-            zone_label
-                .checked_sub(zone.label_count)
-                .is_some_and(|first| {
-                    let labels = name.wire(first, zone_label);
-                    zone.wire
-                        .split_last()
-                        .is_some_and(|(_, wire)| wire == labels)
-                        && *self.datacenter_label != *labels
-                })
+            let Some(first) = zone_start.checked_sub(zone.label_count) else {
+                return false;
+            };
+            let labels = name.wire(first, zone_start);
+            let without_root = zone.wire.split_last().map(|(_, wire)| wire);
+            without_root == Some(labels) && *self.datacenter_label != *labels
         })
     }
 
@@ -358,17 +339,19 @@ fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
 /// Encodes a datacenter name as a label with its length byte.
 fn encode_label(text: &str) -> Box<[u8]> {
     let length = u8::try_from(text.len()).expect("a datacenter has at most 63 bytes");
-    let mut wire = vec![length];
-    wire.extend_from_slice(text.as_bytes());
-    wire.into()
+    [&[length][..], text.as_bytes()].concat().into()
+}
+
+/// Converts the zone name `text`, the value of the setting `key`, to wire format.
+fn parse_zone(key: &'static str, text: &str, max_bytes: usize) -> Result<Box<[u8]>, SettingsError> {
+    wire_from_text(text, max_bytes).map_err(|source| SettingsError::Domain { key, source })
 }
 
 fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>, SettingsError> {
     // Leave space for the longest generated name, `<hex>.addr.<datacenter>.<zone>`.
     let max_bytes = MAX_NAME_BYTES - ADDRESS_LABELS_BYTES - datacenter_label.len();
     let zone = |key: &'static str, text: &str| {
-        let wire = wire_from_text(text, max_bytes)
-            .map_err(|source| SettingsError::Domain { key, source })?;
+        let wire = parse_zone(key, text, max_bytes)?;
         match wire.len() {
             // A single byte is the root label alone.
             1 => Err(SettingsError::Root { key }),
@@ -376,11 +359,7 @@ fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>
         }
     };
     let mut zones = vec![zone("domain", &options.domain)?];
-    if let Some(text) = options
-        .alt_domain
-        .as_deref()
-        .filter(|text| !text.is_empty())
-    {
+    if let Some(text) = options.alt_domain.as_deref().filter(|it| !it.is_empty()) {
         let alternative = zone("alt_domain", text)?;
         if !zones.contains(&alternative) {
             zones.push(alternative);
@@ -390,20 +369,17 @@ fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>
 }
 
 fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
-    let key = "dns_config.reverse_zones";
     let standard = ["in-addr.arpa.", "ip6.arpa.", "arpa."];
     let mut zones = Vec::new();
     // The standard zones are always appended, so that every name below `arpa.` has an SOA owner.
     for text in texts.iter().map(String::as_str).chain(standard) {
-        let wire = wire_from_text(text, MAX_NAME_BYTES)
-            .map_err(|source| SettingsError::Domain { key, source })?;
+        let wire = parse_zone("dns_config.reverse_zones", text, MAX_NAME_BYTES)?;
         let within = text == "arpa."
             || wire.ends_with(b"\x07in-addr\x04arpa\0")
             || wire.ends_with(b"\x03ip6\x04arpa\0");
         if !within {
-            return Err(SettingsError::ReverseZone {
-                zone: text.to_owned(),
-            });
+            let zone = text.to_owned();
+            return Err(SettingsError::ReverseZone { zone });
         }
         zones.push(Zone::reverse(wire));
     }
@@ -412,12 +388,7 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
 }
 
 fn parse_static_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
-    let wire = |text: &String| {
-        wire_from_text(text, MAX_NAME_BYTES).map_err(|source| SettingsError::Domain {
-            key: "zones",
-            source,
-        })
-    };
+    let wire = |text: &String| parse_zone("zones", text, MAX_NAME_BYTES);
     texts.iter().map(wire).collect()
 }
 

@@ -12,7 +12,7 @@ fn name(text: &str) -> Name {
 }
 
 #[test]
-fn exact_service_ttl_wins_over_longest_prefix() {
+fn service_ttl_comes_from_exact_key_or_else_longest_prefix() {
     let mut options = options();
     let ttl = |key: &str, seconds| (key.to_owned(), Duration::from_secs(seconds));
     options.service_ttl = [ttl("*", 5), ttl("web*", 23), ttl("Web", 31)].into();
@@ -37,6 +37,7 @@ fn longest_zone_matches() {
     options.static_zones = vec!["static.consul.".to_owned(), "10.in-addr.arpa".to_owned()];
     options.reverse_zones = vec!["168.192.in-addr.arpa.".to_owned()];
     let settings = Settings::new(options).unwrap();
+    // Describes the match. "slow" is a static zone, and a number is the label count of the zone.
     let zone = |text: &str| match settings.match_zone(&name(text)) {
         ZoneMatch::Catalog(zone) => format!("catalog {}", zone.label_count),
         ZoneMatch::Reverse(zone) => format!("reverse {}", zone.label_count),
@@ -119,6 +120,8 @@ fn out_of_range_numbers_are_rejected_with_their_key() {
 }
 
 #[test]
+/// In `web.consul.consul`, the first `consul` repeats the zone by mistake, unless it is the name of
+/// the datacenter.
 fn datacenter_named_like_the_zone_is_not_a_repeated_zone() {
     let repeats = |settings: &Settings| settings.repeats_zone(&name("web.consul.consul"), 2);
     assert!(repeats(&Settings::new(options()).unwrap()));

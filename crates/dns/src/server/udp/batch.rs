@@ -125,10 +125,8 @@ impl Batch {
     pub(crate) fn parts_mut(
         &mut self,
     ) -> (&mut [Slot; BATCH_SIZE], impl Iterator<Item = &mut [u8]>) {
-        (
-            &mut self.slots,
-            self.buffers.chunks_exact_mut(STRIDE).map(trim_padding_mut),
-        )
+        let buffers = self.buffers.chunks_exact_mut(STRIDE).map(trim_padding_mut);
+        (&mut self.slots, buffers)
     }
 }
 

@@ -76,9 +76,8 @@ impl LoadShedder {
     /// Records a batch read at `now` (time since the epoch) whose oldest query waited `wait`, and
     /// decides what to shed.
     pub(crate) fn observe(&mut self, now: Duration, wait: Duration) -> ShedDecision {
-        let resize = self
-            .roll_window(now)
-            .filter(|bytes| *bytes != self.buffer_bytes);
+        let next_size = self.roll_window(now);
+        let resize = next_size.filter(|bytes| *bytes != self.buffer_bytes);
         if let Some(bytes) = resize {
             self.buffer_bytes = bytes;
         }
@@ -116,14 +115,11 @@ impl LoadShedder {
             return None;
         }
         let window = std::mem::replace(&mut self.window, Window::new(now));
-        match elapsed {
-            None => return None, // the clock was set back
-            Some(elapsed) if elapsed > 2 * self.deadline => {
-                // The process was idle or stopped, so the old measurements no longer apply.
-                self.is_standing = false;
-                return Some(self.max_buffer_bytes);
-            }
-            Some(_) => {}
+        // `elapsed` is `None` if the clock was set back.
+        if elapsed? > 2 * self.deadline {
+            // The process was idle or stopped, so the old measurements no longer apply.
+            self.is_standing = false;
+            return Some(self.max_buffer_bytes);
         }
         // A window without batches says nothing, so the size stays.
         let wait = window.sum.checked_div(window.batches)?;
@@ -151,9 +147,8 @@ impl LoadShedder {
 
     /// Returns twice the current size, up to the maximum.
     fn grow(&self) -> usize {
-        self.buffer_bytes
-            .saturating_mul(2)
-            .min(self.max_buffer_bytes)
+        let doubled = self.buffer_bytes.saturating_mul(2);
+        doubled.min(self.max_buffer_bytes)
     }
 
     /// Returns the size at which a query would wait half the target, given that it waits `wait`

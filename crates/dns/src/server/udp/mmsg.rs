@@ -140,9 +140,8 @@ impl<A: AddressFamily> Headers<A> {
         for ((index, (slot, bytes)), ((position, target), slice)) in chosen.zip(outputs) {
             *position = index;
             *target = A::from_socket_addr(slot.source);
-            *slice = [IoSlice::new(
-                bytes.get(..slot.reply_length).unwrap_or_default(),
-            )];
+            let reply = bytes.get(..slot.reply_length).unwrap_or_default();
+            *slice = [IoSlice::new(reply)];
             group.length += 1;
         }
         let info = local.map(PacketInfo::from);

@@ -31,7 +31,7 @@ use super::config::Config;
 use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use super::socket::{DnsSocket, POLL_TIMEOUT};
-use crate::handler::{Handler, HandlerFactory, ReceivedQuery, Reply, Transport};
+use crate::handler::{Action, Handler, HandlerFactory, ReceivedQuery, Transport};
 use crate::wire::question::HEADER_BYTES;
 
 /// Maximum number of batches read from one socket before serving the others and checking the stop
@@ -107,13 +107,10 @@ impl<H: Handler> Worker<H> {
             slow_path: self.slow_path,
             row,
         };
+        let (deadline, target) = (config.queue_deadline, config.queue_target);
         let entry = |socket: &Arc<DnsSocket>| WorkerSocket {
             io: make_io(Arc::clone(socket)),
-            shedder: LoadShedder::new(
-                config.queue_deadline,
-                config.queue_target,
-                config.receive_buffer_bytes,
-            ),
+            shedder: LoadShedder::new(deadline, target, config.receive_buffer_bytes),
             socket: Arc::clone(socket),
         };
         let mut entries: Vec<WorkerSocket<L>> = self.sockets.iter().map(entry).collect();
@@ -258,22 +255,21 @@ impl<H: Handler> WorkerLoop<'_, H> {
             transport: Transport::Udp,
             source: slot.source,
         };
-        let reply = self.handler.handle(&received, buffer);
+        let action = self.handler.handle(&received, buffer);
         self.row
             .record_query(self.handler.summary(), RowCounter::add);
-        match reply {
-            Reply::Send(bytes) => bytes,
-            Reply::Drop => {
+        match action {
+            Action::Send(bytes) => bytes,
+            Action::Drop => {
                 self.row.dropped.add(1);
                 0
             }
-            Reply::Slow | Reply::Forward | Reply::Transfer | Reply::Alias { .. } => {
+            _ => {
                 self.row.slow.add(1);
                 // Built lazily, so that a rejected query does not touch the socket's reference
                 // count.
-                let reply_target = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);
-                self.slow_path
-                    .submit(reply, &received, buffer, reply_target)
+                let reply_to = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);
+                self.slow_path.submit(action, &received, buffer, reply_to)
             }
         }
     }
@@ -283,11 +279,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
 fn reset_implausible_timestamps(batch: &mut Batch, now: Duration) {
     let is_implausible = |slot: &Slot| now.saturating_sub(slot.received) > MAX_PLAUSIBLE_WAIT;
     if batch.slots().first().is_some_and(is_implausible) {
-        for slot in batch
-            .slots_mut()
-            .iter_mut()
-            .filter(|slot| is_implausible(slot))
-        {
+        for slot in batch.slots_mut().iter_mut().filter(|it| is_implausible(it)) {
             slot.received = now;
         }
     }

@@ -1,5 +1,5 @@
-//! Tests transfers as a secondary sees them, decoded with hickory. The end-to-end tests use real
-//! secondaries.
+//! Tests zone transfers as a secondary name server sees them, decoded with hickory. Real
+//! secondaries are used only in the end-to-end tests.
 
 mod requests;
 
@@ -43,6 +43,7 @@ impl Server {
         Self { fixture, primary }
     }
 
+    /// Sends `request` from the address `source`, and returns the encoded response messages.
     async fn exchange(
         &self,
         request: &Message,
@@ -64,6 +65,7 @@ impl Server {
         all
     }
 
+    /// Sends `request` over TCP from the allowed secondary, and returns all answer records.
     async fn transfer(&self, request: &Message) -> Vec<Record> {
         let messages = self.exchange(request, SECONDARY, Transport::Tcp).await;
         messages
@@ -72,7 +74,7 @@ impl Server {
             .collect()
     }
 
-    /// Transfers the whole zone, and returns its serial and its other records.
+    /// Transfers the whole zone, and returns its serial and all records except the SOA.
     async fn zone(&self) -> (u32, Records) {
         let records = self.transfer(&request(RecordType::AXFR, None)).await;
         let [first, between @ .., last] = &records[..] else {
@@ -84,12 +86,15 @@ impl Server {
         (serial(first).unwrap(), zone)
     }
 
+    /// Returns the records of the zone whose owner name ends in `suffix`.
     async fn records_below(&self, suffix: &str) -> Vec<String> {
         let is_below = |it: &String| it.split(' ').next().unwrap().ends_with(suffix);
         self.zone().await.1.into_iter().filter(is_below).collect()
     }
 }
 
+/// Builds a request for the zone. `secondary_serial` is the serial that the secondary already has,
+/// which an IXFR request carries in an SOA record.
 fn request(query_type: RecordType, secondary_serial: Option<u32>) -> Message {
     let zone: Name = "consul.".parse().unwrap();
     let mut message = Message::query();
@@ -129,7 +134,7 @@ fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
         "web.service.consul",
     ]);
     let host = pick(&["10.0.0.1", "10.0.0.2", "fd00::2", "node.example"]);
-    let chosen = [pick(&["v1", "V1", "tcp"]), pick(&["v2", "a.b", "*", "k=v"])];
+    let tag_names = [pick(&["v1", "V1", "tcp"]), pick(&["v2", "a.b", "*", "k=v"])];
     if fixture
         .sources
         .catalog
@@ -155,11 +160,11 @@ fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
         )]),
         4 => _ = fixture.check(node, "of-node", None, status),
         _ => {
-            let (port, is_dual) = (random.random_range(80..82), random.random_ratio(1, 6));
+            let (port, is_dual_stack) = (random.random_range(80..82), random.random_ratio(1, 6));
             fixture.instance(node, id, |service| {
-                (service.port, service.tags, service.weights.warning) = (port, tags(&chosen), 7);
+                (service.port, service.tags, service.weights.warning) = (port, tags(&tag_names), 7);
                 service.address = Address::from_text(address);
-                if is_dual {
+                if is_dual_stack {
                     add_tagged_address(service, "lan_ipv6", "fd00::6");
                 }
             });
@@ -247,14 +252,14 @@ async fn zone_matches_live_answers() {
                 .iter()
                 .any(|it| it.record_type() == RecordType::CNAME);
             assert!(!has_alias || records.len() == 1, "seed {seed}: {records:?}");
-            // herald picks one of several aliases at random, and follows an alias to a service's
-            // own name.
-            let is_own = |it: &&Record| it.data.to_string().contains("web.service");
-            let is_odd =
+            // Skip names whose live answer may differ from the zone: it picks one of several CNAME
+            // targets at random, and treats an address that is the service's own name specially.
+            let targets_web = |it: &&Record| it.data.to_string().contains("web.service");
+            let is_special_name =
                 name.starts_with(['*', '_']) || ["consul.", "ns.consul."].contains(&&*name);
             if has_alias
-                || is_odd
-                || records.iter().any(is_own)
+                || is_special_name
+                || records.iter().any(targets_web)
                 || points_to_itself(&server.fixture)
             {
                 continue;
@@ -279,8 +284,8 @@ async fn zone_matches_live_answers() {
     assert!(compared > 1_000, "{compared}");
 }
 
-/// Returns whether an instance of `web` has its own name as its address. Its live answer then
-/// depends on the query name.
+/// Returns whether an instance of `web` has `web.service.consul` as its address. The live answer
+/// for such an instance depends on the query name.
 fn points_to_itself(fixture: &Fixture) -> bool {
     let state = fixture.sources.catalog.state();
     let web = state.catalog.service(&"web".parse().unwrap());
@@ -300,22 +305,23 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
         let (random, mut zones_by_serial) = (&mut SmallRng::seed_from_u64(seed), BTreeMap::new());
         for _ in 0..40 {
             apply_random_change(&mut server.fixture, random);
-            let (now, zone) = server.zone().await;
+            let (new_serial, zone) = server.zone().await;
             assert_eq!(
-                *zones_by_serial.entry(now).or_insert(zone.clone()),
+                *zones_by_serial.entry(new_serial).or_insert(zone.clone()),
                 zone,
-                "seed {seed}: one serial, two zones"
+                "seed {seed}: the zone changed but its serial did not"
             );
-            for (then, old) in zones_by_serial.range(now.saturating_sub(5)..now) {
+            for (old_serial, old) in zones_by_serial.range(new_serial.saturating_sub(5)..new_serial)
+            {
                 let records = server
-                    .transfer(&request(RecordType::IXFR, Some(*then)))
+                    .transfer(&request(RecordType::IXFR, Some(*old_serial)))
                     .await;
                 let parts: Vec<_> = records.split(|it| serial(it).is_some()).collect();
                 let mut copy = old.clone();
                 if let [[], [], removed, added, []] = parts[..] {
                     assert_eq!(
                         records.iter().filter_map(serial).collect_vec(),
-                        [now, *then, now, now]
+                        [new_serial, *old_serial, new_serial, new_serial]
                     );
                     assert!(
                         removed.iter().all(|it| copy.remove(&text(it))),
@@ -326,7 +332,7 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
                 } else {
                     copy = parts[1].iter().map(text).collect();
                 }
-                assert_eq!(copy, zone, "seed {seed}: from {then} to {now}");
+                assert_eq!(copy, zone, "seed {seed}: from {old_serial} to {new_serial}");
             }
         }
     }
@@ -342,7 +348,8 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
         .instance("n1", "web", |_| {})
         .remove("n1", "web");
     let whole = server.transfer(&request(RecordType::AXFR, None)).await;
-    // 99 is unknown, and the difference from 102 is larger than the zone.
+    // The current serial is 103, so 103 and 104 get only the SOA. Two serials get the whole zone:
+    // 99 is unknown, and the changes since 102 are larger than the zone.
     for (secondary_serial, length) in [
         (103, 1),
         (104, 1),

@@ -28,21 +28,21 @@ async fn unauthorized_clients_and_bad_signatures_get_no_records() {
     use ResponseCode::{NotAuth, Refused};
     use TsigError::{BadKey, BadSig, BadTime};
 
-    let (open, locked) = (Server::with_options(|_| {}), Server::with_options(with_key));
+    let (keyless, keyed) = (Server::with_options(|_| {}), Server::with_options(with_key));
     let (herald, now) = (key("herald", SECRET), tsig::now());
-    let (good, old) = (Some((&herald, now)), Some((&herald, now - 400)));
+    let (good, expired) = (Some((&herald, now)), Some((&herald, now - 400)));
     let keys = [key("herald", b"another secret of 16"), key("other", SECRET)];
-    let [wrong, unknown] = keys.each_ref().map(|key| Some((key, now)));
+    let [wrong_secret, unknown_key] = keys.each_ref().map(|key| Some((key, now)));
     let (stranger, tcp) = ("192.0.2.54:53", Transport::Tcp);
     for (server, source, transport, signed, code, error) in [
-        (&open, stranger, tcp, None, Refused, None),
-        (&open, stranger, Transport::Udp, None, Refused, None),
-        (&open, SECONDARY, tcp, good, NotAuth, Some(BadKey)),
-        (&locked, SECONDARY, tcp, None, Refused, None),
-        (&locked, stranger, tcp, good, Refused, None),
-        (&locked, SECONDARY, tcp, wrong, NotAuth, Some(BadSig)),
-        (&locked, SECONDARY, tcp, unknown, NotAuth, Some(BadKey)),
-        (&locked, SECONDARY, tcp, old, NotAuth, Some(BadTime)),
+        (&keyless, stranger, tcp, None, Refused, None),
+        (&keyless, stranger, Transport::Udp, None, Refused, None),
+        (&keyless, SECONDARY, tcp, good, NotAuth, Some(BadKey)),
+        (&keyed, SECONDARY, tcp, None, Refused, None),
+        (&keyed, stranger, tcp, good, Refused, None),
+        (&keyed, SECONDARY, tcp, wrong_secret, NotAuth, Some(BadSig)),
+        (&keyed, SECONDARY, tcp, unknown_key, NotAuth, Some(BadKey)),
+        (&keyed, SECONDARY, tcp, expired, NotAuth, Some(BadTime)),
     ] {
         for mut request in [
             request(RecordType::AXFR, None),
@@ -68,7 +68,7 @@ async fn unauthorized_clients_and_bad_signatures_get_no_records() {
             );
         }
     }
-    let udp = open
+    let udp = keyless
         .exchange(&request(RecordType::AXFR, None), SECONDARY, Transport::Udp)
         .await;
     assert_eq!(

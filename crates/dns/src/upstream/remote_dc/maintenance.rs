@@ -10,6 +10,7 @@ use herald_api::ViewKey;
 use herald_base::clock;
 use herald_store::catalog::Catalog;
 use herald_types::{Datacenter, Failover, ServiceName};
+use tokio::time::Instant;
 
 use super::{Datacenters, LIST_TTL, WatchedDatacenter};
 
@@ -60,14 +61,9 @@ pub(super) async fn run(datacenters: Datacenters) {
                 // The deadline only stops new reads. Each started read gets its full timeout, or
                 // the datacenter would be marked unreachable.
                 if clock::now() < deadline {
-                    datacenters
-                        .fetch_name(
-                            datacenter,
-                            ViewKey::Service(service),
-                            false,
-                            clock::now() + ROUND_TIMEOUT,
-                        )
-                        .await;
+                    let (key, timeout) = (ViewKey::Service(service), clock::now() + ROUND_TIMEOUT);
+                    let fetch = datacenters.fetch_name(datacenter, key, false, timeout);
+                    fetch.await;
                 }
             };
             services
@@ -97,10 +93,8 @@ fn services_to_prefetch(
         let spellings = [name.replace('_', "-"), name].into_iter().dedup();
         let services: Vec<ServiceName> = spellings.filter_map(|it| it.parse().ok()).collect();
         for datacenter in failover.iter() {
-            by_datacenter
-                .entry(datacenter.clone())
-                .or_default()
-                .extend_from_slice(&services);
+            let list: &mut Vec<_> = by_datacenter.entry(datacenter.clone()).or_default();
+            list.extend_from_slice(&services);
         }
     }
     by_datacenter
@@ -109,11 +103,8 @@ fn services_to_prefetch(
 fn stop_unused(datacenters: &Datacenters) {
     // The view of the `consul` service always exists, so it does not count as use.
     let is_unused = |it: &WatchedDatacenter| {
-        let last_used = it.last_used.load();
-        it.views.count() <= 1
-            && last_used
-                .as_deref()
-                .is_none_or(|time| *time + IDLE_TIMEOUT < clock::now())
+        let is_idle = |time: &Instant| *time + IDLE_TIMEOUT < clock::now();
+        it.views.count() <= 1 && it.last_used.load().as_deref().is_none_or(is_idle)
     };
     datacenters.update(|list| {
         for entry in list.known.iter_mut().flat_map(BTreeMap::values_mut) {

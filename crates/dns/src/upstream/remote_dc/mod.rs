@@ -116,16 +116,12 @@ impl Datacenters {
         let list = Arc::clone(&self.0.list);
         #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
         let count = move || {
-            list.load()
-                .watched()
-                .map(|it| it.views.count())
-                .fold(0.0, |sum, it| sum + it as f64)
+            let list = list.load();
+            let counts = list.watched().map(|it| it.views.count());
+            counts.sum::<usize>() as f64
         };
-        metrics.register_gauge_fn(
-            "views_remote",
-            "Names in remote datacenters that are watched for DNS",
-            count,
-        );
+        let help = "Names in remote datacenters that are watched for DNS";
+        metrics.register_gauge_fn("views_remote", help, count);
         tasks.spawn(maintenance::run(self.clone()));
     }
 
@@ -136,16 +132,11 @@ impl Datacenters {
         self.update(|list| {
             let mut before = list.known.take().unwrap_or_default();
             // A datacenter that is still listed retains its running views.
-            let entry = |datacenter| {
-                before
-                    .remove_entry(&datacenter)
-                    .unwrap_or((datacenter, None))
-            };
+            let entry = |name| before.remove_entry(&name).unwrap_or((name, None));
             list.known = Some(others.map(entry).collect());
-            before
-                .into_values()
-                .flatten()
-                .for_each(|removed| removed.stop());
+            for removed in before.into_values().flatten() {
+                removed.stop();
+            }
         });
     }
 
@@ -157,10 +148,8 @@ impl Datacenters {
     /// Returns whether the list may be incomplete until the servers are queried, as on a client
     /// agent.
     pub(crate) fn is_partial(&self) -> bool {
-        self.0
-            .backend
-            .get()
-            .is_some_and(|backend| !backend.catalog.is_complete())
+        let backend = self.0.backend.get();
+        backend.is_some_and(|backend| !backend.catalog.is_complete())
     }
 
     /// Returns the views of the datacenter with this label, if it is watched.
@@ -171,10 +160,8 @@ impl Datacenters {
     /// Returns the failover list of a service, given its lowercased name. If there is none, also
     /// tries the name with each `-` replaced by `_`.
     pub(crate) fn failover(&self, service: &[u8]) -> Option<Failover> {
-        let (failovers, service) = (
-            &self.0.backend.get()?.failovers,
-            str::from_utf8(service).ok()?,
-        );
+        let failovers = &self.0.backend.get()?.failovers;
+        let service = str::from_utf8(service).ok()?;
         failovers.get(service).or_else(|| {
             // A label has at most 63 bytes, and a worker must not allocate.
             let mut underscored = [0; 63];
@@ -211,10 +198,8 @@ impl Datacenters {
             // The lock is held during the fetch, so that concurrent callers share one request.
             let mut listed_at = self.0.listed_at.lock().await;
             if listed_at.is_none_or(|time| time + age <= clock::now()) {
-                let names = api
-                    .lookup::<ListDatacenters>(&RequestContext::default())
-                    .await
-                    .ok()?;
+                let context = RequestContext::default();
+                let names = api.lookup::<ListDatacenters>(&context).await.ok()?;
                 self.set(names.iter().filter_map(|name| name.parse().ok()));
                 *listed_at = Some(clock::now());
             }
@@ -250,10 +235,7 @@ impl Datacenters {
         );
         watched.last_used.store(Some(clock::now().into()));
         let response = timeout_at(deadline, self.read(&watched.views, key, fresh)).await;
-        if matches!(
-            response,
-            Ok(Err(ViewError::Read(MethodError::NoPathToDatacenter)))
-        ) {
+        if let Ok(Err(ViewError::Read(MethodError::NoPathToDatacenter))) = &response {
             // The datacenter may no longer exist.
             self.refresh(LIST_TTL, deadline).await;
         }
@@ -341,13 +323,8 @@ impl DatacenterList {
 
     /// Lists each datacenter, and whether it is watched.
     fn summary(&self) -> Option<Vec<(&Datacenter, bool)>> {
-        Some(
-            self.known
-                .as_ref()?
-                .iter()
-                .map(|(name, views)| (name, views.is_some()))
-                .collect(),
-        )
+        let known = self.known.as_ref()?.iter();
+        Some(known.map(|(name, views)| (name, views.is_some())).collect())
     }
 }
 
@@ -364,12 +341,8 @@ impl WatchedDatacenter {
             shared.0.set_last_contact(ago);
             shared.1.store(false, Ordering::Relaxed);
         };
-        let views = backend.api.start_remote_views(
-            datacenter,
-            (writer, catalog.clone()),
-            on_contact,
-            &tasks,
-        );
+        let (api, store) = (&backend.api, (writer, catalog.clone()));
+        let views = api.start_remote_views(datacenter, store, on_contact, &tasks);
         Some(Self {
             datacenter: datacenter.clone(),
             catalog,

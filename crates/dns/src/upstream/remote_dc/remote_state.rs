@@ -76,10 +76,7 @@ impl RemoteStates {
         let has_label =
             |remote: &RemoteState| remote.watched.datacenter.as_str().as_bytes() == label;
         match self.cached.iter().position(has_label) {
-            Some(index) => self
-                .cached
-                .get_mut(index)
-                .map_or(RemoteLookup::Unknown, RemoteLookup::Found),
+            Some(index) => RemoteLookup::Found(&mut self.cached[index]),
             None => self.load(label, settings, may_start),
         }
     }
@@ -111,9 +108,8 @@ impl RemoteStates {
         let Some(remote) = remote else {
             return RemoteLookup::Unwatched;
         };
+        let index = self.cached.len();
         self.cached.push(remote);
-        self.cached
-            .last_mut()
-            .map_or(RemoteLookup::Unknown, RemoteLookup::Found)
+        RemoteLookup::Found(&mut self.cached[index])
     }
 }

@@ -71,10 +71,8 @@ impl Driver {
         if let Err(error) = self.feed(protocol, remote_state.merge_input(remote)) {
             let pool = self.shared.scope.as_str();
             let from = remote_state.from;
-            if self
-                .log_throttle
-                .should_log(self.shared.now(), &from.ip().to_string())
-            {
+            let ip = from.ip().to_string();
+            if self.log_throttle.should_log(self.shared.now(), &ip) {
                 tracing::warn!(pool, "rejected the state of {from}: {error}");
             }
         }

@@ -127,10 +127,8 @@ impl Driver {
         let sockets = bind(address).map_err(|source| StartError::Bind { address, source })?;
         let (address, listener) = (sockets.address, sockets.listener);
         warn_if_encryption_not_enforced(&config);
-        let mut saved_state = snapshot_file
-            .as_ref()
-            .map(SnapshotFile::saved_state)
-            .unwrap_or_default();
+        let saved_state = snapshot_file.as_ref().map(SnapshotFile::saved_state);
+        let mut saved_state = saved_state.unwrap_or_default();
         let (max_streams, keyring_file) = (config.max_streams, config.keyring_file.clone());
         let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
         let (keys, operations) = mpsc::channel(keys::MAX_QUEUED_OPERATIONS);
@@ -167,14 +165,15 @@ impl Driver {
             started: clock::now(),
             serf: Mutex::new(serf),
         });
-        let snapshot = snapshot_file
-            .map(|snapshot_file| spawn_snapshot_writer(&shared, snapshot, snapshot_file));
+        let snapshot = snapshot_file.map(|file| {
+            let writer = Arc::clone(&snapshot).run_writer(file, shared.closing.clone());
+            // Shutdown waits for a draining task, so the last records reach the disk.
+            shared.tasks.spawn_draining(writer);
+            snapshot
+        });
         shared.spawn(inbound::accept(Arc::clone(&shared), listener, max_streams));
-        shared.spawn(keys::run_worker(
-            Arc::clone(&shared),
-            keyring_file,
-            operations,
-        ));
+        let key_worker = keys::run_worker(Arc::clone(&shared), keyring_file, operations);
+        shared.spawn(key_worker);
         shared.spawn(join::rejoin(Arc::clone(&shared), saved_state));
         Ok(Self {
             shared,
@@ -286,10 +285,8 @@ impl Driver {
         if now >= self.metrics_due {
             self.metrics_due = now + METRICS_INTERVAL;
             let pool_metrics = &shared.metrics;
-            pool_metrics.sync_totals(
-                protocol.swim().failure_counts(),
-                protocol.coordinate_resets(),
-            );
+            let failures = protocol.swim().failure_counts();
+            pool_metrics.sync_totals(failures, protocol.coordinate_resets());
             pool_metrics.set_clocks(protocol.clocks());
             let queues = protocol.queue_lengths().into_iter();
             pool_metrics.set_queue_lengths(queues.chain([("backlog", self.backlog.len())]));
@@ -442,20 +439,13 @@ fn make_protocol(
     let mut swim = config.swim.clone();
     // The codec adds its headers afterwards, so reserve space for them.
     swim.max_packet_bytes = swim.max_packet_bytes.saturating_sub(overhead);
-    let allowlist = NetworkAllowlist {
+    let allowlist = Arc::new(NetworkAllowlist {
         inner: Arc::clone(admission),
         allowed: config.allowed_networks.clone(),
         own: own.address,
-    };
-    Serf::new(
-        config.serf.clone(),
-        swim,
-        own,
-        Arc::new(allowlist),
-        saved_state,
-        rand::random(),
-        Time::ZERO,
-    )
+    });
+    let (serf, seed) = (config.serf.clone(), rand::random());
+    Serf::new(serf, swim, own, allowlist, saved_state, seed, Time::ZERO)
 }
 
 /// Warns if keys are configured but encryption is not enforced, in which case they protect nothing.
@@ -467,18 +457,4 @@ fn warn_if_encryption_not_enforced(config: &GossipPoolConfig) {
     if config.keyring.is_some() && !config.wire.verify_outgoing {
         tracing::warn!(pool, "packets are sent without encryption");
     }
-}
-
-/// Spawns the task that writes the snapshot to `snapshot_file` until the pool closes.
-fn spawn_snapshot_writer(
-    shared: &Shared,
-    snapshot: Arc<Snapshot>,
-    snapshot_file: SnapshotFile,
-) -> Arc<Snapshot> {
-    let write = snapshot
-        .clone()
-        .run_writer(snapshot_file, shared.closing.clone());
-    // Shutdown waits for a draining task, so the last records reach the disk.
-    shared.tasks.spawn_draining(write);
-    snapshot
 }

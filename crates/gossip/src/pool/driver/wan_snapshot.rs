@@ -23,15 +23,13 @@ pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Sn
     for (name, address) in &state.alive {
         let datacenter = name.rsplit_once('.').map(|(_, it)| it.to_owned());
         let tags = datacenter.map(|it| ("dc".to_owned(), it));
-        state
-            .members
-            .entry(name.to_string())
-            .or_insert(SavedMember {
-                address: *address,
-                tags: tags.into_iter().collect(),
-                versions: [0; 6],
-                failed_at: None,
-            });
+        let member = SavedMember {
+            address: *address,
+            tags: tags.into_iter().collect(),
+            versions: [0; 6],
+            failed_at: None,
+        };
+        state.members.entry(name.to_string()).or_insert(member);
     }
     let now = clock::since_epoch().as_secs();
     for (name, member) in &mut state.members {
@@ -55,13 +53,13 @@ impl Driver {
             return;
         };
         // Members that left or were reaped must not be restored.
-        let saved =
-            (!matches!(change, MemberChange::Left | MemberChange::Reaped)).then(|| SavedMember {
-                address: SocketAddr::new(member.address, member.port),
-                tags: (*member.tags).clone(),
-                versions: member.versions,
-                failed_at: (change == MemberChange::Failed).then(|| clock::since_epoch().as_secs()),
-            });
+        let is_gone = matches!(change, MemberChange::Left | MemberChange::Reaped);
+        let saved = (!is_gone).then(|| SavedMember {
+            address: SocketAddr::new(member.address, member.port),
+            tags: (*member.tags).clone(),
+            versions: member.versions,
+            failed_at: (change == MemberChange::Failed).then(|| clock::since_epoch().as_secs()),
+        });
         snapshot.save_member(&member.name, saved);
     }
 }

@@ -10,7 +10,7 @@ use crate::serf::{KeyOperation, KeyResponse, Query, QueryId, SerfError};
 
 const ID: QueryId = QueryId { time: 5, id: 77 };
 
-/// Builds a query from the member `m` at address 2.
+/// Builds a query from the member `m` at 10.0.0.2.
 fn query<'a>(name: &'a str, payload: &'a [u8]) -> message::Query<'a> {
     message::Query {
         time: ID.time,
@@ -33,6 +33,7 @@ fn harness_with_peer() -> Harness {
     harness
 }
 
+/// Builds a response to the query `ID`, or an acknowledgement if `payload` is `None`.
 fn response_from<'a>(from: &'a str, payload: Option<&'static [u8]>) -> Message<'a> {
     Message::Response(message::QueryResponse {
         time: ID.time,
@@ -43,6 +44,7 @@ fn response_from<'a>(from: &'a str, payload: Option<&'static [u8]>) -> Message<'
     })
 }
 
+/// Builds a query for the local node to send.
 fn own_query(name: &str) -> Query {
     Query {
         name: name.to_owned(),
@@ -54,7 +56,8 @@ fn own_query(name: &str) -> Query {
     }
 }
 
-/// Takes the responses and acknowledgements that were delivered.
+/// Takes the delivered query responses, each as its sender and payload. An acknowledgement has no
+/// payload.
 fn take_responses(harness: &mut Harness) -> Vec<(String, Option<Vec<u8>>)> {
     (harness.take_notices().into_iter())
         .filter_map(|notice| match notice {
@@ -93,6 +96,7 @@ fn event_is_delivered_and_rebroadcast_once() {
 fn oversized_event_is_neither_sent_nor_accepted() {
     let mut harness = harness_with_peer();
     let payload = vec![0; 9_300];
+    // The 512-byte limit is checked both "before" and "after" the event is encoded.
     let fired = (harness.layer).fire_event("e", &payload[..512], false, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("before")));
     let fired = (harness.layer).fire_event("e", &payload[..511], false, &mut harness.actions);
@@ -144,7 +148,7 @@ fn query_is_acknowledged_and_rebroadcast_once() {
 }
 
 #[test]
-fn no_broadcast_query_is_still_acknowledged() {
+fn query_with_no_broadcast_flag_is_acknowledged_but_not_rebroadcast() {
     let mut harness = harness_with_peer();
     harness.receive(&Message::Query(message::Query {
         flags: message::FLAG_ACKNOWLEDGE | message::FLAG_NO_BROADCAST,
@@ -168,6 +172,7 @@ fn responses_go_only_to_members() {
 
 #[test]
 fn filters_limit_responders_but_not_rebroadcast() {
+    // Encoded filters: the first byte is 1 for a tag filter and 0 for a list of node names.
     let web = b"\x01\x82\xa4Expr\xa3w.*\xa3Tag\xa4role".as_slice();
     let database = b"\x01\x82\xa4Expr\xa4^db$\xa3Tag\xa4role".as_slice();
     let own = b"\x00\x92\xa1m\xa3own".as_slice();
@@ -177,6 +182,7 @@ fn filters_limit_responders_but_not_rebroadcast() {
         (vec![own, web], 1),
         (vec![own, database], 0),
         (vec![others], 0),
+        // Invalid filters: a bad regular expression, an unknown type, and a truncated list.
         (vec![b"\x01\x82\xa4Expr\xa1(\xa3Tag\xa4role".as_slice()], 0),
         (vec![b"\x02\x80".as_slice()], 0),
         (vec![b"\x00\xdf".as_slice()], 0),
@@ -196,7 +202,7 @@ fn filters_limit_responders_but_not_rebroadcast() {
 fn oversized_filter_expression_matches_nothing() {
     let expression = "\\pL{100}";
     let mut filter = vec![1];
-    let mut writer = herald_base::msgpack::Writer::old(&mut filter);
+    let mut writer = herald_base::msgpack::Writer::old_dialect(&mut filter);
     writer.map(2);
     writer.string("Expr");
     writer.string(expression);
@@ -411,7 +417,7 @@ fn long_key_list_is_truncated_with_a_message() {
 }
 
 #[test]
-fn conflict_query_is_answered_except_about_self() {
+fn conflict_query_is_answered_unless_it_names_the_local_node() {
     let mut harness = harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"m")));
     let packets = harness.take_packets();
@@ -439,6 +445,7 @@ fn responses_are_relayed_according_to_relay_factor() {
     let mut harness = harness_with_peer();
     harness.join("n", 3);
     harness.join("o", 4);
+    // Neither a member with a maximum protocol version of 4 nor a failed member is a relay.
     let mut old = node("old", 5);
     old.versions.0[1] = 4;
     harness.event(Event::Joined(&old));

@@ -27,7 +27,7 @@ struct Harness {
     actions: Actions,
 }
 
-/// Creates a node whose address ends in `number`.
+/// Creates a node at `10.0.0.<number>` with the tag `role=web`.
 fn node(name: &str, number: u8) -> Node {
     Node {
         name: name.into(),
@@ -49,7 +49,7 @@ fn tags(pairs: &[(&str, &str)]) -> Tags {
 }
 
 impl Harness {
-    /// Creates the node `own` at address 1.
+    /// Creates a harness whose local node is named `own` and has the address 10.0.0.1.
     fn new() -> Self {
         Self::with_saved_state(&SavedState::default())
     }
@@ -75,10 +75,12 @@ impl Harness {
         self.layer.on_event(self.now, event, &mut self.actions);
     }
 
+    /// Simulates SWIM reporting that the node `name` at `10.0.0.<number>` has joined.
     fn join(&mut self, name: &str, number: u8) {
         self.event(Event::Joined(&node(name, number)));
     }
 
+    /// Simulates SWIM reporting that the node `name` at `10.0.0.<number>` is dead.
     fn die(&mut self, name: &str, number: u8) {
         self.event(Event::Left(&node(name, number)));
     }
@@ -94,14 +96,18 @@ impl Harness {
         self.event(Event::User { from, bytes });
     }
 
+    /// Delivers a leave intent for `node`. With `prune`, the intent also requests that the member
+    /// be removed from the member list.
     fn leave_intent(&mut self, node: &str, time: LamportTime, prune: bool) {
         self.receive(&Message::Leave(message::Leave { time, node, prune }));
     }
 
+    /// Delivers a join intent for `node`.
     fn join_intent(&mut self, node: &str, time: LamportTime) {
         self.receive(&Message::Join(message::Join { time, node }));
     }
 
+    /// Returns a member's status and the Lamport time of its latest intent.
     fn status(&self, name: &str) -> Option<(MemberStatus, LamportTime)> {
         let record = self.layer.members.get(name)?;
         Some((record.status, record.status_time))
@@ -135,8 +141,8 @@ impl Harness {
         packets
     }
 
-    /// Takes one packet's worth of broadcasts, with a retransmit limit of one and without
-    /// memberlist's type byte.
+    /// Takes as many queued broadcasts as fit in one packet, and returns them without memberlist's
+    /// type byte. They are not retransmitted afterwards.
     fn take_broadcasts(&mut self) -> Vec<Vec<u8>> {
         let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
         let mut budget = PacketBudget::new(1_400, 0, &mut bytes, &mut lengths);

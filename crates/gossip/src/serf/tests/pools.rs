@@ -35,6 +35,7 @@ struct Network {
     in_flight: VecDeque<InFlight>,
 }
 
+/// Returns the name of the node with this number, such as `n1`.
 fn name(number: u8) -> String {
     format!("n{number}")
 }
@@ -90,7 +91,7 @@ impl Network {
         self.nodes.insert(address(number), node.unwrap());
     }
 
-    /// Feeds one input to a node, then runs its actions and everything they cause.
+    /// Feeds one input to node `number`, then delivers packets until none is in flight.
     fn feed(&mut self, number: u8, input: Input<'_>) -> Result<Outcome, SerfError> {
         let outcome = self.handle(address(number), input);
         self.deliver();
@@ -143,7 +144,8 @@ impl Network {
         }
     }
 
-    /// Runs a push/pull as over a stream: both sides write, then both merge.
+    /// Runs a push/pull between two nodes. As on a real stream, both write their state before
+    /// either merges.
     fn exchange(&mut self, from: SocketAddr, to: SocketAddr, join: bool) {
         if !self.reaches(from, to) {
             return;
@@ -154,8 +156,8 @@ impl Network {
             node.write_push_pull(join, true, &mut bytes);
             bytes
         };
-        let (request, responses) = (written(&from), written(&to));
-        for (at, other, bytes) in [(to, from, request), (from, to, responses)] {
+        let (request, response) = (written(&from), written(&to));
+        for (at, other, bytes) in [(to, from, request), (from, to, response)] {
             let Ok(StreamMessage::PushPull(remote)) = StreamMessage::decode(&bytes) else {
                 panic!("{bytes:?}");
             };
@@ -169,7 +171,7 @@ impl Network {
         self.deliver();
     }
 
-    /// Advances the clock from one deadline to the next.
+    /// Advances the clock by `time`, ticking each node whenever its deadline is due.
     fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -186,6 +188,7 @@ impl Network {
         self.now = end;
     }
 
+    /// Returns the status of node `of` as seen by node `at`.
     fn status(&self, at: u8, of: u8) -> Option<MemberStatus> {
         let members = self.nodes[&address(at)].members();
         let member = members.into_iter().find(|member| member.name == name(of));
@@ -211,10 +214,12 @@ impl Network {
             .collect()
     }
 
+    /// Takes the notices that node `at` has emitted.
     fn notices(&mut self, at: u8) -> Vec<Notice> {
         self.notices.remove(&address(at)).unwrap_or_default()
     }
 
+    /// Takes the notices of node `at` and returns the member changes among them.
     fn changes(&mut self, at: u8) -> Vec<(MemberChange, String)> {
         (self.notices(at).into_iter())
             .filter_map(|notice| match notice {
@@ -227,6 +232,7 @@ impl Network {
 
 /// Splits a packet into its messages.
 fn parts(payload: &[u8]) -> Vec<&[u8]> {
+    // Type 7 is a compound message: a count, a two-byte length for each part, then the parts.
     let [7, count, rest @ ..] = payload else {
         return vec![payload];
     };
@@ -281,7 +287,8 @@ fn event_is_delivered_once_to_every_member() {
         coalesce: false,
     };
     let fired = network.feed(3, fire).unwrap();
-    // Push/pulls carry it too.
+    // Run long enough for periodic push/pulls, which carry the event too and must not cause a
+    // second delivery.
     network.advance(Duration::from_secs(90));
     for number in 1..=5 {
         let events: Vec<_> = (network.notices(number).into_iter())
@@ -297,7 +304,7 @@ fn event_is_delivered_once_to_every_member() {
             ("deploy", b"v2".as_slice())
         );
     }
-    // A node that joins later learns of it through the push/pull.
+    // A node that joins later learns of the event through its initial push/pull.
     network.start(6);
     network.exchange(address(6), address(1), true);
     let notices = network.notices(6);
@@ -379,7 +386,7 @@ fn graceful_leave_is_seen_by_all_members() {
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Left); 3]);
     assert_eq!(network.changes(1), [(MemberChange::Left, name(3))]);
-    // It is eventually reaped.
+    // The member that left is reaped after the tombstone timeout.
     network.advance(Duration::from_secs(300));
     assert_eq!(network.statuses_of(3), [None; 3]);
     assert_eq!(network.changes(1), [(MemberChange::Reaped, name(3))]);
@@ -412,14 +419,14 @@ fn node_that_rejoins_after_leaving_is_alive_everywhere() {
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
     network.advance(Duration::from_secs(120));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
-    // If it dies now, it is failed rather than left.
+    // If the node dies now, its status must be `Failed`, not `Left`.
     network.nodes.remove(&address(3));
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Failed); 3]);
 }
 
-/// Returns a network of only node 1, which learned that node 3 left from a push/pull after its own
-/// restart.
+/// Returns a network in which only node 1 is running. Node 1 was restarted after node 3 had left,
+/// so it knows of that leave only from a push/pull with node 2.
 fn network_that_remembers_a_leave() -> Network {
     let mut network = Network::with_nodes(3);
     network.feed(3, Input::Leave).unwrap();

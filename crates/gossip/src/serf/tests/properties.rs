@@ -8,6 +8,7 @@ use crate::serf::state::PushPullState;
 /// The statuses that one side of a push/pull reports for members `a` to `d`.
 #[derive(Clone, Debug)]
 struct RemoteStatuses {
+    /// Each member's name, the Lamport time of its status, and whether it has left.
     statuses: Vec<(&'static str, LamportTime, bool)>,
 }
 
@@ -21,7 +22,8 @@ fn remote_statuses() -> impl Strategy<Value = RemoteStatuses> {
     })
 }
 
-/// Returns the statuses after merging these push/pulls. `c` and `d` join only afterwards.
+/// Merges the push/pulls in order and returns the statuses of members `a` to `d`. Members `a` and
+/// `b` join before the merges, `c` and `d` after them.
 fn merged(remotes: &[&RemoteStatuses]) -> Vec<Option<(MemberStatus, LamportTime)>> {
     let mut harness = Harness::new();
     harness.join("a", 2);
@@ -49,15 +51,15 @@ fn merged(remotes: &[&RemoteStatuses]) -> Vec<Option<(MemberStatus, LamportTime)
 proptest! {
     #[test]
     fn merging_statuses_is_commutative_and_idempotent(
-        one in remote_statuses(), other in remote_statuses(), third in remote_statuses(),
+        first in remote_statuses(), second in remote_statuses(), third in remote_statuses(),
     ) {
-        let expected = merged(&[&one, &other, &third]);
+        let expected = merged(&[&first, &second, &third]);
         for order in [
-            vec![&third, &one, &other],
-            vec![&other, &third, &one],
-            vec![&third, &other, &one],
-            vec![&one, &one, &other, &third, &third],
-            vec![&one, &other, &third, &other, &one],
+            vec![&third, &first, &second],
+            vec![&second, &third, &first],
+            vec![&third, &second, &first],
+            vec![&first, &first, &second, &third, &third],
+            vec![&first, &second, &third, &second, &first],
         ] {
             prop_assert_eq!(merged(&order), expected.clone(), "{:?}", order);
         }

@@ -9,7 +9,8 @@ use crate::serf::state::PushPullState;
 
 use MemberStatus::{Alive, Failed, Leaving, Left};
 
-/// Creates a harness with a member `m` in `status`, whose last intent was at time 10.
+/// Creates a harness with a member `m` that has the given `status` and whose last intent was at
+/// Lamport time 10.
 fn harness_with(status: MemberStatus) -> Harness {
     let mut harness = Harness::new();
     harness.join("m", 2);
@@ -26,6 +27,8 @@ fn harness_with(status: MemberStatus) -> Harness {
     harness
 }
 
+/// An input about the member `m`: a leave or join intent with its Lamport time, or SWIM reporting
+/// that the member is dead or alive again.
 #[derive(Clone, Copy, Debug)]
 enum Stimulus {
     Leave(u64),
@@ -37,7 +40,8 @@ enum Stimulus {
 #[test]
 fn status_transitions_match_table() {
     use Stimulus::{Die, Join, Leave, Revive};
-    // Columns: status before, input, status after, its time, whether rebroadcast, and the notice.
+    // Columns: status before, input, status after, Lamport time of that status, whether the input
+    // is rebroadcast, and the member change that is reported.
     let table = [
         (Alive, Leave(11), Leaving, 11, true, None),
         (Alive, Leave(10), Alive, 10, false, None),
@@ -143,7 +147,7 @@ fn an_intent_from_the_far_future_is_ignored() {
 }
 
 #[test]
-fn a_failed_member_that_is_forced_to_leave_has_left() {
+fn force_leave_marks_a_failed_member_as_left() {
     let mut harness = harness_with(Failed);
     harness.join("other", 3);
     let (layer, actions) = (&mut harness.layer, &mut harness.actions);
@@ -191,7 +195,8 @@ fn pruning_a_leaving_member_is_delayed() {
     harness.join_intent("m", 12);
     harness.advance(wait);
     assert_eq!(harness.status("m"), Some((Alive, 12)));
-    // Nor if it then fails: the forced leave did not apply to that failure.
+    // A member that refutes the leave and then fails is not removed either, because the forced
+    // leave predates the failure.
     let mut harness = harness_with(Alive);
     harness.leave_intent("m", 11, true);
     harness.join_intent("m", 12);
@@ -258,7 +263,7 @@ fn reconnect_probability_falls_with_pool_size() {
         harness.advance(Duration::from_secs(30));
         attempts += std::mem::take(&mut harness.actions.requests).len();
     }
-    // One failed and ten alive: one time in ten.
+    // With one failed and ten alive members, each round reconnects with a probability of 1/10.
     assert!((60..140).contains(&attempts), "{attempts}");
 }
 
@@ -314,7 +319,7 @@ fn clocks_resume_after_restart() {
 }
 
 #[test]
-fn only_real_updates_are_notified() {
+fn update_is_reported_only_if_the_member_changed() {
     let mut harness = harness_with(Alive);
     harness.event(Event::Updated(&node("m", 2)));
     assert_eq!(harness.changes(), []);
@@ -330,7 +335,7 @@ fn only_real_updates_are_notified() {
 }
 
 #[test]
-fn name_conflict_is_notified_once_a_minute() {
+fn name_conflict_is_reported_at_most_once_a_minute() {
     let mut harness = harness_with(Alive);
     let known = node("m", 2);
     let other = address(8);
@@ -362,7 +367,7 @@ fn node_with_malformed_tags_is_rejected() {
 }
 
 #[test]
-fn full_table_evicts_the_longest_gone_member() {
+fn full_member_table_evicts_the_member_that_died_first() {
     let own = node("own", 1);
     let mut members = crate::serf::members::Members::new(&own, 3);
     members.insert(&node("a", 2));
@@ -413,14 +418,14 @@ fn push_pull_listing_self_as_left_is_refuted() {
     harness
         .layer
         .merge(harness.now, true, &state, &mut harness.actions);
-    // Peers may have recorded that leave at time 31.
+    // Peers may have recorded this node's leave at time 31, so the refutation uses time 32.
     assert_eq!(harness.status("own"), Some((Alive, 32)));
     assert_eq!(harness.take_broadcasts().len(), 1);
 }
 
 #[test]
-fn rejoin_is_newer_than_any_known_own_leave() {
-    // The peers may know that it has left, or only that it is leaving.
+fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
+    // The peers may know that this node has left, or only that it is leaving.
     for left in [vec!["own"], vec![]] {
         let mut harness = Harness::new();
         harness.join("m", 2);
@@ -436,7 +441,7 @@ fn rejoin_is_newer_than_any_known_own_leave() {
             layer.broadcast_join();
         }
         assert_eq!(harness.status("own"), Some((Alive, 32)));
-        // A delayed push/pull from a peer that by then has the leave at time 32.
+        // A delayed push/pull arrives from a peer that has meanwhile recorded the leave at time 32.
         let late = PushPullState {
             time: 33,
             statuses: vec![("own", 31)],

@@ -10,9 +10,10 @@ use super::*;
 use crate::serf::message::MessageError;
 use crate::serf::state::PushPullState;
 
-/// A recorded serf message and its decoding by an independent decoder.
+/// A recorded serf message, and the result of decoding it with an independent reference decoder.
 struct Recorded {
     id: String,
+    /// Whether the message was captured from a real agent rather than constructed.
     captured: bool,
     bytes: Vec<u8>,
     decoded: Value,
@@ -45,6 +46,7 @@ fn unhex(text: &str) -> Vec<u8> {
 
 /// Strips checksum, compression and compound framing, and appends the packet's messages in order.
 fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
+    // memberlist's type bytes: 12 is a checksum, 9 compression and 7 a compound message.
     match bytes[0] {
         12 => unframe(&bytes[5..], messages),
         9 => unframe(&inflate(&bytes[1..]), messages),
@@ -64,6 +66,7 @@ fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
     }
 }
 
+/// Decompresses the body of a memberlist compression message, a msgpack map with LZW data in `Buf`.
 fn inflate(map: &[u8]) -> Vec<u8> {
     let mut packed: &[u8] = &[];
     read_map(&mut Reader::new(map), |key, value| {
@@ -77,18 +80,21 @@ fn inflate(map: &[u8]) -> Vec<u8> {
     decoder.decode(packed).unwrap()
 }
 
-/// Collects the messages of a decoded tree in the same order.
-fn decoded_users<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
+/// Appends one entry for each message in the reference decoder's output, in the same order as
+/// `unframe`. The entry is the serf message, or `None` for one of memberlist's own messages.
+fn collect_serf_messages<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
     if let Some(inner) = tree.get("inner") {
-        return decoded_users(inner, found);
+        return collect_serf_messages(inner, found);
     }
     if let Some(parts) = tree.get("parts").and_then(Value::as_array) {
-        return parts.iter().for_each(|part| decoded_users(part, found));
+        return parts
+            .iter()
+            .for_each(|part| collect_serf_messages(part, found));
     }
     found.push(tree.get("user"));
 }
 
-/// Returns every serf message in the packets that a strict decoder accepts.
+/// Returns the serf messages of all recorded UDP packets that are valid and have no label.
 fn recorded() -> Vec<Recorded> {
     let mut all = Vec::new();
     for vector in load_vectors() {
@@ -104,7 +110,7 @@ fn recorded() -> Vec<Recorded> {
         }
         let (mut messages, mut trees) = (Vec::new(), Vec::new());
         unframe(&unhex(plain), &mut messages);
-        decoded_users(&decoded["message"], &mut trees);
+        collect_serf_messages(&decoded["message"], &mut trees);
         for (message, tree) in messages.iter().zip(trees) {
             let Some(tree) = tree else { continue };
             assert_eq!(message[0], USER);
@@ -119,7 +125,8 @@ fn recorded() -> Vec<Recorded> {
     all
 }
 
-/// Returns a message's kind, time and subject, as the reference decoder names them.
+/// Returns a message's kind (as the reference decoder names it), its Lamport time, and the name of
+/// its node, event or query.
 fn summarize(message: &Message<'_>) -> (&'static str, LamportTime, String) {
     match message {
         Message::Leave(leave) => ("leave", leave.time, leave.node.to_owned()),
@@ -166,9 +173,9 @@ fn captured_messages_reencode_identically() {
     let mut kinds = std::collections::BTreeSet::new();
     for recorded in recorded().iter().filter(|recorded| recorded.captured) {
         let message = Message::decode(&recorded.bytes).unwrap();
-        let mut again = Vec::new();
-        message.encode(&mut again);
-        assert_eq!(again, recorded.bytes, "{}: {message:?}", recorded.id);
+        let mut reencoded = Vec::new();
+        message.encode(&mut reencoded);
+        assert_eq!(reencoded, recorded.bytes, "{}: {message:?}", recorded.id);
         kinds.insert(summarize(&message).0);
     }
     let all = [
@@ -201,16 +208,16 @@ fn recorded_states_match_reference_decoder() {
         let length = tree["header"]["UserStateLen"].as_u64().unwrap();
         let length = usize::try_from(length).unwrap();
         let id = &vector["id"];
-        let read = PushPullState::decode(&plain[plain.len() - length..]).unwrap();
-        assert_eq!(state["LTime"], read.time, "{id}");
-        assert_eq!(state["EventLTime"], read.event_time, "{id}");
-        assert_eq!(state["QueryLTime"], read.query_time, "{id}");
-        let times: serde_json::Map<_, _> = (read.statuses.iter())
+        let parsed = PushPullState::decode(&plain[plain.len() - length..]).unwrap();
+        assert_eq!(state["LTime"], parsed.time, "{id}");
+        assert_eq!(state["EventLTime"], parsed.event_time, "{id}");
+        assert_eq!(state["QueryLTime"], parsed.query_time, "{id}");
+        let times: serde_json::Map<_, _> = (parsed.statuses.iter())
             .map(|(name, time)| ((*name).to_owned(), (*time).into()))
             .collect();
         assert_eq!(state["StatusLTimes"], Value::Object(times), "{id}");
         let left = state["LeftMembers"].as_array().cloned().unwrap_or_default();
-        assert_eq!(left, read.left, "{id}");
+        assert_eq!(left, parsed.left, "{id}");
         let slots = state["Events"]["non_nil"].as_array();
         let events = slots.map_or(0, |slots| {
             slots
@@ -218,7 +225,7 @@ fn recorded_states_match_reference_decoder() {
                 .map(|slot| slot["Events"].as_array().map_or(0, Vec::len))
                 .sum()
         });
-        assert_eq!(events, read.events.len(), "{id}: {}", state["Events"]);
+        assert_eq!(events, parsed.events.len(), "{id}: {}", state["Events"]);
         count += 1;
     }
     assert!(count > 20, "{count}");
@@ -230,17 +237,18 @@ fn hostile_recorded_messages_are_harmless() {
     for recorded in recorded() {
         harness.receive_bytes(&recorded.bytes);
     }
-    // One of them has an absurdly large Lamport time.
+    // One of the messages has an absurdly large Lamport time, which must not advance the clock.
     assert!(harness.layer.event_clock.time() < 1 << 32);
     assert_eq!(
         harness.status("own").map(|(status, _)| status),
         Some(MemberStatus::Alive)
     );
-    // Some request responses at addresses that do not belong to members.
+    // Some queries ask for responses to be sent to addresses of non-members. None may be sent.
     assert_eq!(harness.take_packets(), []);
 }
 
-/// Reads a map. `take` reads the value of each key it knows and returns whether it did.
+/// Reads a msgpack map, calling `take` with each key. `take` returns `true` if it has read the
+/// value; otherwise the value is skipped.
 fn read_map<'a>(
     reader: &mut Reader<'a>,
     mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,

@@ -1,12 +1,14 @@
-//! Tests of probe rounds and watched nodes. `a` and `b` are the other probers, and `x` is the
-//! target.
+//! Tests of fast probing, in which designated nodes (probers) quickly check whether a node is
+//! reachable. In most tests the probers are the local node `own`, `a` and `b`, and the target is
+//! `x`.
 
 use super::*;
 use crate::wire::{Ack, IndirectPing, PingSource};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Creates a pool whose regular probes are too rare to interfere with a test.
+/// Creates a pool with the given fast probers. Regular SWIM probes are too rare in it to interfere
+/// with a test.
 fn pool(probers: &[&str]) -> Fixture {
     let config = SwimConfig {
         probe_interval: SECOND * 1_000_000,
@@ -27,17 +29,19 @@ fn ack(sequence: u32) -> Message<'static> {
     Message::Ack(Ack { sequence, payload })
 }
 
-/// How the network responds to this node. Each list names nodes.
+/// How the other nodes respond to this node's pings. The lists hold node names.
 #[derive(Clone, Copy, Default)]
 struct Replies {
     /// Nodes that ack direct and indirect pings.
     acks: &'static [&'static str],
     /// Nodes that nack indirect pings.
     nacks: &'static [&'static str],
-    /// The result of each TCP ping.
+    /// Builds the result of a TCP ping from its sequence number. With `None`, TCP pings get no
+    /// result.
     stream: Option<fn(u32) -> Input<'static>>,
 }
 
+/// Returns replies in which the given nodes nack and all other nodes stay silent.
 fn nacks(nacks: &'static [&'static str]) -> Replies {
     Replies {
         nacks,
@@ -50,8 +54,8 @@ impl Fixture {
         self.handle(Input::FastProbe(input)).unwrap();
     }
 
-    /// Delivers an indirect ping for `x` from node `c`, sent either by a regular probe or by a fast
-    /// prober.
+    /// Delivers a request to ping `x`. If `from_probe` is true, it comes from a regular probe by
+    /// node `c`. Otherwise it comes from another fast prober and has no source.
     fn receive_indirect_ping(&mut self, from_probe: bool) {
         let source = PingSource {
             address: address_of("c"),
@@ -66,7 +70,8 @@ impl Fixture {
         }));
     }
 
-    /// Advances the clock by `time` while the network responds immediately. Returns the events.
+    /// Advances the clock by `time`, answering each ping immediately according to `replies`.
+    /// Returns the events.
     fn run(&mut self, time: Duration, replies: Replies) -> Vec<String> {
         let end = self.now + time;
         while self.swim.deadline() <= end {
@@ -102,7 +107,7 @@ impl Fixture {
 }
 
 #[test]
-fn node_missed_by_majority_is_unreachable_after_600_ms_but_stays_alive() {
+fn node_that_most_probers_cannot_reach_is_unreachable_after_600_ms_but_stays_alive() {
     let mut fixture = pool(&["own", "a", "b"]);
     fixture.receive_indirect_ping(true);
     assert!(fixture.run(SECOND * 59 / 100, nacks(&["a"])).is_empty());
@@ -124,7 +129,7 @@ fn suspicion_starts_a_probe_round() {
 #[test]
 fn unreachable_needs_a_majority_of_probers() {
     let five = ["own", "a", "b", "c", "d"];
-    for (probers, replies, results) in [
+    for (probers, replies, event_count) in [
         (&five[..3], nacks(&[]), 0),
         (&five[..3], nacks(&["c", "d"]), 0),
         (&five[..], nacks(&["a"]), 0),
@@ -136,7 +141,7 @@ fn unreachable_needs_a_majority_of_probers() {
         let mut fixture = pool(probers);
         fixture.receive_indirect_ping(true);
         let events = fixture.run(SECOND * 5, replies);
-        assert_eq!(events.len(), results, "{probers:?} {:?}", replies.nacks);
+        assert_eq!(events.len(), event_count, "{probers:?} {:?}", replies.nacks);
         assert!(
             fixture.advance(SECOND).is_empty(),
             "the probe round is over"
@@ -144,8 +149,8 @@ fn unreachable_needs_a_majority_of_probers() {
     }
 }
 
-/// Returns three ways to get an ack while `a` nacks: directly, through another prober, and over
-/// TCP.
+/// Returns three sets of replies. In each, `a` nacks but an ack still arrives: directly from `x`,
+/// through the prober `b`, or over TCP.
 fn ack_paths() -> [Replies; 3] {
     let mut paths = [nacks(&["a"]); 3];
     paths[0].acks = &["x"];
@@ -164,7 +169,7 @@ fn any_ack_ends_a_probe_round() {
 }
 
 #[test]
-fn watched_node_is_reported_once_on_any_ack() {
+fn watched_node_is_reported_reachable_once_on_any_ack() {
     for replies in ack_paths() {
         let mut fixture = pool(&["own", "a", "b"]);
         fixture.fast_probe(FastProbeInput::Watch(names(&["x"])));
@@ -185,7 +190,7 @@ fn silent_watched_nodes_do_not_delay_others() {
 }
 
 #[test]
-fn refused_stream_is_conclusive_only_after_disconnect() {
+fn refused_tcp_ping_marks_a_node_unreachable_only_after_a_disconnect() {
     let refuses = Replies {
         stream: Some(|sequence| Input::StreamRefused { sequence }),
         ..Replies::default()
@@ -198,7 +203,7 @@ fn refused_stream_is_conclusive_only_after_disconnect() {
 }
 
 #[test]
-fn starved_prober_restarts_its_rounds() {
+fn stalled_prober_restarts_its_rounds() {
     let mut fixture = pool(&["own", "a", "b"]);
     fixture.receive_indirect_ping(true);
     fixture.run(SECOND / 2, nacks(&["a"]));
@@ -208,7 +213,7 @@ fn starved_prober_restarts_its_rounds() {
 }
 
 #[test]
-fn helper_starts_no_round_and_piggybacks_nothing() {
+fn ping_for_another_prober_starts_no_round_and_carries_no_broadcasts() {
     let mut fixture = pool(&["own", "a", "b"]);
     fixture.receive(Message::Alive(alive("d", 2)));
     fixture.receive_indirect_ping(false);
@@ -217,7 +222,7 @@ fn helper_starts_no_round_and_piggybacks_nothing() {
 }
 
 #[test]
-fn missed_probe_notifies_one_prober() {
+fn probe_timeout_sends_an_indirect_ping_to_one_prober() {
     let all = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     let mut fixture = Fixture::with_peers(&all);
     fixture.fast_probe(FastProbeInput::SetProbers(names(&["a"])));

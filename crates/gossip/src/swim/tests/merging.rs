@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn remotely_dead_nodes_become_suspects() {
+fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d"]);
     let remote = [
         ("a", 2, SwimState::Suspect),
@@ -53,16 +53,17 @@ fn rejected_node_fails_a_join_but_not_a_periodic_push_pull() {
 #[test]
 fn merge_requires_compatible_versions() {
     let ok = Versions::OWN;
+    // Versions are the minimum, maximum and current version of memberlist, then of serf.
     for (theirs, state, accepted) in [
         (ok, SwimState::Alive, true),
-        // Speaks a version that the others do not support.
+        // The remote node speaks a version that this node does not support.
         (Versions([1, 6, 6, 2, 5, 4]), SwimState::Alive, false),
         (Versions([1, 5, 2, 2, 7, 7]), SwimState::Dead, false),
-        // Does not support the version that this node speaks.
+        // The remote node does not support the version that this node speaks.
         (Versions([3, 5, 3, 2, 5, 4]), SwimState::Alive, false),
         (Versions([3, 5, 3, 2, 5, 4]), SwimState::Dead, true),
         (Versions([1, 5, 2, 2, 3, 3]), SwimState::Alive, false),
-        // Has no versions: the merge succeeds, but the node is not added.
+        // The remote node reports no versions: the merge succeeds, but the node is not added.
         (Versions([0; 6]), SwimState::Alive, true),
     ] {
         let mut fixture = Fixture::with_peers(&[]);
@@ -81,8 +82,8 @@ fn merge_requires_compatible_versions() {
         let from = address_of("a");
         let result = fixture.handle(Input::PushPull { from, remote });
         assert_eq!(result.is_ok(), accepted, "{theirs:?} {result:?}");
-        let entered = accepted && state == SwimState::Alive && theirs == ok;
-        assert_eq!(fixture.swim.len(), 1 + usize::from(entered), "{theirs:?}");
+        let is_added = accepted && state == SwimState::Alive && theirs == ok;
+        assert_eq!(fixture.swim.len(), 1 + usize::from(is_added), "{theirs:?}");
         assert_eq!(fixture.delegate.merged.len(), 0);
     }
 }
@@ -91,11 +92,11 @@ fn merge_requires_compatible_versions() {
 fn push_pull_contains_all_nodes_or_none() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.receive(Message::Dead(accusation("b", 1, "a")));
-    for (nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
+    for (include_nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
         let mut out = Vec::new();
         fixture
             .swim
-            .write_push_pull(true, nodes, &mut fixture.delegate, &mut out);
+            .write_push_pull(true, include_nodes, &mut fixture.delegate, &mut out);
         let Ok(crate::wire::StreamMessage::PushPull(written)) =
             crate::wire::StreamMessage::decode(&out)
         else {
@@ -108,7 +109,10 @@ fn push_pull_contains_all_nodes_or_none() {
             .map(|node| (node.name, node.state))
             .collect();
         assert_eq!(found, expected);
-        assert_eq!(written.user_state, if nodes { &[9, 1][..] } else { &[] });
+        assert_eq!(
+            written.user_state,
+            if include_nodes { &[9, 1][..] } else { &[] }
+        );
     }
 }
 
@@ -148,13 +152,16 @@ fn gossip_goes_to_three_nodes_until_queue_is_empty() {
     let first = gossip(&mut fixture);
     assert_eq!(first.len(), 3, "{first:?}");
     for (_, checksum, texts) in &first {
-        assert!(checksum, "members of version 5 get checksums");
+        assert!(
+            checksum,
+            "packets to members with protocol version 5 have a checksum"
+        );
         assert_eq!(texts, &["alive a 2"]);
     }
     assert_eq!(
         gossip(&mut fixture).len(),
         1,
-        "the fourth and last transmit"
+        "the message is transmitted four times in all"
     );
     assert_eq!(gossip(&mut fixture).len(), 0);
 }
@@ -164,6 +171,7 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.receive(Message::Dead(accusation("a", 1, "b")));
     fixture.receive(Message::Dead(accusation("b", 1, "b")));
+    // Queues a broadcast and ticks at `after` seconds. Returns the addresses that were sent to.
     let mut broadcasts = |after: u64| {
         fixture.now = Duration::from_secs(after);
         fixture

@@ -18,9 +18,12 @@ use crate::wire::{Accusation, Alive, MessageError, PushPullNode};
 #[derive(Default)]
 struct RecordingDelegate {
     events: Vec<String>,
+    /// The name of the node that admission rejects, if any.
     rejected_name: Option<&'static str>,
+    /// The payload for this node's acks.
     payload: Vec<u8>,
     broadcasts: BroadcastQueue,
+    /// The user state received in each merged push/pull.
     merged: Vec<Vec<u8>>,
 }
 
@@ -132,6 +135,7 @@ fn accusation<'a>(node: &'a str, incarnation: u32, from: &'a str) -> Accusation<
 
 /// Splits a packet's payload into its messages.
 fn parts(payload: &[u8]) -> Vec<&[u8]> {
+    // Type 7 is a compound message: a count, a two-byte length for each part, then the parts.
     if payload.first() != Some(&7) {
         return vec![payload];
     }
@@ -147,6 +151,8 @@ fn parts(payload: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
+/// Decodes a message and formats it as the text that tests compare against. An indirect ping is
+/// written as `ask`; a suspect or dead message lists the node, its incarnation and the accuser.
 fn describe(bytes: &[u8]) -> Result<String, MessageError> {
     Ok(match Message::decode(bytes)? {
         Message::Ping(ping) => format!("ping {}", ping.node),
@@ -182,6 +188,7 @@ impl Fixture {
         Self::configured(SwimConfig::lan(), nodes)
     }
 
+    /// Like `with_peers`, but with the given configuration.
     fn configured(config: SwimConfig, nodes: &[&str]) -> Self {
         let mut fixture = Self::new(config);
         for name in nodes {
@@ -205,6 +212,7 @@ impl Fixture {
         self.handle(Input::Packet { from, message }).unwrap();
     }
 
+    /// Delivers a push/pull that lists `nodes`, each as its name, incarnation and state.
     fn exchange(&mut self, join: bool, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
         let nodes = nodes
             .iter()
@@ -225,7 +233,7 @@ impl Fixture {
         self.handle(Input::PushPull { from, remote })
     }
 
-    /// Advances the clock, ticking whenever due. Returns the packets sent meanwhile.
+    /// Advances the clock by `time`, ticking at each deadline. Returns the packets sent meanwhile.
     fn advance(&mut self, time: Duration) -> Vec<Sent> {
         let end = self.now + time;
         while self.swim.deadline() <= end {
@@ -284,12 +292,14 @@ impl Fixture {
         texts
     }
 
+    /// Returns the state and incarnation of the node `name`.
     fn state(&self, name: &str) -> Option<(SwimState, u32)> {
         self.swim
             .find(name)
             .map(|(_, state, incarnation)| (state, incarnation))
     }
 
+    /// Takes the events that the delegate has recorded since the last call.
     fn events(&mut self) -> Vec<String> {
         std::mem::take(&mut self.delegate.events)
     }

@@ -1,4 +1,5 @@
-//! Tests of name conflicts.
+//! Tests of name conflicts, in which a node at another address (the claimant) announces the name of
+//! a known node (the holder).
 
 use super::*;
 
@@ -29,7 +30,7 @@ impl Fixture {
 }
 
 #[test]
-fn moved_node_is_accepted_when_old_address_refuses() {
+fn moved_node_is_accepted_when_its_old_address_refuses_the_tcp_ping() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.receive(moved(1));
     assert_eq!(fixture.address("a"), address_of("a"));
@@ -39,7 +40,8 @@ fn moved_node_is_accepted_when_old_address_refuses() {
     assert_eq!(fixture.events(), ["updated a"]);
     assert_eq!(fixture.address("a"), OTHER_ADDRESS.parse().unwrap());
     assert!(fixture.take_broadcasts().contains(&"alive a 1".to_owned()));
-    // The suspicion makes it raise its incarnation above stale gossip about the old node.
+    // A suspect message is sent to the new address, so that the moved node raises its incarnation
+    // above any stale gossip about its old address.
     let sent = fixture.sent();
     let accused = sent
         .iter()
@@ -87,7 +89,8 @@ fn duplicate_name_is_rejected_and_both_sides_are_notified_once_a_minute() {
 }
 
 #[test]
-fn rejected_claimant_gets_the_name_when_holder_is_gone() {
+fn rejected_claimant_gets_the_name_when_the_holder_stops_responding() {
+    // The holder is reported as (S)uspect or (D)ead.
     for kind in ['S', 'D'] {
         let mut fixture = Fixture::with_peers(&["a", "b"]);
         fixture.receive(moved(9));
@@ -97,7 +100,7 @@ fn rejected_claimant_gets_the_name_when_holder_is_gone() {
         state_updates::apply_update(&mut fixture, kind, "a", 1);
         if let Some((_, sequence)) = fixture.take_stream_ping() {
             fixture.handle(Input::StreamRefused { sequence }).unwrap();
-            // It may only be restarting.
+            // The holder may only be restarting, so it keeps the name for now.
             assert_eq!(fixture.address("a"), address_of("a"));
             fixture.advance(Duration::from_secs(30));
         }
@@ -118,15 +121,15 @@ fn rejected_claimant_cannot_make_the_holder_leave() {
     fixture.handle(Input::StreamAck { sequence }).unwrap();
     state_updates::apply_update(&mut fixture, 'L', "a", 1);
     assert_eq!(fixture.state("a"), Some((SwimState::Alive, 1)));
-    // Having withdrawn, it does not get the name when the holder dies either.
+    // The claimant withdrew its claim by leaving, so it does not get the name when the holder dies.
     state_updates::apply_update(&mut fixture, 'D', "a", 1);
     assert_eq!(fixture.address("a"), address_of("a"));
 }
 
 #[test]
-fn node_detects_that_it_is_displaced() {
+fn node_detects_that_peers_list_its_name_at_another_address() {
     let mut fixture = Fixture::with_peers(&["a"]);
-    let mut reported = |address: &str| {
+    let mut is_displaced_after_push_pull = |address: &str| {
         let own = PushPullNode {
             name: "own",
             address: address.parse().unwrap(),
@@ -144,13 +147,16 @@ fn node_detects_that_it_is_displaced() {
         fixture.handle(Input::PushPull { from, remote }).unwrap();
         fixture.swim.is_displaced()
     };
-    assert!(reported(OTHER_ADDRESS));
-    assert!(!reported(&address_of("own").to_string()));
+    assert!(is_displaced_after_push_pull(OTHER_ADDRESS));
+    assert!(!is_displaced_after_push_pull(
+        &address_of("own").to_string()
+    ));
 }
 
 #[test]
-fn challenged_node_is_dead_when_its_address_refuses() {
+fn challenged_node_is_declared_dead_when_it_refuses_the_tcp_ping() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
+    // A challenge checks whether a node is still alive after another node has taken its ID.
     fixture.handle(Input::Challenge { node: "a" }).unwrap();
     let (to, sequence) = fixture.take_stream_ping().unwrap();
     assert_eq!(to, address_of("a"));
@@ -167,6 +173,7 @@ fn challenged_node_is_dead_when_its_address_refuses() {
 
 #[test]
 fn name_of_dead_or_left_node_is_free_immediately() {
+    // The holder is reported as (D)ead or as having (L)eft.
     for kind in ['D', 'L'] {
         let mut fixture = Fixture::with_peers(&["a", "b"]);
         state_updates::apply_update(&mut fixture, kind, "a", 8);

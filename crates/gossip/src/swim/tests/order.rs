@@ -1,7 +1,8 @@
 //! Tests that duplicated or reordered input does not change the result.
 //!
-//! All accusations of one node use the same incarnation here. With different incarnations the
-//! result depends on timing, which `state_updates` tests rule by rule.
+//! In these tests, all accusations (suspect or dead reports) against one node use the same
+//! incarnation. With different incarnations the result depends on timing; `state_updates` tests
+//! those rules one by one.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The state and incarnation of each node, by name.
 type Table = BTreeMap<&'static str, Option<(SwimState, u32)>>;
 
-/// What one side of a push/pull reports for the three nodes, in order.
+/// The state and incarnation that one side of a push/pull reports for each node in `NAMES`.
 type Side = [(SwimState, u32); 3];
 
 fn table(fixture: &Fixture) -> Table {
@@ -31,7 +32,8 @@ fn merge_side(fixture: &mut Fixture, side: Side) {
     fixture.exchange(false, &nodes).unwrap();
 }
 
-/// Generates a side whose accusations, if any, use the given incarnations.
+/// Generates one side of a push/pull. A node that it reports as suspect or dead gets its
+/// incarnation from `accused`.
 fn side(accused: [u32; 3]) -> impl Strategy<Value = Side> {
     accused.map(|accused| {
         prop_oneof![
@@ -47,7 +49,8 @@ fn sides() -> impl Strategy<Value = Vec<Side>> {
         .prop_flat_map(|accused| proptest::collection::vec(side(accused), 1..6))
 }
 
-/// Generates an arbitrary state update about a node.
+/// Generates the arguments for `state_updates::apply_update`: the kind of update, the node and the
+/// incarnation.
 fn any_update() -> impl Strategy<Value = (char, &'static str, u32)> {
     let names = prop::sample::select(vec!["a", "b", "c", "own", "new"]);
     (

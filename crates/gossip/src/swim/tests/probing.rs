@@ -51,7 +51,8 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
             .iter()
             .all(|(to, checksum, _)| *to != address_of(&name) && !checksum)
     );
-    // `sent` cleared the requests along with the packets, so repeat the run to see them.
+    // `Fixture::sent` discarded the TCP ping request along with the packets, so repeat the run to
+    // see that request.
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     assert_eq!(fixture.next_ping(), (name.clone(), sequence));
     fixture.now += Duration::from_millis(500);
@@ -69,10 +70,13 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     );
 }
 
-/// A single lost or delayed packet must not cause a warning.
+/// A warning is based on the count of probes acked only over TCP. A single lost or delayed UDP
+/// packet must not trigger it.
 #[test]
 fn only_consecutive_tcp_only_acks_are_counted() {
     let mut fixture = Fixture::with_peers(&["a"]);
+    // Runs one probe that is acked over TCP (`stream`), over UDP (`packet`) or both. Returns the
+    // count of consecutive TCP-only acks.
     let mut acked = |stream: bool, packet: bool| {
         let (_, sequence) = fixture.next_ping();
         if stream {
@@ -106,13 +110,13 @@ fn isolation_is_detected_before_any_node_is_declared_dead() {
         fixture.next_ping();
     }
     assert!(fixture.swim.is_isolated(fixture.now));
-    // One packet is enough.
+    // A single received packet ends the isolation.
     fixture.receive(ack(0));
     assert!(!fixture.swim.is_isolated(fixture.now));
 }
 
 #[test]
-fn old_peers_get_no_tcp_ping_or_nack_request() {
+fn peers_with_protocol_version_2_get_no_tcp_ping_or_nack_request() {
     let mut fixture = Fixture::with_peers(&[]);
     for name in ["a", "b"] {
         let versions = Versions([1, 2, 2, 2, 5, 4]);
@@ -144,7 +148,8 @@ fn unreachable_node_becomes_suspect() {
     assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
-    // The helper sent no nack either.
+    // The node that was asked for an indirect ping sent no nack, which worsens the local health
+    // score.
     assert_eq!(fixture.swim.health_score(), 1);
 }
 
@@ -162,7 +167,7 @@ fn refused_connection_causes_immediate_suspicion() {
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     // The host responded, so the problem is not local.
     assert_eq!(fixture.swim.health_score(), 0);
-    // It gets the normal suspicion timeout, and the probe schedule is unchanged.
+    // The suspect still gets the normal suspicion timeout, and the probe schedule is unchanged.
     fixture.advance(Duration::from_millis(3_999));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     fixture.advance(Duration::from_millis(1));
@@ -175,7 +180,7 @@ fn late_ack_prevents_suspicion() {
         let mut fixture = Fixture::with_peers(&["a", "b"]);
         fixture.swim.degrade_health(1);
         let (name, sequence) = fixture.next_ping();
-        // The score doubles the probe interval, but not the timeout of the direct ping.
+        // A health score of 1 doubles the probe interval, but not the timeout of the direct ping.
         fixture.advance(Duration::from_millis(1_999));
         if stream {
             fixture.handle(Input::StreamAck { sequence }).unwrap();
@@ -235,7 +240,7 @@ fn ping_to_suspect_carries_the_suspicion() {
 }
 
 #[test]
-fn only_pings_for_this_node_or_unnamed_are_acked() {
+fn ping_is_acked_only_if_it_names_this_node_or_no_node() {
     let from = address_of("a");
     for (name, acked) in [("own", true), ("", true), ("a", false)] {
         let mut fixture = Fixture::with_peers(&["a"]);
@@ -254,14 +259,14 @@ fn only_pings_for_this_node_or_unnamed_are_acked() {
 #[test]
 fn acks_go_to_a_member_or_the_packet_origin() {
     let from = "192.0.2.1:99".parse().unwrap();
-    let victim = Some(PingSource {
+    let spoofed_source = Some(PingSource {
         address: "198.51.100.7:53".parse().unwrap(),
         node: "a",
     });
     for (source, expected) in [
         (None, from),
         (Some(source("a")), address_of("a")),
-        (victim, from),
+        (spoofed_source, from),
         // An unknown node.
         (Some(source("x")), from),
     ] {
@@ -274,12 +279,13 @@ fn acks_go_to_a_member_or_the_packet_origin() {
         };
         fixture.receive_from(from, Message::Ping(ping));
         let mut texts = vec!["ack 9 []".to_owned()];
-        // Only members get broadcasts with the ack.
+        // Broadcasts are piggybacked on the ack only if it goes to a member.
         texts.extend((expected != from).then(|| "alive b 1".to_owned()));
         assert_eq!(fixture.sent(), [(expected, false, texts)], "{source:?}");
     }
 }
 
+/// Builds a request from node `a` to ping `node`. With `nack`, it asks for a nack on timeout.
 fn indirect_ping(sequence: u32, node: &str, nack: bool) -> Message<'_> {
     Message::IndirectPing(IndirectPing {
         sequence,
@@ -318,7 +324,7 @@ fn indirect_ping_timeout_sends_nack_if_requested() {
         let sent = fixture.advance(Duration::from_millis(500));
         let response = (address_of("a"), false, vec!["nack 77".to_owned()]);
         assert_eq!(sent.contains(&response), nack, "{sent:?}");
-        // Too late.
+        // An ack that arrives after the timeout is not relayed.
         fixture.receive(ack(sequence));
         assert_eq!(fixture.sent(), []);
     }

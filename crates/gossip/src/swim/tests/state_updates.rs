@@ -2,6 +2,8 @@
 
 use super::*;
 
+/// The highest incarnation that a peer may freely claim. The range above it (the headroom) is
+/// reserved so that a node can always refute a claim.
 const CEILING: u32 = u32::MAX - (1 << 20);
 
 /// Delivers a state update chosen by letter: (A)live, (S)uspect, (D)ead or (L)eave.
@@ -18,8 +20,8 @@ pub(super) fn apply_update(fixture: &mut Fixture, kind: char, node: &str, incarn
 #[test]
 fn higher_incarnation_wins_and_accusations_win_ties() {
     use SwimState::{Alive, Dead, Left, Suspect};
-    // Columns: the state before (at incarnation 5), the update, and the result for incarnations 4,
-    // 5 and 6.
+    // Columns: the state before (at incarnation 5), the update, and the results if the update has
+    // incarnation 4, 5 or 6. The letters are those of `apply_update`.
     let table = [
         ('A', 'A', [(Alive, 5), (Alive, 5), (Alive, 6)]),
         ('A', 'S', [(Alive, 5), (Suspect, 5), (Suspect, 6)]),
@@ -93,6 +95,8 @@ fn events_report_liveness_and_meta_but_not_suspicion() {
 
 #[test]
 fn false_claims_about_self_are_refuted() {
+    // Columns: the kind of claim, its incarnation, and this node's incarnation afterwards. This
+    // node starts at incarnation 1.
     for (kind, incarnation, expected) in [
         ('S', 0, 1),
         ('S', 1, 2),
@@ -177,7 +181,7 @@ fn incarnation_headroom_is_reserved_for_refutation() {
         assert_eq!(fixture.state("own"), Some((SwimState::Alive, 1)), "{kind}");
         apply_update(&mut fixture, kind, "a", CEILING);
         assert_eq!(fixture.state("a").unwrap().1, CEILING, "{kind}");
-        // Within the headroom, an incarnation may only advance by a bounded step.
+        // Above `CEILING`, an update may raise the incarnation by at most 1,024.
         apply_update(&mut fixture, 'A', "a", CEILING + 1);
         assert_eq!(fixture.state("a"), Some((SwimState::Alive, CEILING + 1)));
         apply_update(&mut fixture, kind, "a", CEILING + 1_026);
@@ -214,7 +218,7 @@ fn own_name_at_other_address_is_a_conflict_without_refutation() {
 }
 
 #[test]
-fn port_0_is_the_pools_own_port() {
+fn port_0_in_an_alive_message_is_replaced_by_the_local_port() {
     let mut fixture = Fixture::with_peers(&["b"]);
     let old = Alive {
         address: "10.0.0.1:0".parse().unwrap(),
@@ -308,7 +312,7 @@ fn full_table_evicts_oldest_dead_node_but_no_live_one() {
 }
 
 #[test]
-fn only_the_dead_can_be_forgotten() {
+fn only_dead_nodes_can_be_forgotten() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     for name in ["a", "own", "nobody"] {
         fixture.swim.forget(name);
@@ -321,7 +325,8 @@ fn only_the_dead_can_be_forgotten() {
 
 #[test]
 fn silent_suspect_is_declared_dead_at_timeout() {
-    // In a pool of three nobody else could confirm.
+    // In a pool of three, no other node could confirm the suspicion, so the minimum timeout
+    // applies.
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     apply_update(&mut fixture, 'S', "a", 1);
     fixture.advance(Duration::from_millis(3_999));
@@ -431,7 +436,7 @@ fn leave_completes_immediately_without_peers() {
     let mut fixture = Fixture::with_peers(&[]);
     fixture.handle(Input::Leave).unwrap();
     assert_eq!(fixture.events(), ["leave spread"]);
-    // The same holds if the last peer dies during the leave.
+    // The leave also completes if the last peer dies while it is in progress.
     let mut fixture = Fixture::with_peers(&["a"]);
     fixture.handle(Input::Leave).unwrap();
     apply_update(&mut fixture, 'D', "a", 1);

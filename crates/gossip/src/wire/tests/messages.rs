@@ -99,16 +99,18 @@ fn stream_messages_round_trip() {
     }
 }
 
-/// Builds a message of `kind` whose map has `pairs` entries, written by `write`.
+/// Builds a message with the type byte `kind` and a msgpack map of `pairs` entries, which `write`
+/// writes. The types used here are 0 (ping), 1 (indirect ping), 3 (suspect), 4 (alive), 5 (dead), 6
+/// (push/pull) and 11 (nack).
 fn message(kind: u8, pairs: usize, write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut out = vec![kind];
-    let mut writer = Writer::old(&mut out);
+    let mut writer = Writer::old_dialect(&mut out);
     writer.map(pairs);
     write(&mut writer);
     out
 }
 
-/// Encodes an alive message with these values.
+/// Encodes an alive message without validating its fields. `versions` is raw msgpack.
 fn encode_alive(name: &[u8], address: &[u8], port: u32, meta: &[u8], versions: &[u8]) -> Vec<u8> {
     message(4, 5, |writer| {
         for (field, bytes) in [("Node", name), ("Addr", address), ("Meta", meta)] {
@@ -122,6 +124,7 @@ fn encode_alive(name: &[u8], address: &[u8], port: u32, meta: &[u8], versions: &
     })
 }
 
+/// `Versions::OWN`, encoded as a msgpack string of six bytes.
 const VERSIONS: &[u8] = b"\xa6\x01\x05\x02\x02\x05\x04";
 const LOCAL: &[u8] = &[127, 0, 0, 9];
 
@@ -193,11 +196,11 @@ fn versions_are_six_bytes_or_an_array_of_six() {
 fn versions_of_wrong_length_are_rejected() {
     for count in [1, 5, 7] {
         let mut bytes = Vec::new();
-        Writer::old(&mut bytes).bytes(&vec![1; count]);
+        Writer::old_dialect(&mut bytes).bytes(&vec![1; count]);
         let rejected = fields::read_versions(&mut Reader::new(&bytes)).unwrap_err();
         assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
         let mut array = Vec::new();
-        let mut writer = Writer::old(&mut array);
+        let mut writer = Writer::old_dialect(&mut array);
         writer.array(count);
         (0..count).for_each(|_| writer.unsigned(1_u8));
         let rejected = fields::read_versions(&mut Reader::new(&array)).unwrap_err();
@@ -225,7 +228,7 @@ fn only_a_ping_may_have_an_empty_name() {
 }
 
 #[test]
-fn source_needs_address_and_port() {
+fn ping_source_is_ignored_unless_it_has_an_address_and_a_port() {
     let source = |address: &[u8], port: u16| {
         let bytes = message(0, 3, |writer| {
             writer.string("SourceAddr");
@@ -256,7 +259,7 @@ fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
         writer.raw(b"\x82\x01\x93\xc0\xc2\xcb\0\0\0\0\0\0\0\0\xa1a\xd4\0\0");
         writer.string("From");
         writer.string("s2");
-        writer.string("node"); // names are exact
+        writer.string("node"); // skipped, because field names are case-sensitive
         writer.string("s3");
         writer.string("Incarnation");
         writer.raw(b"\xd1\x01\x00");
@@ -292,7 +295,7 @@ fn non_packet_message_types_are_rejected() {
     }
 }
 
-/// Encodes a push/pull with one node written by each of `nodes`.
+/// Encodes a push/pull. Each function in `nodes` writes one node entry.
 fn push_pull(nodes: &[&dyn Fn(&mut Writer<'_>)]) -> Vec<u8> {
     let mut bytes = message(6, 2, |writer| {
         writer.string("Nodes");
@@ -301,7 +304,7 @@ fn push_pull(nodes: &[&dyn Fn(&mut Writer<'_>)]) -> Vec<u8> {
         writer.unsigned(3_u32);
     });
     for node in nodes {
-        node(&mut Writer::old(&mut bytes));
+        node(&mut Writer::old_dialect(&mut bytes));
     }
     bytes.extend_from_slice(&[2, 0x80, 0xc0]);
     bytes
@@ -353,7 +356,7 @@ fn announced_stream_sizes_are_limited() {
     };
     let map = |field: &str, number: u32| {
         let mut bytes = Vec::new();
-        let mut writer = Writer::old(&mut bytes);
+        let mut writer = Writer::old_dialect(&mut bytes);
         writer.map(1);
         writer.string(field);
         writer.unsigned(number);
@@ -376,8 +379,8 @@ fn announced_stream_sizes_are_limited() {
         stream::read_user_header(&mut Reader::new(&header), limits)
     };
     assert_eq!(message(10), Ok(10));
-    let beyond = Err(MessageError("length of the user message exceeds the limit"));
-    assert_eq!(message(11), beyond);
+    let too_long = Err(MessageError("length of the user message exceeds the limit"));
+    assert_eq!(message(11), too_long);
 }
 
 #[test]

@@ -26,10 +26,12 @@ fn settings(label: &str) -> WireSettings {
     }
 }
 
+/// Returns a 32-byte key in which every byte is `byte`.
 fn key(byte: u8) -> Key {
     Key::new(&[byte; 32]).unwrap()
 }
 
+/// Returns a keyring that holds only `key(byte)`.
 fn keyring(byte: u8) -> Arc<Keyring> {
     Arc::new(Keyring::new(key(byte)))
 }

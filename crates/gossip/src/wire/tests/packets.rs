@@ -15,6 +15,8 @@ fn open(codec: &mut PacketCodec, datagram: &[u8]) -> (Result<(), DropReason>, Ve
     (outcome, messages)
 }
 
+/// Encodes `payload` as a datagram. The output buffer starts with stale data, which `seal` must
+/// replace.
 fn seal(codec: &mut PacketCodec, payload: &[u8], checksum: bool) -> Vec<u8> {
     let mut datagram = b"something old".to_vec();
     codec.seal(payload, checksum, &mut datagram);
@@ -41,6 +43,7 @@ fn compressed(payload: &[u8]) -> Vec<u8> {
     out
 }
 
+/// Wraps `content` in a checksum layer (message type 12).
 fn with_checksum(content: &[u8]) -> Vec<u8> {
     [&[12], &crc32fast::hash(content).to_be_bytes()[..], content].concat()
 }
@@ -72,11 +75,11 @@ fn misplaced_layer_is_rejected() {
     assert_eq!(open(&compressed(&compound(&[&once]))), (nested, vec![]));
     let twice = compound(&[&compound(&[&ping(1)])]);
     assert_eq!(open(&twice), (malformed("nested compound"), vec![]));
-    let checksum = malformed("message type is not supported on packets");
-    let check = with_checksum(&ping(1));
-    assert_eq!(open(&compound(&[&check])), (checksum, vec![]));
-    assert_eq!(open(&compressed(&check)), (checksum, vec![]));
-    assert_eq!(open(&with_checksum(&check)), (checksum, vec![]));
+    let unsupported = malformed("message type is not supported on packets");
+    let checksummed = with_checksum(&ping(1));
+    assert_eq!(open(&compound(&[&checksummed])), (unsupported, vec![]));
+    assert_eq!(open(&compressed(&checksummed)), (unsupported, vec![]));
+    assert_eq!(open(&with_checksum(&checksummed)), (unsupported, vec![]));
 }
 
 #[test]
@@ -94,12 +97,15 @@ fn intact_parts_are_delivered_despite_a_malformed_one() {
 fn compound_with_truncated_lengths_delivers_nothing() {
     let mut codec = codec("", None);
     let whole = compound(&[&ping(1), &ping(2)]);
-    let lengths = malformed("lengths of a compound are truncated");
+    let truncated_lengths = malformed("lengths of a compound are truncated");
     for bytes in 1..6 {
-        assert_eq!(open(&mut codec, &whole[..bytes]), (lengths, vec![]));
+        assert_eq!(
+            open(&mut codec, &whole[..bytes]),
+            (truncated_lengths, vec![])
+        );
     }
-    let parts = malformed("parts of a compound are truncated");
-    assert_eq!(open(&mut codec, &whole[..6]), (parts, vec![]));
+    let truncated_parts = malformed("parts of a compound are truncated");
+    assert_eq!(open(&mut codec, &whole[..6]), (truncated_parts, vec![]));
     assert_eq!(open(&mut codec, &[7, 0]), (Ok(()), vec![]));
 }
 
@@ -115,15 +121,15 @@ fn a_compound_has_255_parts_at_most() {
 #[test]
 fn decompression_is_limited_to_64_kib_per_packet() {
     let user = |bytes: usize| [&[8][..], &vec![7; bytes - 1]].concat();
-    let (half, more) = (user(32 << 10), user((32 << 10) + 1));
+    let (half, over_half) = (user(32 << 10), user((32 << 10) + 1));
     let mut codec = codec("", None);
     let mut open = |parts: [&[u8]; 2]| {
         let parts = parts.map(compressed);
         open(&mut codec, &compound(&[&parts[0], &parts[1]]))
     };
     assert_eq!(open([&half, &half]).0, Ok(()));
-    let beyond = malformed("compressed data inflates beyond the limit");
-    assert_eq!(open([&half, &more]), (beyond, vec![half.clone()]));
+    let over_limit = malformed("compressed data inflates beyond the limit");
+    assert_eq!(open([&half, &over_half]), (over_limit, vec![half.clone()]));
     // The budget is reset for each packet.
     assert_eq!(open([&half, &half]).1.len(), 2);
 }
@@ -146,15 +152,15 @@ fn packet_label_must_match_the_pool() {
     let datagram = seal(&mut blue, &payload, false);
     assert_eq!(datagram, [b"\xf4\x04blue", payload.as_slice()].concat());
     assert_eq!(open(&mut blue, &datagram), (Ok(()), vec![payload.clone()]));
-    let label = (Err(DropReason::Label), vec![]);
-    assert_eq!(open(&mut codec("", None), &datagram), label);
-    assert_eq!(open(&mut codec("blu", None), &datagram), label);
-    assert_eq!(open(&mut blue, &payload), label);
+    let label_error = (Err(DropReason::Label), vec![]);
+    assert_eq!(open(&mut codec("", None), &datagram), label_error);
+    assert_eq!(open(&mut codec("blu", None), &datagram), label_error);
+    assert_eq!(open(&mut blue, &payload), label_error);
     for bytes in 0..6 {
-        assert_eq!(open(&mut blue, &datagram[..bytes]), label, "{bytes}");
+        assert_eq!(open(&mut blue, &datagram[..bytes]), label_error, "{bytes}");
     }
     let empty = [&[0xf4, 0], payload.as_slice()].concat();
-    assert_eq!(open(&mut codec("", None), &empty), label);
+    assert_eq!(open(&mut codec("", None), &empty), label_error);
 }
 
 #[test]
@@ -169,8 +175,8 @@ fn label_is_authenticated() {
 
 #[test]
 fn any_key_decrypts_and_the_primary_encrypts() {
-    let pool = Arc::new(ArcSwapOption::new(Some(keyring(1))));
-    let mut ours = PacketCodec::new(settings(""), pool.clone());
+    let shared_keyring = Arc::new(ArcSwapOption::new(Some(keyring(1))));
+    let mut ours = PacketCodec::new(settings(""), shared_keyring.clone());
     let mut first = codec("", Some(keyring(1)));
     let mut second = codec("", Some(keyring(2)));
     let (one, two) = (
@@ -185,7 +191,7 @@ fn any_key_decrypts_and_the_primary_encrypts() {
     assert_eq!(open(&mut ours, &one).0, Ok(()));
     assert_eq!(open(&mut ours, &two), (Err(DropReason::Key), vec![]));
     // A change of the keyring takes effect with the next packet.
-    pool.store(Some(Arc::new(
+    shared_keyring.store(Some(Arc::new(
         Keyring::new(key(1)).install(key(2)).unwrap(),
     )));
     assert_eq!(open(&mut ours, &one).0, Ok(()));
@@ -193,11 +199,11 @@ fn any_key_decrypts_and_the_primary_encrypts() {
     let sealed = seal(&mut ours, &ping(3), false);
     assert_eq!(open(&mut first, &sealed).0, Ok(()));
     let keyring = Keyring::new(key(1)).install(key(2)).unwrap();
-    pool.store(Some(Arc::new(keyring.use_key(&key(2)).unwrap())));
+    shared_keyring.store(Some(Arc::new(keyring.use_key(&key(2)).unwrap())));
     let sealed = seal(&mut ours, &ping(3), false);
     assert_eq!(open(&mut second, &sealed).0, Ok(()));
     assert_eq!(open(&mut first, &sealed).0, Err(DropReason::Key));
-    pool.store(None);
+    shared_keyring.store(None);
     assert_eq!(seal(&mut ours, &ping(3), false), ping(3));
 }
 

@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Encodes a push/pull with `nodes` identical nodes and `user_bytes` bytes of user state.
 fn push_pull(nodes: usize, user_bytes: usize) -> Vec<u8> {
     let node = PushPullNode {
         name: "s1",
@@ -21,7 +22,8 @@ fn push_pull(nodes: usize, user_bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Pushes the bytes in chunks. Returns the content and how many bytes were needed.
+/// Feeds `bytes` to the assembler in chunks of `piece` bytes. Returns the assembled content and the
+/// number of bytes fed until it was complete, or `None` if it is still incomplete.
 fn assemble(
     mut assembler: Assembler,
     bytes: &[u8],
@@ -37,10 +39,12 @@ fn assemble(
     Ok(None)
 }
 
+/// Returns an assembler without encryption.
 fn plain() -> Assembler {
     Assembler::new(settings(""), None)
 }
 
+/// Returns an assembler that decrypts with `key(byte)`.
 fn keyed(byte: u8) -> Assembler {
     Assembler::new(settings(""), Some(&keyring(byte)))
 }
@@ -99,6 +103,7 @@ fn input_after_the_end_is_ignored() {
 fn streams_are_compressed_even_if_they_grow() {
     let content = push_pull(0, 0);
     let sealed = seal_stream(&content, &settings(""), None);
+    // Message type 9 is the compression layer.
     assert_eq!(sealed[0], 9);
     assert!(sealed.len() > content.len());
 }
@@ -107,10 +112,10 @@ fn streams_are_compressed_even_if_they_grow() {
 fn stream_encryption_must_match_configuration() {
     let content = push_pull(1, 1);
     let sealed = seal_stream(&content, &settings(""), Some(&keyring(1)));
-    let here = "remote state is encrypted and encryption is not configured";
-    assert_eq!(assemble(plain(), &sealed, 1), malformed(here));
-    let there = "encryption is configured but remote state is not encrypted";
-    assert_eq!(assemble(keyed(1), &content, 1), malformed(there));
+    let no_local_key = "remote state is encrypted and encryption is not configured";
+    assert_eq!(assemble(plain(), &sealed, 1), malformed(no_local_key));
+    let not_encrypted = "encryption is configured but remote state is not encrypted";
+    assert_eq!(assemble(keyed(1), &content, 1), malformed(not_encrypted));
     assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
     let lenient = WireSettings {
         verify_incoming: false,
@@ -133,6 +138,7 @@ fn the_length_and_the_label_of_a_stream_are_authenticated() {
     let blue = || Assembler::new(settings("blue"), Some(&keyring(1)));
     assert!(assemble(blue(), &sealed, 1).unwrap().is_some());
     let mut longer = sealed.clone();
+    // Byte 10 is the last byte of the announced length.
     longer[10] += 1;
     longer.push(0);
     assert_eq!(assemble(blue(), &longer, 1), Err(DropReason::Key));

@@ -4,8 +4,8 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::SharedApp;
-use crate::error::ApiError;
+use crate::app::{SharedApp, run_blocking};
+use crate::error::ApiResult;
 use crate::json::Json;
 use crate::routes::Routes;
 
@@ -23,11 +23,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 500: the agent is stopping.
-async fn host(State(app): State<SharedApp>) -> Result<Response, ApiError> {
+async fn host(State(app): State<SharedApp>) -> ApiResult<Response> {
     let control = app.control.clone();
     // This reads many files, so keep it off the async workers.
-    let info = tokio::task::spawn_blocking(move || control.host_info()).await;
-    let info = info.map_err(|_| ApiError::internal("agent is stopping").with_retry_after())?;
+    let info = run_blocking(move || control.host_info()).await?;
     Ok(Json(info).into_response())
 }
 

@@ -5,7 +5,7 @@ use axum::response::Response;
 use herald_api::filter::{Filter, FilterError, RowKind};
 
 use crate::SharedApp;
-use crate::error::ApiError;
+use crate::error::ApiResult;
 use crate::query::Query;
 
 /// Parses `?filter=`. Returns `None` if it is missing or empty.
@@ -19,12 +19,10 @@ pub(crate) async fn respond_filtered(
     app: &SharedApp,
     filter: Option<Filter>,
     write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Response> {
     if filter.as_ref().is_some_and(Filter::is_expensive) {
-        return Ok(app
-            .encode_limiter
-            .run(move || write(filter.as_ref()))
-            .await?);
+        let respond = move || write(filter.as_ref());
+        return Ok(app.encode_limiter.run(respond).await?);
     }
     Ok(write(filter.as_ref()))
 }

@@ -1,6 +1,5 @@
 //! `/v1/agent/health/service/…`: the health of this agent's services, reported as the HTTP status.
 
-use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -11,9 +10,8 @@ use herald_local::{Health, Local, LocalState};
 use herald_types::Service;
 
 use super::shape::AgentCheck;
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::PathTail;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::LocalCall;
 use crate::json::Json;
 use crate::query::Query;
 use crate::routes::Routes;
@@ -39,11 +37,9 @@ struct ServiceHealth<'a> {
 
 impl<'a> ServiceHealth<'a> {
     fn new(local: &'a Local, state: &'a LocalState, service: &'a Service) -> Self {
-        let checks = state.checks_affecting(&service.id);
         let node = local.node_name().as_str();
-        let view = checks
-            .into_iter()
-            .map(|check| AgentCheck::new(node, check).into_health_form());
+        let checks = state.checks_affecting(&service.id).into_iter();
+        let view = checks.map(|check| AgentCheck::new(node, check).into_health_form());
         Self {
             aggregated_status: state.health(&service.id).as_str(),
             service: Some(AgentService::new(service)),
@@ -63,16 +59,12 @@ impl<'a> ServiceHealth<'a> {
 /// # Errors
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
 /// the service is in maintenance. These responses have the same body as a 200.
-async fn by_id(
-    State(app): State<SharedApp>,
-    query: Query,
-    headers: HeaderMap,
-    PathTail(id): PathTail,
-) -> Result<Response, ApiError> {
+async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
+    let (app, id) = (&call.app, &call.tail);
     if id.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing serviceID"));
     }
-    let as_text = wants_text(&query, &headers);
+    let as_text = wants_text(&call.query, &headers);
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
     let Some(service) = service else {
@@ -82,23 +74,13 @@ async fn by_id(
             service: None,
             checks: None,
         };
-        let reason = format!("ServiceId {id} not found");
-        return Ok(health_response(
-            StatusCode::NOT_FOUND,
-            reason,
-            as_text,
-            unknown,
-        ));
+        let (status, reason) = (StatusCode::NOT_FOUND, format!("ServiceId {id} not found"));
+        return Ok(health_response(status, reason, as_text, unknown));
     };
     let health = state.health(&service.id);
     let view = ServiceHealth::new(&app.local, &state, &service);
-    let status_text = health.as_str().to_owned();
-    Ok(health_response(
-        status_code(health),
-        status_text,
-        as_text,
-        view,
-    ))
+    let (status, reason) = (status_code(health), health.as_str().to_owned());
+    Ok(health_response(status, reason, as_text, view))
 }
 
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
@@ -112,32 +94,24 @@ async fn by_id(
 /// # Errors
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
 /// the service is in maintenance. These responses have the same body as a 200.
-async fn by_name(
-    State(app): State<SharedApp>,
-    query: Query,
-    headers: HeaderMap,
-    PathTail(name): PathTail,
-) -> Result<Response, ApiError> {
+async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
+    let (app, name) = (&call.app, &call.tail);
     if name.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing service Name"));
     }
-    let as_text = wants_text(&query, &headers);
+    let as_text = wants_text(&call.query, &headers);
     let state = app.local.state();
     let instances: Vec<_> = state
         .services()
-        .filter(|service| service.name.as_str().eq_ignore_ascii_case(&name))
+        .filter(|service| service.name.as_str().eq_ignore_ascii_case(name))
         .collect();
     // `Health` is ordered from best to worst.
-    let worst = instances
-        .iter()
-        .map(|service| state.health(&service.id))
-        .max();
-    let (status, reason) = match worst {
-        Some(worst) => (status_code(worst), worst.as_str().to_owned()),
-        None => (
-            StatusCode::NOT_FOUND,
-            format!("ServiceName {name} Not Found"),
-        ),
+    let healths = instances.iter().map(|service| state.health(&service.id));
+    let worst = healths.max();
+    let status = worst.map_or(StatusCode::NOT_FOUND, status_code);
+    let reason = match worst {
+        Some(worst) => worst.as_str().to_owned(),
+        None => format!("ServiceName {name} Not Found"),
     };
     let view: Vec<_> = instances
         .into_iter()

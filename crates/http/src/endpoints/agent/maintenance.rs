@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 
 use herald_base::clock;
 use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
@@ -13,9 +12,8 @@ use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
 use herald_types::{CheckId, RequestContext, duration};
 
 use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::PathTail;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Call, LocalCall};
 use crate::json::Json;
 use crate::query::{Query, parse_bool, quote_truncated};
 use crate::routes::Routes;
@@ -38,16 +36,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid.
-async fn node_maintenance(
-    State(app): State<SharedApp>,
-    query: Query,
-) -> Result<StatusCode, ApiError> {
-    match app
-        .local
-        .set_node_maintenance(maintenance_reason(&query)?)
-        .await
-    {
-        Ok(()) => Ok(StatusCode::OK),
+async fn node_maintenance(State(app): State<SharedApp>, query: Query) -> ApiResult<()> {
+    let reason = maintenance_reason(&query)?;
+    match app.local.set_node_maintenance(reason).await {
+        Ok(()) => Ok(()),
         Err(ChangeError::Persist(error)) => Err(error.into()),
     }
 }
@@ -59,20 +51,11 @@ async fn node_maintenance(
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid. 404: the agent has no such service.
-async fn service_maintenance(
-    State(app): State<SharedApp>,
-    query: Query,
-    PathTail(id): PathTail,
-) -> Result<StatusCode, ApiError> {
-    require_id(&id)?;
-    set_maintenance(
-        &app,
-        &id,
-        ServiceMaintenance::Manual,
-        maintenance_reason(&query)?,
-    )
-    .await?;
-    Ok(StatusCode::OK)
+async fn service_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
+    let id = call.required_tail("service ID")?;
+    let reason = maintenance_reason(&call.query)?;
+    set_maintenance(&call.app, id, ServiceMaintenance::Manual, reason).await?;
+    Ok(())
 }
 
 /// `PUT /v1/agent/service/drain/:id`: Starts or stops draining a service, and waits for the servers
@@ -88,25 +71,22 @@ async fn service_maintenance(
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid, or `wait` is too long. 404: the agent has no such service.
-async fn drain(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-    PathTail(id): PathTail,
-) -> Result<Json<DrainReport>, ApiError> {
-    require_id(&id)?;
+async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
+    let (app, context) = (&call.app, &call.context);
+    let id = call.required_tail("service ID")?;
     // A drain changes this agent's own service, so it cannot be forwarded.
-    app.api.require_local(&context)?;
+    app.api.require_local(context)?;
     // Validate both parameters before anything changes.
-    let (enable, deadline) = (is_enabled(&query)?, clock::now() + drain_wait(&context)?);
+    let enable = is_enabled(&call.query)?;
+    let deadline = clock::now() + drain_wait(context)?;
     let reason = enable.then_some(DRAIN_REASON);
-    let check = set_maintenance(&app, &id, ServiceMaintenance::Drain, reason).await?;
+    let check = set_maintenance(app, id, ServiceMaintenance::Drain, reason).await?;
     let node = app.local.node_name();
     // Wait until each live server has the change, since any of them may answer DNS queries.
-    let (confirmed, unconfirmed) = app
+    let confirmation = app
         .api
-        .confirm_check(&context, node, &check, enable, deadline)
-        .await;
+        .confirm_check(context, node, &check, enable, deadline);
+    let (confirmed, unconfirmed) = confirmation.await;
     Ok(Json(DrainReport {
         confirmed,
         unconfirmed,
@@ -120,59 +100,45 @@ async fn set_maintenance(
     id: &str,
     kind: ServiceMaintenance,
     reason: Option<&str>,
-) -> Result<CheckId, ApiError> {
+) -> ApiResult<CheckId> {
     let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
     // The check ID uses the service ID as registered, not as written in the request.
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown)?.id.clone();
-    let result = app
-        .local
-        .set_service_maintenance(&service, kind, reason)
-        .await;
-    result.map_err(|error| match error {
+    let change = app.local.set_service_maintenance(&service, kind, reason);
+    change.await.map_err(|error| match error {
         ChangeError::Rejected(MaintenanceError::Unknown(_)) => unknown(),
         ChangeError::Rejected(MaintenanceError::Id(error)) => {
             ApiError::bad_request(error.to_string())
         }
         ChangeError::Persist(error) => error.into(),
     })?;
-    Ok(kind
-        .check_id(&service)
-        .expect("the check ID was just validated"))
-}
-
-fn require_id(id: &str) -> Result<(), ApiError> {
-    if id.is_empty() {
-        return Err(ApiError::bad_request("Missing service ID"));
-    }
-    Ok(())
+    let check = kind.check_id(&service);
+    Ok(check.expect("the check ID was just validated"))
 }
 
 /// Returns the (possibly empty) reason if the request enables maintenance, or `None` if it disables
 /// it.
-fn maintenance_reason(query: &Query) -> Result<Option<&str>, ApiError> {
+fn maintenance_reason(query: &Query) -> ApiResult<Option<&str>> {
     Ok(is_enabled(query)?.then(|| query.get("reason").unwrap_or_default()))
 }
 
-fn is_enabled(query: &Query) -> Result<bool, ApiError> {
+fn is_enabled(query: &Query) -> ApiResult<bool> {
     let enable = query.get("enable");
     let enable = enable.ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
     parse_bool(enable).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "Invalid value for enable: {}",
-            quote_truncated(enable)
-        ))
+        let enable = quote_truncated(enable);
+        ApiError::bad_request(format!("Invalid value for enable: {enable}"))
     })
 }
 
-fn drain_wait(context: &RequestContext) -> Result<Duration, ApiError> {
+fn drain_wait(context: &RequestContext) -> ApiResult<Duration> {
     let wait = context.wait.unwrap_or(DEFAULT_WAIT);
     if wait > MAX_WAIT {
         let [wait, max] = [wait, MAX_WAIT].map(duration::format);
-        return Err(ApiError::bad_request(format!(
-            "wait is {wait}, but at most {max} is allowed"
-        )));
+        let text = format!("wait is {wait}, but at most {max} is allowed");
+        return Err(ApiError::bad_request(text));
     }
     Ok(wait)
 }

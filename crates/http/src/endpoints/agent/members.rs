@@ -1,7 +1,6 @@
 //! `/v1/agent/members`, `join`, `leave` and `force-leave`: gossip pool membership.
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use herald_api::filter::{MemberRow, RowKind};
@@ -11,8 +10,8 @@ use herald_gossip::serf::SerfError;
 
 use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
-use crate::error::ApiError;
-use crate::extract::PathTail;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::LocalCall;
 use crate::json::Json;
 use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
@@ -37,14 +36,12 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: the request names a segment, or the filter is invalid.
-async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
+async fn members(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
     if let Some(segment) = query.get_non_empty("segment")
         && segment != "_all"
     {
-        let text = format!(
-            "Network segments are not supported: no segment is named {}",
-            quote_truncated(segment)
-        );
+        let segment = quote_truncated(segment);
+        let text = format!("Network segments are not supported: no segment is named {segment}");
         return Err(ApiError::bad_request(text));
     }
     let filter = parse_filter(&query, RowKind::Member)?;
@@ -66,25 +63,20 @@ async fn members(State(app): State<SharedApp>, query: Query) -> Result<Response,
 /// # Errors
 /// 400: the address is missing. 500: the other agent is unreachable, or either side rejected the
 /// join; nothing changed.
-async fn join(
-    State(app): State<SharedApp>,
-    query: Query,
-    PathTail(address): PathTail,
-) -> Result<StatusCode, ApiError> {
-    if address.is_empty() {
-        return Err(ApiError::bad_request("Missing address to join"));
-    }
-    let pool = if is_wan(&query) {
-        let wan = app.membership()?.wan.as_ref();
+async fn join(LocalCall(call): LocalCall) -> ApiResult<()> {
+    let address = call.required_tail("address to join")?.to_owned();
+    let membership = call.app.membership()?;
+    let pool = if is_wan(&call.query) {
+        let wan = membership.wan.as_ref();
         wan.ok_or_else(|| ApiError::internal("Must be a server to join WAN cluster"))?
     } else {
-        &app.membership()?.lan
+        &membership.lan
     };
     // Ignore events that were broadcast before this agent joined.
     match pool.join(&[address], true).await {
         JoinOutcome { reached: 0, failed } => Err(join_error(&failed)),
         // A name may resolve to several addresses. Reaching one of them is enough.
-        JoinOutcome { .. } => Ok(StatusCode::OK),
+        JoinOutcome { .. } => Ok(()),
     }
 }
 
@@ -104,11 +96,8 @@ fn join_error(failed: &[(JoinTarget, JoinFailure)]) -> ApiError {
 ///
 /// # Errors
 /// 500: the agent could not leave and keeps running.
-async fn leave(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
-    match app.control.leave().await {
-        Ok(()) => Ok(StatusCode::OK),
-        Err(error) => Err(ApiError::internal(error.to_string())),
-    }
+async fn leave(State(app): State<SharedApp>) -> ApiResult<()> {
+    Ok(app.control.leave().await?)
 }
 
 /// `PUT /v1/agent/force-leave/:node?wan`: Marks a failed member as left.
@@ -121,22 +110,16 @@ async fn leave(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
 ///
 /// # Errors
 /// 500: there is no such member, or the agent is stopping; nothing changed.
-async fn force_leave(
-    State(app): State<SharedApp>,
-    query: Query,
-    PathTail(node): PathTail,
-) -> Result<StatusCode, ApiError> {
-    let prune = query.has("prune");
+async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<()> {
+    let (app, node) = (&call.app, &call.tail);
+    let prune = call.query.has("prune");
     let membership = app.membership()?;
-    if is_wan(&query) {
-        let wan = membership.wan.as_ref();
-        let wan =
-            wan.ok_or_else(|| ApiError::internal("Must be a server to change the WAN pool"))?;
-        return force_leave_pool(wan, &node, prune)
-            .await
-            .map(|()| StatusCode::OK);
+    if is_wan(&call.query) {
+        let not_a_server = || ApiError::internal("Must be a server to change the WAN pool");
+        let wan = membership.wan.as_ref().ok_or_else(not_a_server)?;
+        return force_leave_pool(wan, node, prune).await;
     }
-    force_leave_pool(&membership.lan, &node, prune).await?;
+    force_leave_pool(&membership.lan, node, prune).await?;
     if let Some(wan) = &membership.wan {
         // Members of the WAN pool are named `node.datacenter`.
         let name = format!("{node}.{}", app.control.description().datacenter);
@@ -146,10 +129,10 @@ async fn force_leave(
             Err(error) => return Err(ApiError::internal(error.to_string())),
         }
     }
-    Ok(StatusCode::OK)
+    Ok(())
 }
 
-async fn force_leave_pool(pool: &Pool, node: &str, prune: bool) -> Result<(), ApiError> {
+async fn force_leave_pool(pool: &Pool, node: &str, prune: bool) -> ApiResult<()> {
     let left = pool.force_leave(node, prune).await;
     left.map_err(|error| force_leave_error(node, &error))
 }
@@ -173,7 +156,7 @@ impl App {
     ///
     /// # Errors
     /// 500: the API runs without gossip.
-    pub(crate) fn membership(&self) -> Result<&herald_gossip::membership::Membership, ApiError> {
+    pub(crate) fn membership(&self) -> ApiResult<&herald_gossip::membership::Membership> {
         let no_pool = || ApiError::internal("this agent is not in a gossip pool");
         self.membership.as_ref().ok_or_else(no_pool)
     }
@@ -211,7 +194,7 @@ mod tests {
             "2 errors occurred:\n\t* Failed to resolve nope.invalid: lookup nope.invalid: no such \
              host\n\t* Failed to join n2: Member 'n2' part of wrong datacenter 'dc2'\n\n"
         );
-        assert_eq!(join_error(&two).status(), StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(join_error(&two).status().as_u16(), 500);
     }
 
     #[test]
@@ -219,7 +202,7 @@ mod tests {
         let unknown = PoolError::Serf(SerfError::UnknownMember("x".to_owned()));
         let error = force_leave_error("x", &unknown);
         assert_eq!(error.text(), "agent: No node found with name 'x'");
-        assert_eq!(error.status(), StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(error.status().as_u16(), 500);
         let stopped = force_leave_error("x", &PoolError::Stopped);
         assert_eq!(stopped.text(), "the agent is stopping");
     }

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -15,10 +14,11 @@ use serde::Serialize;
 use herald_base::clock;
 use herald_base::metrics::{Family, Kind, Sample};
 
-use crate::SharedApp;
-use crate::error::ApiError;
+use crate::app::run_blocking;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::LocalCall;
 use crate::json::Json;
-use crate::query::{Query, quote_truncated};
+use crate::query::quote_truncated;
 use crate::routes::Routes;
 
 /// Media type of Prometheus text.
@@ -42,55 +42,38 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: the format is unknown. 415: Prometheus output is disabled
 /// (`telemetry.prometheus_retention_time` is 0).
-async fn metrics(
-    State(app): State<SharedApp>,
-    query: Query,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
+async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
+    let (app, query) = (&call.app, &call.query);
     let open_metrics = accepts_open_metrics(&headers);
     // Without `?format`, the `Accept` header of a Prometheus scrape selects the text format.
-    let text = match query.get_non_empty("format") {
+    let as_text = match query.get_non_empty("format") {
         None => open_metrics,
         Some("prometheus") => true,
         Some(other) => {
-            return Err(ApiError::bad_request(format!(
-                "unknown format {}, expected prometheus or no format",
-                quote_truncated(other)
-            )));
+            let other = quote_truncated(other);
+            let text = format!("unknown format {other}, expected prometheus or no format");
+            return Err(ApiError::bad_request(text));
         }
     };
-    if text && app.prometheus_retention.is_zero() {
-        return Err(ApiError::new(
-            StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "Prometheus is not enabled since its retention time is not positive",
-        ));
+    if as_text && app.prometheus_retention.is_zero() {
+        let text = "Prometheus is not enabled since its retention time is not positive";
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
-    let stopping_error = |_| ApiError::internal("agent is stopping").with_retry_after();
     // Some metrics are read from system files, so collect them on a blocking thread.
     let registry = app.metrics.clone();
-    if text {
-        let write = move || {
-            if open_metrics {
-                registry.to_openmetrics()
-            } else {
-                registry.to_prometheus()
-            }
-        };
-        let text = tokio::task::spawn_blocking(write)
-            .await
-            .map_err(stopping_error)?;
-        let media_type = if open_metrics {
-            OPEN_METRICS_TEXT
-        } else {
-            PROMETHEUS_TEXT
-        };
-        return Ok(([(CONTENT_TYPE, media_type)], text).into_response());
+    if !as_text {
+        let summarize = move || Summary::new(&registry.families(), registry.age());
+        return Ok(Json(run_blocking(summarize).await?).into_response());
     }
-    let read = move || Summary::new(&registry.families(), registry.age());
-    let summary = tokio::task::spawn_blocking(read)
-        .await
-        .map_err(stopping_error)?;
-    Ok(Json(summary).into_response())
+    let render = move || {
+        if open_metrics {
+            (OPEN_METRICS_TEXT, registry.to_openmetrics())
+        } else {
+            (PROMETHEUS_TEXT, registry.to_prometheus())
+        }
+    };
+    let (media_type, text) = run_blocking(render).await?;
+    Ok(([(CONTENT_TYPE, media_type)], text).into_response())
 }
 
 /// Returns whether the `Accept` header requests `OpenMetrics`.
@@ -155,25 +138,22 @@ impl Summary {
             ..Self::default()
         };
         for family in families {
+            let samples = family.samples.iter();
             match family.kind {
                 Kind::Counter => {
-                    let counters = family.samples.iter();
-                    let counters =
-                        counters.map(|sample| SampleSum::from_counter(family, sample, seconds));
-                    summary.counters.extend(counters);
+                    let summarize = |sample| SampleSum::from_counter(family, sample, seconds);
+                    summary.counters.extend(samples.map(summarize));
                 }
                 Kind::Histogram => summary
                     .samples
                     .extend(SampleSum::from_histogram(family, seconds)),
                 // Consul's JSON has no other kinds, so the rest are reported as gauges.
                 Kind::Gauge | Kind::Info | Kind::Unknown => {
-                    summary
-                        .gauges
-                        .extend(family.samples.iter().map(|sample| Gauge {
-                            name: format!("{}{}", family.name, sample.suffix),
-                            value: sample.value,
-                            labels: sample.labels.iter().cloned().collect(),
-                        }));
+                    summary.gauges.extend(samples.map(|sample| Gauge {
+                        name: format!("{}{}", family.name, sample.suffix),
+                        value: sample.value,
+                        labels: sample.labels.iter().cloned().collect(),
+                    }));
                 }
             }
         }
@@ -188,13 +168,10 @@ impl SampleSum {
         let counts_events = !family.name.ends_with("_seconds");
         // Once there is an observation, the minimum, maximum and mean are all 1.
         let event_value = f64::from(counts_events && sample.value > 0.0);
+        let events = if counts_events { sample.value } else { 0.0 };
         Self {
             name: family.name.clone(),
-            count: if counts_events {
-                to_count(sample.value)
-            } else {
-                0
-            },
+            count: to_count(events),
             rate: sample.value / seconds,
             sum: sample.value,
             min: event_value,
@@ -209,27 +186,24 @@ impl SampleSum {
     fn from_histogram(family: &Family, seconds: f64) -> Vec<Self> {
         let with_suffix =
             |suffix: &'static str| family.samples.iter().filter(move |it| it.suffix == suffix);
-        with_suffix("_sum")
-            .map(|sum| {
-                let mut counts = with_suffix("_count");
-                let count = counts.find(|count| count.labels == sum.labels);
-                let count = count.map_or(0.0, |count| count.value);
-                let buckets =
-                    with_suffix("_bucket").filter(|bucket| is_bucket_of(bucket, &sum.labels));
-                let (min, max) = value_bounds(buckets, count, sum.value);
-                Self {
-                    name: family.name.clone(),
-                    count: to_count(count),
-                    rate: sum.value / seconds,
-                    sum: sum.value,
-                    min,
-                    max,
-                    mean: if count > 0.0 { sum.value / count } else { 0.0 },
-                    stddev: 0.0,
-                    labels: sum.labels.iter().cloned().collect(),
-                }
-            })
-            .collect()
+        let summarize = |sum: &Sample| {
+            let count = with_suffix("_count").find(|count| count.labels == sum.labels);
+            let count = count.map_or(0.0, |count| count.value);
+            let buckets = with_suffix("_bucket").filter(|bucket| is_bucket_of(bucket, &sum.labels));
+            let (min, max) = value_bounds(buckets, count, sum.value);
+            Self {
+                name: family.name.clone(),
+                count: to_count(count),
+                rate: sum.value / seconds,
+                sum: sum.value,
+                min,
+                max,
+                mean: if count > 0.0 { sum.value / count } else { 0.0 },
+                stddev: 0.0,
+                labels: sum.labels.iter().cloned().collect(),
+            }
+        };
+        with_suffix("_sum").map(summarize).collect()
     }
 }
 

@@ -23,7 +23,7 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use herald_api::filter::{CheckRow, FilterError, RowKind, ServiceRow};
+use herald_api::filter::{CheckRow, RowKind, ServiceRow};
 use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
 use herald_base::clock;
@@ -36,14 +36,12 @@ use herald_types::Coordinate;
 
 use self::body::{CheckBody, ServiceBody};
 use self::filter::{parse_filter, respond_filtered};
-use self::rejection_log::Caller;
 use self::shape::{AgentCheck, AgentMember};
 use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::Context;
-use crate::extract::{PathTail, RawBody};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Call, LocalCall, RawBody};
 use crate::json::{self, Json};
-use crate::query::{Query, parse_bool};
+use crate::query::Query;
 use crate::routes::Routes;
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -129,9 +127,9 @@ async fn agent_self(State(app): State<SharedApp>) -> Response {
 
 fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
     let state = app.local.state();
-    let ttls = state
-        .checks()
-        .filter(|local| matches!(local.definition.kind, CheckKind::Ttl(_)))
+    let kinds = state.checks().map(|local| &local.definition.kind);
+    let ttls = kinds
+        .filter(|kind| matches!(kind, CheckKind::Ttl(_)))
         .count();
     let checks = state.checks().count();
     [
@@ -146,7 +144,7 @@ fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
 /// `GET /v1/agent/services?filter`: Lists the services registered with this agent, keyed by ID.
 ///
 /// Answer: map of `AgentService`.
-async fn services(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
+async fn services(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
     let filter = parse_filter(&query, RowKind::Service)?;
     // An immutable snapshot, which can move to another thread if the filter is expensive.
     let state = app.local.state();
@@ -165,7 +163,7 @@ async fn services(State(app): State<SharedApp>, query: Query) -> Result<Response
 /// `GET /v1/agent/checks?filter`: Lists the checks registered with this agent, keyed by ID.
 ///
 /// Answer: map of object.
-async fn checks(State(app): State<SharedApp>, query: Query) -> Result<Response, ApiError> {
+async fn checks(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
     let filter = parse_filter(&query, RowKind::Check)?;
     let (local, state) = (app.local.clone(), app.local.state());
     respond_filtered(&app, filter, move |filter| {
@@ -197,15 +195,11 @@ async fn checks(State(app): State<SharedApp>, query: Query) -> Result<Response, 
 ///
 /// # Errors
 /// 404: the agent has no such service.
-async fn service(
-    State(app): State<SharedApp>,
-    Context(context): Context,
-    query: Query,
-    PathTail(id): PathTail,
-) -> Result<Response, ApiError> {
-    let known_hash = query.get_non_empty("hash");
+async fn service(call: Call) -> ApiResult<Response> {
+    let (app, id) = (&call.app, &call.tail);
+    let known_hash = call.query.get_non_empty("hash");
     // Computed once, so that changes to other services do not extend the wait.
-    let deadline = clock::now() + app.api.wait_time(&context);
+    let deadline = clock::now() + app.api.wait_time(&call.context);
     let _blocked = known_hash.map(|_| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut changed = app.local.services_changed();
     loop {
@@ -224,9 +218,7 @@ async fn service(
             let stopped = app.stopping.cancelled();
             let next = tokio::time::timeout_at(deadline, changed.changed());
             let timed_out = tokio::select! {
-                () = stopped => {
-                    return Err(ApiError::internal("agent is stopping").with_retry_after().with_connection_close());
-                }
+                () = stopped => return Err(ApiError::stopping().with_connection_close()),
                 next = next => next.is_err(),
             };
             // On timeout, fall through and return the unchanged service.
@@ -241,9 +233,8 @@ async fn service(
 }
 
 /// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
-fn content_hash(response: &AgentService<'_>) -> Result<String, ApiError> {
-    let text = json::to_vec(response)
-        .map_err(|error| ApiError::internal(format!("cannot encode response: {error}")))?;
+fn content_hash(response: &AgentService<'_>) -> ApiResult<String> {
+    let text = json::to_vec(response)?;
     let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
@@ -260,59 +251,39 @@ fn content_hash(response: &AgentService<'_>) -> Result<String, ApiError> {
 /// # Errors
 /// 400: the definition is invalid. 429: the agent has too many services or checks, or is busy. 500:
 /// script checks are disabled, or a disk write failed.
-async fn register_service(
-    State(app): State<SharedApp>,
-    caller: Caller,
-    query: Query,
-    body: Result<RawBody, ApiError>,
-) -> Result<StatusCode, ApiError> {
-    let register = |body| apply_service_registration(&app, &query, body);
-    let registered =
-        app.rejection_log
-            .run_registration("registration of service", caller, body, register);
-    registered.await
-}
-
-async fn apply_service_registration(
-    app: &SharedApp,
-    query: &Query,
-    body: ServiceBody,
-) -> Result<StatusCode, ApiError> {
-    let definition = body.validate()?;
-    // Existing checks stay unless the parameter is clearly true.
-    let replace = query
-        .get("replace-existing-checks")
-        .is_some_and(|value| value.is_empty() || parse_bool(value) == Some(true));
-    app.local.register_service(definition, replace).await?;
-    Ok(StatusCode::OK)
+async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) -> ApiResult<()> {
+    let (local, log) = (&call.app.local, &call.app.rejection_log);
+    // Existing checks are replaced only if the parameter is true or has no value.
+    let replace = call.query.flag("replace-existing-checks").unwrap_or(false);
+    let register = |body: ServiceBody| async move {
+        local.register_service(body.validate()?, replace).await?;
+        ApiResult::Ok(())
+    };
+    log.run_registration("registration of service", call.caller, body, register)
+        .await
 }
 
 /// `PUT /v1/agent/service/deregister/:id`: Deregisters a service and its checks from this agent.
 ///
 /// # Errors
 /// 404: the agent has no such service.
-async fn deregister_service(
-    State(app): State<SharedApp>,
-    PathTail(id): PathTail,
-) -> Result<StatusCode, ApiError> {
+async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
+    let id = call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("ServiceID missing"));
     }
     // An invalid ID cannot be registered, so it is reported as unknown.
     let parsed = id.parse().map_err(|_| UnknownService { id })?;
-    app.local.deregister_service(&parsed).await?;
-    Ok(StatusCode::OK)
+    call.app.local.deregister_service(&parsed).await?;
+    Ok(())
 }
 
 /// `PUT /v1/agent/reload`: Reloads the agent's configuration.
 ///
 /// # Errors
 /// 500: the configuration was rejected; nothing changed.
-async fn reload(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
-    match app.control.reload().await {
-        Ok(()) => Ok(StatusCode::OK),
-        Err(error) => Err(ApiError::internal(error.to_string())),
-    }
+async fn reload(State(app): State<SharedApp>) -> ApiResult<()> {
+    Ok(app.control.reload().await?)
 }
 
 /// `PUT /v1/agent/check/register`: Registers a check with this agent.
@@ -322,46 +293,28 @@ async fn reload(State(app): State<SharedApp>) -> Result<StatusCode, ApiError> {
 /// # Errors
 /// 400: the definition is invalid or names an unknown service. 429: the agent has too many checks,
 /// or is busy. 500: script checks are disabled, or a disk write failed.
-async fn register_check(
-    State(app): State<SharedApp>,
-    caller: Caller,
-    body: Result<RawBody, ApiError>,
-) -> Result<StatusCode, ApiError> {
-    let register = |body| apply_check_registration(&app, body);
-    let registered =
-        app.rejection_log
-            .run_registration("registration of check", caller, body, register);
-    registered.await
-}
-
-async fn apply_check_registration(
-    app: &SharedApp,
-    body: CheckBody,
-) -> Result<StatusCode, ApiError> {
-    app.local.register_check(body.validate()?).await?;
-    Ok(StatusCode::OK)
+async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) -> ApiResult<()> {
+    let (local, log) = (&call.app.local, &call.app.rejection_log);
+    let register = |body: CheckBody| async move {
+        local.register_check(body.validate()?).await?;
+        ApiResult::Ok(())
+    };
+    log.run_registration("registration of check", call.caller, body, register)
+        .await
 }
 
 /// `PUT /v1/agent/check/deregister/:id`: Deregisters a check from this agent.
 ///
 /// # Errors
 /// 404: the agent has no such check.
-async fn deregister_check(
-    State(app): State<SharedApp>,
-    PathTail(id): PathTail,
-) -> Result<StatusCode, ApiError> {
+async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
+    let id = call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let parsed = id.parse().map_err(|_| UnknownCheck { id })?;
-    app.local.deregister_check(&parsed).await?;
-    Ok(StatusCode::OK)
-}
-
-impl From<FilterError> for ApiError {
-    fn from(error: FilterError) -> Self {
-        Self::bad_request(error.to_string())
-    }
+    call.app.local.deregister_check(&parsed).await?;
+    Ok(())
 }
 
 impl<E: Into<ApiError>> From<ChangeError<E>> for ApiError {
@@ -401,17 +354,5 @@ impl From<RegisterError> for ApiError {
                 Self::internal(text)
             }
         }
-    }
-}
-
-impl From<UnknownService> for ApiError {
-    fn from(error: UnknownService) -> Self {
-        Self::not_found(error.to_string())
-    }
-}
-
-impl From<UnknownCheck> for ApiError {
-    fn from(error: UnknownCheck) -> Self {
-        Self::not_found(error.to_string())
     }
 }

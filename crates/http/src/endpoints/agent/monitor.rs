@@ -1,6 +1,5 @@
 //! `/v1/agent/monitor`: an endless stream of the agent's log lines.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -8,7 +7,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use hyper::body::Frame;
 use tracing::Level;
 
@@ -16,7 +15,7 @@ use herald_base::conn_limit::ConnectionPermit;
 use herald_base::log::{Format, Listener};
 
 use crate::SharedApp;
-use crate::error::ApiError;
+use crate::error::{ApiError, ApiResult};
 use crate::extract::ClientAddr;
 use crate::query::{Query, escape_truncated};
 use crate::routes::Routes;
@@ -47,7 +46,7 @@ async fn monitor(
     State(app): State<SharedApp>,
     Extension(ClientAddr(client)): Extension<ClientAddr>,
     query: Query,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Response> {
     let level = parse_level(query.get_non_empty("loglevel").unwrap_or("info"))?;
     let format = if query.has("logjson") {
         Format::Json
@@ -68,13 +67,11 @@ async fn monitor(
         _permit: permit,
         stopping: Box::pin(app.stopping.clone().cancelled_owned()),
     };
-    let mut response = Response::new(Body::new(lines));
-    response.headers_mut().insert(CONTENT_TYPE, MEDIA_TYPE);
-    Ok(response)
+    Ok(([(CONTENT_TYPE, MEDIA_TYPE)], Body::new(lines)).into_response())
 }
 
 /// Parses a log level, ignoring case. `err` is Consul's name for the error level.
-fn parse_level(name: &str) -> Result<Level, ApiError> {
+fn parse_level(name: &str) -> ApiResult<Level> {
     match name.to_ascii_lowercase().as_str() {
         "trace" => Ok(Level::TRACE),
         "debug" => Ok(Level::DEBUG),

@@ -1,11 +1,8 @@
 //! Logs rejected registrations, rejected check updates, and unknown fields that were ignored. Many
 //! clients discard the response, so the log may be the only hint of why a service is missing.
 
-use std::convert::Infallible;
 use std::fmt;
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -13,7 +10,7 @@ use herald_base::clock;
 use herald_base::document::{Value, json};
 use herald_base::log::{OncePerHour, OncePerMinute};
 
-use crate::error::ApiError;
+use crate::error::ApiResult;
 use crate::extract::{ApiBody, ClientAddr, RawBody, decode_body_with_unknown};
 use crate::query::{escape_truncated, quote_truncated};
 
@@ -22,7 +19,7 @@ const MAX_REASON_CHARS: usize = 300;
 
 /// The client's address, for logging.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Caller(Option<ClientAddr>);
+pub(crate) struct Caller(pub(crate) Option<ClientAddr>);
 
 impl fmt::Display for Caller {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -30,13 +27,6 @@ impl fmt::Display for Caller {
             Some(ClientAddr(address)) => address.fmt(formatter),
             None => formatter.write_str("an unknown address"),
         }
-    }
-}
-
-impl<S: Send + Sync> FromRequestParts<S> for Caller {
-    type Rejection = Infallible;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self(parts.extensions.get().copied()))
     }
 }
 
@@ -68,8 +58,8 @@ impl RejectionLog {
         what: &str,
         id: &str,
         caller: Caller,
-        result: Result<T, ApiError>,
-    ) -> Result<T, ApiError> {
+        result: ApiResult<T>,
+    ) -> ApiResult<T> {
         if let Err(error) = &result
             && self.should_log_rejection(&escape_truncated(id))
         {
@@ -83,17 +73,13 @@ impl RejectionLog {
 
     /// Decodes a registration body and passes it to `register`. Logs a warning if the registration
     /// is rejected, or succeeds with an unknown field ignored.
-    pub(crate) async fn run_registration<T, R, F>(
+    pub(crate) async fn run_registration<T: ApiBody, R, F: Future<Output = ApiResult<R>>>(
         &self,
         what: &str,
         caller: Caller,
-        body: Result<RawBody, ApiError>,
+        body: ApiResult<RawBody>,
         register: impl FnOnce(T) -> F,
-    ) -> Result<R, ApiError>
-    where
-        T: ApiBody,
-        F: Future<Output = Result<R, ApiError>>,
-    {
+    ) -> ApiResult<R> {
         let RawBody(bytes) = match body {
             Ok(body) => body,
             // The body could not be read, so there is no ID to log.
@@ -113,7 +99,7 @@ impl RejectionLog {
         {
             let id = quote_truncated(&id);
             tracing::warn!(
-                "{what} {id} by {caller} succeeded without {field}: the field is unknown"
+                "{what} {id} by {caller} succeeded, but the unknown field {field} was ignored"
             );
         }
         self.log_if_rejected(what, &id, caller, result)
@@ -121,8 +107,7 @@ impl RejectionLog {
 
     fn should_log_rejection(&self, id: &str) -> bool {
         let now = clock::now().saturating_duration_since(self.created_at);
-        let mut throttle = self.rejections.lock();
-        throttle.should_log(now, id)
+        self.rejections.lock().should_log(now, id)
     }
 
     fn should_log_unknown_field(&self, id: &str, field: &str) -> bool {
@@ -140,8 +125,8 @@ fn registration_id(body: &[u8]) -> String {
         Value::Text(text) if !text.is_empty() => Some(text.clone()),
         _ => None,
     };
-    let mut found = ["Node", "ID", "Name"].into_iter().filter_map(text);
-    found.next().unwrap_or_default()
+    let found = ["Node", "ID", "Name"].into_iter().find_map(text);
+    found.unwrap_or_default()
 }
 
 #[cfg(test)]

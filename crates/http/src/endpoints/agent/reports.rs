@@ -1,17 +1,12 @@
 //! `/v1/agent/check/pass`, `warn`, `fail` and `update`: status updates for TTL checks.
 
-use axum::extract::State;
-use axum::http::StatusCode;
-
 use herald_local::{CheckResult, ReportError, UnknownCheck};
 use herald_types::Status;
 
 use super::body::UpdateBody;
-use super::rejection_log::Caller;
-use crate::SharedApp;
-use crate::error::ApiError;
-use crate::extract::{ApiJson, PathTail};
-use crate::query::Query;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiJson, Call, LocalCall};
+use crate::query::escape_truncated;
 use crate::routes::Routes;
 
 /// Adds this group's routes.
@@ -29,13 +24,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 404: the agent has no such check. 500: the check is not a TTL check.
-async fn pass(
-    app: State<SharedApp>,
-    caller: Caller,
-    query: Query,
-    id: PathTail,
-) -> Result<StatusCode, ApiError> {
-    report_with_note(&app, caller, &query, id, Status::Passing).await
+async fn pass(LocalCall(call): LocalCall) -> ApiResult<()> {
+    report_with_note(&call, Status::Passing).await
 }
 
 /// `PUT /v1/agent/check/warn/:id`: Sets a TTL check to warning.
@@ -44,13 +34,8 @@ async fn pass(
 ///
 /// # Errors
 /// 404: the agent has no such check. 500: the check is not a TTL check.
-async fn warn(
-    app: State<SharedApp>,
-    caller: Caller,
-    query: Query,
-    id: PathTail,
-) -> Result<StatusCode, ApiError> {
-    report_with_note(&app, caller, &query, id, Status::Warning).await
+async fn warn(LocalCall(call): LocalCall) -> ApiResult<()> {
+    report_with_note(&call, Status::Warning).await
 }
 
 /// `PUT /v1/agent/check/fail/:id`: Sets a TTL check to critical.
@@ -59,24 +44,13 @@ async fn warn(
 ///
 /// # Errors
 /// 404: the agent has no such check. 500: the check is not a TTL check.
-async fn fail(
-    app: State<SharedApp>,
-    caller: Caller,
-    query: Query,
-    id: PathTail,
-) -> Result<StatusCode, ApiError> {
-    report_with_note(&app, caller, &query, id, Status::Critical).await
+async fn fail(LocalCall(call): LocalCall) -> ApiResult<()> {
+    report_with_note(&call, Status::Critical).await
 }
 
-async fn report_with_note(
-    app: &SharedApp,
-    caller: Caller,
-    query: &Query,
-    id: PathTail,
-    status: Status,
-) -> Result<StatusCode, ApiError> {
-    let output = query.get("note").unwrap_or_default().into();
-    report(app, caller, id, CheckResult { status, output }).await
+async fn report_with_note(call: &Call, status: Status) -> ApiResult<()> {
+    let output = call.query.get("note").unwrap_or_default().into();
+    report(call, CheckResult { status, output }).await
 }
 
 /// `PUT /v1/agent/check/update/:id`: Sets the status and output of a TTL check.
@@ -85,44 +59,27 @@ async fn report_with_note(
 ///
 /// # Errors
 /// 400: the status is invalid. 404: the agent has no such check. 500: the check is not a TTL check.
-async fn update(
-    State(app): State<SharedApp>,
-    caller: Caller,
-    id: PathTail,
-    ApiJson(body): ApiJson<UpdateBody>,
-) -> Result<StatusCode, ApiError> {
+async fn update(LocalCall(call): LocalCall, ApiJson(body): ApiJson<UpdateBody>) -> ApiResult<()> {
     let Ok(status) = body.status.parse() else {
-        let text = format!(
-            "Invalid check status: '{}'",
-            crate::query::escape_truncated(&body.status)
-        );
+        let text = format!("Invalid check status: '{}'", escape_truncated(&body.status));
         return Err(ApiError::bad_request(text));
     };
     let output = body.output.into();
-    report(&app, caller, id, CheckResult { status, output }).await
+    report(&call, CheckResult { status, output }).await
 }
 
-async fn report(
-    app: &SharedApp,
-    caller: Caller,
-    PathTail(id): PathTail,
-    report: CheckResult,
-) -> Result<StatusCode, ApiError> {
+/// Updates the TTL check that the path names, and logs the update if it is rejected.
+async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
+    let (local, log, id) = (&call.app.local, &call.app.rejection_log, &call.tail);
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let result = match id.parse() {
-        Ok(parsed) => app
-            .local
-            .update_ttl(&parsed, report)
-            .await
-            .map_err(Into::into),
+        Ok(parsed) => local.update_ttl(&parsed, report).await.map_err(Into::into),
         // An invalid ID cannot be registered, so it is reported as unknown.
         Err(_) => Err(UnknownCheck { id: id.clone() }.into()),
     };
-    let result = result.map(|()| StatusCode::OK);
-    app.rejection_log
-        .log_if_rejected("update of check", &id, caller, result)
+    log.log_if_rejected("update of check", id, call.caller, result)
 }
 
 impl From<ReportError> for ApiError {

@@ -39,20 +39,15 @@ enum Definition {
 
 /// The definition in health responses: every field is present and empty.
 #[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
 struct ZeroDefinition {
-    #[serde(rename = "Interval")]
     interval: ZeroDuration,
-    #[serde(rename = "Timeout")]
     timeout: ZeroDuration,
-    #[serde(rename = "DeregisterCriticalServiceAfter")]
-    deregister: ZeroDuration,
+    deregister_critical_service_after: ZeroDuration,
     #[serde(rename = "HTTP")]
     http: &'static str,
-    #[serde(rename = "Header")]
     header: Option<()>,
-    #[serde(rename = "Method")]
     method: &'static str,
-    #[serde(rename = "Body")]
     body: &'static str,
     #[serde(rename = "TLSSkipVerify")]
     tls_skip_verify: bool,
@@ -123,10 +118,10 @@ impl<'a> AgentMember<'a> {
     pub(crate) fn new(member: &'a Member) -> Self {
         let [
             protocol_min,
-            max_protocol,
+            protocol_max,
             protocol_cur,
             delegate_min,
-            max_delegate,
+            delegate_max,
             delegate_cur,
         ] = member.versions;
         Self {
@@ -136,10 +131,10 @@ impl<'a> AgentMember<'a> {
             tags: &member.tags,
             status: member.status as u8,
             protocol_min,
-            protocol_max: max_protocol,
+            protocol_max,
             protocol_cur,
             delegate_min,
-            delegate_max: max_delegate,
+            delegate_max,
             delegate_cur,
         }
     }

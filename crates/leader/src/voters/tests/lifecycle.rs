@@ -1,5 +1,5 @@
-//! Simulates clusters from their first failure to the last one they survive, applying each decision
-//! until none is left.
+//! Simulates successive server failures. After each, applies the leader's membership changes until
+//! it proposes no more.
 
 use proptest::prelude::*;
 
@@ -27,8 +27,8 @@ impl Cluster {
         running.any(|(number, _)| id(*number) == server.id)
     }
 
-    /// Returns the number of voters, and of running voters.
-    fn voters(&self) -> (usize, usize) {
+    /// Returns the number of all voters and the number of running voters.
+    fn voter_counts(&self) -> (usize, usize) {
         let voters = || self.servers.iter().filter(|server| server.voter);
         (
             voters().count(),
@@ -37,11 +37,12 @@ impl Cluster {
     }
 
     fn has_majority(&self) -> bool {
-        let (all, running) = self.voters();
+        let (all, running) = self.voter_counts();
         running > all / 2
     }
 
-    /// Returns what a running leader decides, long after the last event.
+    /// Returns the leader's next membership change, assuming that the cluster has been stable for a
+    /// long time.
     fn next_change(&self) -> Option<MembershipChange> {
         let leader = self
             .servers
@@ -82,7 +83,7 @@ impl Cluster {
             .map(|it| it.0)
     }
 
-    /// Applies decisions until none is left or the majority is lost.
+    /// Applies the leader's membership changes until it proposes no more or the majority is lost.
     fn settle(&mut self) {
         let mut steps = 0;
         while self.has_majority()
@@ -118,28 +119,30 @@ impl Cluster {
         }
     }
 
-    /// Kills these machines simultaneously.
+    /// Kills these machines simultaneously. Returns the number of voters once the cluster has
+    /// settled.
     fn kill(&mut self, numbers: &[u8]) -> usize {
         for number in numbers {
             self.machines.insert(*number, false);
         }
         self.settle();
-        self.voters().0
+        self.voter_counts().0
     }
 
-    /// Starts a machine, new or not.
+    /// Starts a new machine or restarts a killed one. Returns the number of voters once the cluster
+    /// has settled.
     fn start(&mut self, number: u8) -> usize {
         self.machines.insert(number, true);
         self.settle();
-        self.voters().0
+        self.voter_counts().0
     }
 }
 
 #[test]
 fn dead_voters_are_removed_when_that_lowers_quorum() {
     type Kills = &'static [&'static [u8]];
-    // Initial servers, groups killed together, voters after each group, and whether writes still
-    // work.
+    // Each row has the initial number of servers, the groups of servers that are killed together,
+    // the number of voters after each group, and whether a majority remains at the end.
     let rows: [(u8, Kills, &[usize], bool); 9] = [
         (3, &[&[3]], &[3], true),
         (3, &[&[3], &[2]], &[3, 3], false),
@@ -151,13 +154,13 @@ fn dead_voters_are_removed_when_that_lowers_quorum() {
         (7, &[&[7, 6, 5]], &[5], true),
         (7, &[&[7, 6, 5], &[4], &[3]], &[5, 3, 3], true),
     ];
-    for (count, kills, expected, writes) in rows {
+    for (count, kills, expected, keeps_majority) in rows {
         let mut cluster = Cluster::new(count);
         let voters: Vec<_> = kills.iter().map(|numbers| cluster.kill(numbers)).collect();
         assert_eq!(voters, expected, "{count} servers, killed: {kills:?}");
         assert_eq!(
             cluster.has_majority(),
-            writes,
+            keeps_majority,
             "{count} servers, killed: {kills:?}"
         );
     }
@@ -165,13 +168,20 @@ fn dead_voters_are_removed_when_that_lowers_quorum() {
 
 #[test]
 fn dead_voters_stay_if_configured() {
-    let with = |voters_min, removes_dead| {
+    let voters_after_two_failures = |min_voters, cleanup_dead_servers| {
         let mut cluster = Cluster::new(5);
-        cluster.autopilot.min_voters = voters_min;
-        cluster.autopilot.cleanup_dead_servers = removes_dead;
+        cluster.autopilot.min_voters = min_voters;
+        cluster.autopilot.cleanup_dead_servers = cleanup_dead_servers;
         cluster.kill(&[5, 4])
     };
-    assert_eq!([with(3, true), with(5, true), with(3, false)], [3, 5, 5]);
+    assert_eq!(
+        [
+            voters_after_two_failures(3, true),
+            voters_after_two_failures(5, true),
+            voters_after_two_failures(3, false)
+        ],
+        [3, 5, 5]
+    );
 }
 
 #[test]
@@ -183,7 +193,7 @@ fn majority_survives_replacement_then_another_failure() {
         3,
         "the dead voter is removed once the new server is promoted"
     );
-    assert_eq!(cluster.voters(), (3, 3));
+    assert_eq!(cluster.voter_counts(), (3, 3));
     cluster.kill(&[2]);
     assert!(cluster.has_majority());
     cluster.start(5);
@@ -192,7 +202,7 @@ fn majority_survives_replacement_then_another_failure() {
 }
 
 #[test]
-fn a_restart_never_costs_a_vote_of_three_or_five() {
+fn rolling_restart_keeps_all_voters_in_clusters_of_three_or_five() {
     for count in [3, 5] {
         let mut cluster = Cluster::new(count);
         for number in 1..=count {
@@ -204,7 +214,8 @@ fn a_restart_never_costs_a_vote_of_three_or_five() {
 }
 
 proptest! {
-    /// Machines die, return and are added in any order; after each event there is time to settle.
+    /// Machines are killed, restarted and added in any order, and the cluster settles after each
+    /// event.
     #[test]
     fn autopilot_never_reduces_fault_tolerance(
         count in 1..=7_u8,
@@ -215,7 +226,7 @@ proptest! {
             if starts {
                 cluster.start(number);
             } else if cluster.machines.contains_key(&number) {
-                let (before, _) = cluster.voters();
+                let (before, _) = cluster.voter_counts();
                 let after = cluster.kill(&[number]);
                 prop_assert!(after >= before.min(3), "{before} voters became {after}");
             }
@@ -223,7 +234,7 @@ proptest! {
                 return Ok(());
             }
             // At most one running server may be waiting for promotion; all others vote.
-            let (all, running) = cluster.voters();
+            let (all, running) = cluster.voter_counts();
             let machines = cluster.machines.values().filter(|is_up| **is_up).count();
             prop_assert!(running + 1 >= machines, "{running} of {machines} vote");
             // No dead voter remains whose removal would lower the quorum.

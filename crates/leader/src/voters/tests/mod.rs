@@ -1,4 +1,5 @@
-//! Tests of voter decisions, singly and over the lifetime of whole clusters.
+//! Tests the leader's decisions to add, promote and remove servers, one decision at a time.
+//! `lifecycle` tests sequences of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,6 +14,8 @@ use super::*;
 
 mod lifecycle;
 
+/// Long enough for a learner to be promoted or a voter to count as dead, but just below the minute
+/// after which a silent learner is removed.
 const LONG: Duration = Duration::from_secs(59);
 
 fn voter(number: u8) -> Server {
@@ -48,13 +51,13 @@ impl Scenario {
         }
     }
 
-    /// Sets how long the server has been silent.
+    /// Sets how long server `number` has not responded to the leader.
     fn silent(mut self, number: u8, silent: Duration) -> Self {
         self.observations.entry(id(number)).or_default().silent_for = silent;
         self
     }
 
-    /// Sets how long the server has been caught up.
+    /// Sets how long server `number` has been caught up with the leader's log.
     fn caught_up(mut self, number: u8, duration: Duration) -> Self {
         self.observations
             .entry(id(number))
@@ -63,7 +66,8 @@ impl Scenario {
         self
     }
 
-    /// Sets the identity that responds at the server's advertised address.
+    /// Records that a probe of server `number` at `peer.address` was answered with this identity.
+    /// `leaving` is whether the server says that it is leaving the cluster.
     fn responds_as(
         mut self,
         number: u8,
@@ -143,19 +147,21 @@ fn new_server_is_probed_then_added_as_learner() {
 #[test]
 fn unresponsive_server_is_not_added() {
     let mut scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
-    let mut after = |count| {
+    let mut rejections_after = |failed_probes| {
         let endpoint = (id(2), peer(2).address);
         scenario
             .probe_results
-            .insert(endpoint, ProbeResult::NoResponse(count));
+            .insert(endpoint, ProbeResult::NoResponse(failed_probes));
         let plan = scenario.plan();
         assert_eq!(plan.change, None);
         assert!(plan.recheck_soon && plan.probes.is_empty());
         plan.rejected
     };
-    // It may just be starting.
-    assert_eq!(after(1), Vec::<String>::new());
-    assert!(after(5)[0].contains("s2 is not added: it does not respond at 10.0.0.2:8300"));
+    // One failed probe is not reported, since the server may still be starting.
+    assert_eq!(rejections_after(1), Vec::<String>::new());
+    assert!(
+        rejections_after(5)[0].contains("s2 is not added: it does not respond at 10.0.0.2:8300")
+    );
 }
 
 #[test]
@@ -173,16 +179,16 @@ fn single_voter_does_not_promote_a_lone_learner() {
     let servers = [voter(1), learner(2)];
     let scenario = Scenario::new(&alive(1..=2), &servers).caught_up(2, LONG);
     assert_eq!(scenario.plan(), Plan::default());
-    // With a third server, both votes add fault tolerance.
+    // With a third server, both learners are promoted together, once both have caught up.
     let servers = [voter(1), learner(2), learner(3)];
     let scenario = Scenario::new(&alive(1..=3), &servers).caught_up(2, LONG);
-    let waits = scenario.plan();
-    assert!(waits.recheck_soon && waits.change.is_none());
+    let plan = scenario.plan();
+    assert!(plan.recheck_soon && plan.change.is_none());
     assert_eq!(scenario.caught_up(3, LONG).change(), promote(&[2, 3]));
 }
 
 #[test]
-fn learner_is_promoted_after_stabilization_if_voters_become_odd() {
+fn stable_learner_is_promoted_if_that_makes_the_voter_count_odd() {
     let servers = [voter(1), voter(2), learner(3)];
     let early = Duration::from_millis(9_999);
     let scenario = Scenario::new(&alive(1..=3), &servers).caught_up(3, early);
@@ -218,24 +224,24 @@ fn ineligible_members_are_ignored() {
 
 #[test]
 fn read_replica_is_never_promoted() {
-    let reads = with_tag(server(3, 0), "read_replica", "1");
+    let replica = with_tag(server(3, 0), "read_replica", "1");
     let servers = [voter(1), voter(2), learner(3)];
-    let scenario = Scenario::new(&[server(1, 0), server(2, 0), reads], &servers);
+    let scenario = Scenario::new(&[server(1, 0), server(2, 0), replica], &servers);
     assert_eq!(scenario.caught_up(3, LONG).plan(), Plan::default());
 }
 
 #[test]
-fn voter_removal_needs_both_gossip_and_silence() {
+fn voter_is_removed_only_if_failed_in_gossip_and_silent_to_the_leader() {
     let mut members = alive(1..=4);
     members[3].status = MemberStatus::Failed;
-    // It answers the leader.
+    // Gossip reports s4 as failed, but s4 still responds to the leader.
     let scenario = Scenario::new(&members, &voters(1..=4));
     assert_eq!(scenario.change(), None);
-    let restarts = scenario.silent(4, DEAD_AFTER / 2);
-    assert_eq!(restarts.change(), None);
-    assert!(restarts.plan().recheck_soon);
-    assert_eq!(restarts.silent(4, DEAD_AFTER).change(), remove(&[4]));
-    // Others still see it.
+    let briefly_silent = scenario.silent(4, DEAD_AFTER / 2);
+    assert_eq!(briefly_silent.change(), None);
+    assert!(briefly_silent.plan().recheck_soon);
+    assert_eq!(briefly_silent.silent(4, DEAD_AFTER).change(), remove(&[4]));
+    // s4 does not respond to the leader, but gossip reports it as alive.
     let scenario = Scenario::new(&alive(1..=4), &voters(1..=4)).silent(4, LONG);
     assert_eq!(scenario.change(), None);
 }
@@ -270,7 +276,7 @@ fn leave_also_removes_dead_voter_to_keep_majority() {
 }
 
 #[test]
-fn leave_never_costs_alive_voters_their_majority() {
+fn left_voter_stays_if_removal_would_lose_the_majority() {
     let members = [
         server(1, 0),
         with_status(server(2, 0), MemberStatus::Left),
@@ -297,7 +303,7 @@ fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
         ..peer(9)
     };
     let members = [server(1, 0), server(2, 0), rebuilt];
-    // The old server responds, so another machine has taken its name.
+    // The old s3 still responds to the leader, so the new machine is rejected for using its name.
     let scenario = Scenario::new(&members, &voters(1..=3));
     let scenario = scenario.responds_as(9, endpoint.clone(), ClusterRelation::NoCluster, false);
     let plan = scenario.plan();
@@ -309,7 +315,7 @@ fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
         Some(MembershipChange::AddLearner(id(9), endpoint.clone()))
     );
     // The new server is promoted first, so there are never only two voters.
-    let with_new = |voter| {
+    let with_new_as_voter = |voter| {
         let new = Server {
             id: id(9),
             peer: endpoint.clone(),
@@ -320,8 +326,8 @@ fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
             .silent(3, LONG)
             .caught_up(9, LONG)
     };
-    assert_eq!(with_new(false).change(), promote(&[9]));
-    let (change, why) = with_new(true).plan().change.unwrap();
+    assert_eq!(with_new_as_voter(false).change(), promote(&[9]));
+    let (change, why) = with_new_as_voter(true).plan().change.unwrap();
     assert_eq!(Some(change), remove(&[3]));
     assert!(
         why.starts_with("the former s3 is dead and removed: "),
@@ -331,40 +337,40 @@ fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
 
 #[test]
 fn voter_moves_after_proving_identity_at_new_address() {
-    let there = Peer {
+    let new_peer = Peer {
         address: ([10, 9, 9, 9], 8300).into(),
         ..peer(2)
     };
     let moved = Member {
-        address: there.address.ip(),
+        address: new_peer.address.ip(),
         ..server(2, 0)
     };
     let scenario = || Scenario::new(&[server(1, 0), moved.clone()], &voters(1..=2));
     let plan = scenario().plan();
     assert_eq!(plan.change, None);
-    assert_eq!(plan.probes, BTreeSet::from([(id(2), there.address)]));
+    assert_eq!(plan.probes, BTreeSet::from([(id(2), new_peer.address)]));
     for relation in [ClusterRelation::OtherCluster, ClusterRelation::NoCluster] {
-        let scenario = scenario().responds_as(2, there.clone(), relation, false);
+        let scenario = scenario().responds_as(2, new_peer.clone(), relation, false);
         let plan = scenario.plan();
         assert_eq!(plan.change, None, "{relation:?}");
         assert!(plan.rejected[0].contains("s2 stays at"), "{plan:?}");
     }
-    // The real server responds through a relay, and reports its own address.
+    // The new address only relays to the real server, which still reports its old address.
     let mut relayed = scenario();
     let identity = Identity {
         peer: peer(2),
         relation: ClusterRelation::SameCluster,
         leaving: false,
     };
-    let endpoint = (id(2), there.address);
+    let endpoint = (id(2), new_peer.address);
     relayed
         .probe_results
         .insert(endpoint, ProbeResult::Identity(identity));
     assert_eq!(relayed.change(), None);
-    let scenario = scenario().responds_as(2, there.clone(), ClusterRelation::SameCluster, false);
+    let scenario = scenario().responds_as(2, new_peer.clone(), ClusterRelation::SameCluster, false);
     assert_eq!(
         scenario.change(),
-        Some(MembershipChange::Update(id(2), there))
+        Some(MembershipChange::Update(id(2), new_peer))
     );
 }
 
@@ -423,7 +429,8 @@ fn two_bootstrap_servers_are_not_merged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn made_up_names_do_not_flood_the_log() {
+/// `log` takes the current rejection messages, and returns how many of them it logged.
+async fn rejections_are_deduplicated_and_rate_limited_in_the_log() {
     let (mut rejections, start) = (RejectionLog::default(), clock::now());
     let names = |names: std::ops::Range<u32>| names.map(|name| name.to_string()).collect();
     assert_eq!(rejections.log(names(0..3), start), 3);

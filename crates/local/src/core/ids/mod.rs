@@ -15,12 +15,10 @@ use tokio::time::Instant;
 
 use herald_types::{CheckId, NameError, ServiceId};
 
-use super::super::definition::CheckDefinition;
+use super::super::definition::{CheckDefinition, Checks};
 use super::super::journal::Record;
 use super::super::state::LocalCheck;
 use super::{Arc, Core};
-
-type Checks = BTreeMap<CheckId, CheckDefinition>;
 
 /// The move of a check to another ID.
 #[derive(Debug)]
@@ -82,10 +80,8 @@ impl Core {
         &'a self,
         checks: &'a Checks,
     ) -> BTreeMap<(&'a ServiceId, &'a CheckId), CheckId> {
-        let services: BTreeSet<&ServiceId> = checks
-            .values()
-            .filter_map(|check| check.service_id.as_ref())
-            .collect();
+        let owners = checks.values().map(|check| &check.service_id);
+        let services: BTreeSet<&ServiceId> = owners.flatten().collect();
         let mut moved = BTreeMap::new();
         for service in services {
             for id in self.state.checks_of(service) {
@@ -224,11 +220,8 @@ impl CheckIdAllocator {
 
     /// Returns whether a check in the files has or requests `id`.
     fn is_wanted(&self, id: &CheckId) -> bool {
-        let mut requested = self.requested.range((id.clone(), None)..);
-        self.assigned.contains_key(id)
-            || requested
-                .next()
-                .is_some_and(|((requested, _), _)| requested == id)
+        let next = self.requested.range((id.clone(), None)..).next();
+        self.assigned.contains_key(id) || next.is_some_and(|((requested, _), _)| requested == id)
     }
 
     /// Returns whether `id` belongs to a check of the node or of another service, from these files

@@ -5,7 +5,7 @@ use crate::journal::Record;
 use crate::{CheckDefinition, ServiceDefinition};
 use herald_types::Status;
 
-/// Returns `id of service: status` for every check.
+/// Returns `<check ID> of <service ID>: <status>` for every check.
 fn owners(fixture: &Fixture) -> Vec<String> {
     let checks = fixture.core.state().checks().map(|local| &local.check);
     checks
@@ -16,7 +16,8 @@ fn owners(fixture: &Fixture) -> Vec<String> {
         .collect()
 }
 
-/// Returns files with these services, each with one TTL check of the given ID.
+/// Returns file definitions with one service for each (service ID, check ID) pair. Each service has
+/// one TTL check.
 fn files(services: &[(&str, &str)]) -> FileDefinitions {
     let services = services.iter().map(|(id, check)| Located {
         location: "services.json:1".into(),
@@ -67,14 +68,14 @@ fn reload_leaves_a_taken_check_id_with_its_owner() {
     fixture.load(&files(&[("a", "api"), ("b", "api")])).unwrap();
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
-    // Once alone, the newer service gets its requested ID and keeps its own status.
+    // Once `b` is removed, the check of `a` gets the ID that it requested and keeps its own status.
     fixture.report("service:a:1", Status::Warning, "").unwrap();
     fixture.load(&files(&[("a", "api")])).unwrap();
     assert_eq!(owners(&fixture), ["api of a: warning"]);
 }
 
 #[test]
-fn check_id_that_changes_service_resets_its_status() {
+fn status_is_reset_when_a_check_id_moves_to_another_service() {
     let mut fixture = Fixture::new();
     fixture.load(&files(&[("a", "api")])).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
@@ -98,7 +99,7 @@ fn standalone_file_checks_do_not_replace_service_checks() {
 }
 
 #[test]
-fn latest_registration_gets_the_id_and_older_check_moves() {
+fn latest_registration_gets_the_check_id_and_older_check_is_renamed() {
     let mut fixture = Fixture::new();
     let register = |fixture: &mut Fixture, id: &str| {
         fixture
@@ -116,14 +117,14 @@ fn latest_registration_gets_the_id_and_older_check_moves() {
     fixture.advance_secs(11);
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
-    // Registering it again returns the ID.
+    // When `a` registers again, its check gets the ID back.
     register(&mut fixture, "a");
     let expected = ["api of a: critical", "service:b:1 of b: passing"];
     assert_eq!(owners(&fixture), expected);
 }
 
 #[test]
-fn file_check_moves_when_http_takes_its_id() {
+fn file_check_is_renamed_when_an_http_registration_takes_its_id() {
     let mut fixture = Fixture::new();
     let definitions = files(&[("a", "api")]);
     fixture.load(&definitions).unwrap();
@@ -133,14 +134,15 @@ fn file_check_moves_when_http_takes_its_id() {
         .unwrap();
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
-    // It still belongs to the files, so only the other check is persisted.
+    // The renamed check still belongs to the files, so only the check registered over HTTP is
+    // persisted.
     let persisted = fixture.core.all_registrations();
     let checks = persisted.iter().filter_map(|record| match record {
         Record::Check(id, _) => Some(id.as_str()),
         _ => None,
     });
     assert_eq!(checks.collect::<Vec<_>>(), ["api"]);
-    // The files still request the ID, also after a restart.
+    // The files still request the ID `api`, but neither a reload nor a restart takes it from `b`.
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
     fixture.restart();
@@ -164,7 +166,8 @@ fn persisted_check_of_file_service_keeps_its_id() {
     fixture.core.register_check(fixture.now, added).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.restart();
-    // Its service only exists once the files are loaded, and they request the same ID.
+    // The persisted check belongs to `b`, which exists only once the files are loaded. The files
+    // now also request that check's ID for `a`.
     definitions
         .services
         .append(&mut files(&[("a", "api")]).services);

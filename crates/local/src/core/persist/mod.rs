@@ -90,16 +90,13 @@ impl Core {
     /// Restores the journal's contents and starts tracking changes. `wall_time` is the current time
     /// since the Unix epoch. Entries that are no longer allowed are logged and skipped.
     pub(crate) fn restore(&mut self, now: Instant, wall_time: Duration, content: JournalContent) {
-        let saved = content
-            .states
-            .into_iter()
-            .map(|(id, SavedHealth { report, until })| {
-                // An `Instant` does not survive a restart, so expiry is stored as wall-clock time.
-                let until = until.and_then(|until| until.checked_sub(wall_time));
-                let until = until.and_then(|remaining| now.checked_add(remaining));
-                (id, SavedReport { report, until })
-            });
-        self.unsaved.saved_reports = saved.collect();
+        for (id, SavedHealth { report, until }) in content.states {
+            // An `Instant` does not survive a restart, so expiry is stored as wall-clock time.
+            let until = until.and_then(|until| until.checked_sub(wall_time));
+            let until = until.and_then(|remaining| now.checked_add(remaining));
+            let saved = SavedReport { report, until };
+            self.unsaved.saved_reports.insert(id, saved);
+        }
         for (id, service) in content.services {
             if let Err(reason) = self.admit_service(&service) {
                 tracing::error!(service = %id, "cannot restore a persisted service: {reason}");
@@ -203,10 +200,8 @@ impl Core {
     /// Takes the check states that changed since the last call, and returns the change count so
     /// far.
     pub(crate) fn take_states(&mut self, now: Instant, wall_time: Duration) -> (Vec<Record>, u64) {
-        let states = std::mem::take(&mut self.unsaved.states);
-        let states = states
-            .iter()
-            .map(|id| self.state_record(id, now, wall_time));
+        let ids = std::mem::take(&mut self.unsaved.states);
+        let states = ids.iter().map(|id| self.state_record(id, now, wall_time));
         (states.collect(), self.unsaved.state_changes)
     }
 
@@ -232,26 +227,19 @@ impl Core {
     pub(crate) fn reconcile_written(&mut self, records: &[Record]) {
         for record in records {
             match record {
-                Record::Service(_) | Record::RemoveService(_) => {
-                    let id = match record {
-                        Record::Service(service) => &service.id,
-                        Record::RemoveService(id) => id,
-                        _ => continue,
-                    };
-                    if self.service_record(id) == *record {
-                        self.unsaved.services.remove(id);
-                    } else {
-                        self.unsaved.mark_service(id);
-                    }
+                Record::Service(service) if self.service_record(&service.id) == *record => {
+                    self.unsaved.services.remove(&service.id);
                 }
-                Record::Check(id, _) | Record::RemoveCheck(id) => {
-                    if self.check_record(id) == *record {
-                        self.unsaved.checks.remove(id);
-                    } else {
-                        self.unsaved.mark_check(id);
-                    }
+                Record::RemoveService(id) if self.service_record(id) == *record => {
+                    self.unsaved.services.remove(id);
+                }
+                Record::Check(id, _) | Record::RemoveCheck(id)
+                    if self.check_record(id) == *record =>
+                {
+                    self.unsaved.checks.remove(id);
                 }
                 Record::State(..) | Record::RemoveState(_) => {}
+                _ => self.mark_unsaved(std::slice::from_ref(record)),
             }
         }
     }
@@ -295,9 +283,8 @@ impl Core {
             status: local.check.status,
             output: local.check.output.clone(),
         };
-        let remaining = machine
-            .expires()
-            .map(|at| at.saturating_duration_since(now));
+        let expires = machine.expires();
+        let remaining = expires.map(|at| at.saturating_duration_since(now));
         // Store wall-clock time, which is still meaningful after a restart.
         let until = remaining.and_then(|remaining| wall_time.checked_add(remaining));
         Record::State(local.check.id.clone(), SavedHealth { report, until })
@@ -340,8 +327,7 @@ impl Core {
         &self,
         id: &ServiceId,
     ) -> Result<Vec<Record>, UnknownService> {
-        let service = self.state.service(id);
-        let service = service.ok_or_else(|| UnknownService { id: id.to_string() })?;
+        let service = self.require_service(id)?;
         let mut records = vec![Record::RemoveService(service.id.clone())];
         let checks = self.state.checks_of(id).into_iter();
         records.extend(checks.map(Record::RemoveCheck));

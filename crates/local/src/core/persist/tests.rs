@@ -14,6 +14,7 @@ fn core() -> Core {
     core
 }
 
+/// Registers the service `web` with this port and these checks.
 fn register(core: &mut Core, port: u16, checks: &[CheckDefinition]) {
     let definition = with_port(port, checks);
     core.register_service(clock::now(), definition, false)
@@ -33,6 +34,7 @@ fn id(text: &str) -> CheckId {
     text.parse().unwrap()
 }
 
+/// Updates the TTL check of `web`.
 fn report(core: &mut Core, now: Instant, status: Status, output: &str) {
     let output = output.into();
     core.update_ttl(now, &id("service:web"), CheckResult { status, output })
@@ -111,7 +113,7 @@ fn critical_status_survives_restart() {
     assert_eq!(last_result(&before), (Status::Critical, "TTL expired"));
     let mut core = restarted(&before, now + 11 * SECOND, WALL + 60 * SECOND);
     assert_eq!(last_result(&core), (Status::Critical, "TTL expired"));
-    // And a report brings it back.
+    // A new TTL update makes the check pass again.
     report(&mut core, now + 12 * SECOND, Status::Passing, "back");
     assert_eq!(last_result(&core), (Status::Passing, "back"));
 }
@@ -188,13 +190,13 @@ fn files_override_journal_and_keep_checks_added_over_http() {
     let now = clock::now();
     let mut before = core();
     register(&mut before, 80, &[]);
-    // Now the files define it, too.
+    // After the restart, the configuration files define the same service.
     let mut core = restarted(&before, now, WALL);
     load_files(&mut core, vec![with_port(81, &[])]);
     let port = |core: &Core| core.state().service(&"web".parse().unwrap()).unwrap().port;
     assert_eq!(port(&core), 81);
-    let none = core.take_registrations();
-    assert_eq!(none, [Record::RemoveService("web".parse().unwrap())]);
+    let removals = core.take_registrations();
+    assert_eq!(removals, [Record::RemoveService("web".parse().unwrap())]);
     let added = CheckDefinition {
         name: "added".into(),
         service_id: Some("web".parse().unwrap()),
@@ -208,7 +210,7 @@ fn files_override_journal_and_keep_checks_added_over_http() {
     load_files(&mut core, vec![with_port(82, &[])]);
     assert_eq!(port(&core), 82);
     assert!(core.state().check(&id("added")).is_some());
-    // Without the service there is nothing to check.
+    // Once the service is gone from the files, its added check is removed too.
     let mut core = restarted(&core, now, WALL);
     load_files(&mut core, Vec::new());
     assert!(core.state().check(&id("added")).is_none());

@@ -13,7 +13,8 @@ fn located<T>(location: &str, definition: T) -> Located<T> {
     }
 }
 
-/// Returns services with these IDs, each with TTL checks of the given IDs and TTLs.
+/// Returns file definitions with one service for each (service ID, checks) pair. Each check is a
+/// TTL check, given as (check ID, TTL in seconds).
 fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
     let services = list.iter().map(|(id, checks)| {
         let checks = checks.iter().map(|(id, seconds)| ttl(id, *seconds));
@@ -29,7 +30,7 @@ fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
     }
 }
 
-/// Returns a standalone check.
+/// Returns a TTL check that is defined outside any service definition.
 fn standalone(id: &str, service: Option<&str>) -> Located<CheckDefinition> {
     let definition = CheckDefinition {
         service_id: service.map(|id| id.parse().unwrap()),
@@ -90,7 +91,7 @@ fn standalone_file_checks_have_no_type() {
     assert_eq!(type_of(&fixture, "own"), CheckType::Ttl);
     assert_eq!(type_of(&fixture, "node"), CheckType::Unknown);
     assert_eq!(type_of(&fixture, "extra"), CheckType::Unknown);
-    // Registering it over HTTP gives it a type again.
+    // A check that is registered again over HTTP gets its type.
     fixture
         .core
         .register_check(fixture.now, ttl("node", 10))
@@ -125,7 +126,7 @@ fn unchanged_definition_is_left_alone() {
     fixture.advance_secs(6);
     fixture.load(&definitions).unwrap();
     assert!(fixture.take_dirty().is_empty());
-    // Its TTL has not restarted either.
+    // The reload did not restart the check's TTL either.
     fixture.advance_secs(5);
     assert_eq!(fixture.checks(), ["c critical TTL expired"]);
 }
@@ -153,7 +154,7 @@ fn http_registrations_survive_reload() {
     fixture
         .load(&services(&[("w1", &[("c", 10)]), ("w2", &[])]))
         .unwrap();
-    // The first is registered again over HTTP, the second gets a check.
+    // Over HTTP, register `w1` again and add a check to `w2`.
     fixture.register("web", &[ttl("c", 20)]);
     let check = CheckDefinition {
         service_id: Some("w2".parse().unwrap()),
@@ -184,7 +185,7 @@ fn reload_restores_service_deregistered_over_http() {
 }
 
 #[test]
-fn adopted_tags_survive_reload_of_unchanged_files() {
+fn overridden_tags_survive_reload_of_unchanged_files() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[])]);
     definitions.services[0]
@@ -205,15 +206,15 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
     let mut fixture = Fixture::new();
     fixture.load(&services(&[("a", &[("c", 10)])])).unwrap();
     fixture.take_dirty();
-    let with = |check| FileDefinitions {
+    let with_check = |check| FileDefinitions {
         checks: vec![check],
         ..services(&[("b", &[])])
     };
     let mut consul = services(&[("b", &[]), ("consul", &[])]);
     consul.services[0].definition.service.port = 1;
-    let unknown = with(standalone("x", Some("a")));
-    let reserved = with(standalone("serfHealth", None));
-    let program = with(located("p.json:7", script()));
+    let unknown = with_check(standalone("x", Some("a")));
+    let reserved = with_check(standalone("serfHealth", None));
+    let program = with_check(located("p.json:7", script()));
     for (definitions, text) in [
         (&consul, "consul.json:1: service id \"consul\" is managed"),
         (&unknown, "x.json:1: ServiceID \"a\" does not exist"),
@@ -245,10 +246,10 @@ fn file_check_may_belong_to_http_service() {
 
 #[test]
 fn either_script_setting_allows_scripts_from_files() {
-    for (all, files) in [(true, false), (false, true)] {
+    for (allow_all_scripts, allow_file_scripts) in [(true, false), (false, true)] {
         let limits = Limits {
-            enable_script_checks: all,
-            enable_local_script_checks: files,
+            enable_script_checks: allow_all_scripts,
+            enable_local_script_checks: allow_file_scripts,
             ..Limits::default()
         };
         let mut fixture = Fixture::with_limits(limits);
@@ -259,7 +260,7 @@ fn either_script_setting_allows_scripts_from_files() {
         fixture.load(&definitions).unwrap();
         assert_eq!(fixture.checks(), ["script critical"]);
         let over_http = fixture.core.register_check(fixture.now, script());
-        assert_eq!(over_http.is_ok(), all);
+        assert_eq!(over_http.is_ok(), allow_all_scripts);
     }
 }
 
@@ -270,7 +271,8 @@ fn last_definition_with_duplicate_id_wins() {
     definitions.checks = vec![standalone("two", None), standalone("two", Some("a"))];
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["A"]);
-    // The nested check and the service's standalone one are the same check; the node's is another.
+    // The check nested in the service and the standalone check for that service count as one check.
+    // The node check with the same ID is separate, and keeps the ID.
     assert_eq!(fixture.checks(), ["service:A:1 critical", "two critical"]);
     let two = fixture.core.state().check(&"two".parse().unwrap()).unwrap();
     assert_eq!(two.check.service_id, None);
@@ -287,7 +289,7 @@ fn limits_apply_to_the_resulting_state() {
     fixture
         .load(&services(&[("a", &[("c", 10)]), ("b", &[("d", 10)])]))
         .unwrap();
-    // Replacing all of them is allowed, since there are never more than two.
+    // Replacing all services and checks is allowed, because the result is within the limits.
     fixture
         .load(&services(&[("e", &[("x", 10)]), ("f", &[("y", 10)])]))
         .unwrap();
@@ -296,7 +298,7 @@ fn limits_apply_to_the_resulting_state() {
         .unwrap_err();
     assert_eq!(
         error.to_string(),
-        "with the configuration files this agent would have 3 services, 2 are allowed"
+        "with the configuration files this agent would have 3 services, but only 2 are allowed"
     );
     let many: &[(&str, u64)] = &[("x", 1), ("y", 1), ("z", 1)];
     let error = fixture.load(&services(&[("e", many)])).unwrap_err();
@@ -334,7 +336,7 @@ mod arbitrary {
 
     use super::*;
 
-    /// An action at the agent, with the numbers of the services involved.
+    /// An action on the agent. The numbers identify services.
     #[derive(Clone, Debug)]
     enum Event {
         Load(BTreeSet<u8>),
@@ -371,7 +373,7 @@ mod arbitrary {
             events in proptest::collection::vec(event(), 0..20)
         ) {
             let mut fixture = Fixture::new();
-            // The services that exist, and those of them that the files own.
+            // The services that exist, and the subset of them that the files own.
             let (mut present, mut from_files) = (BTreeSet::new(), BTreeSet::new());
             for event in events {
                 match event {

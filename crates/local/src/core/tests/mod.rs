@@ -21,7 +21,8 @@ mod files;
 /// The wall-clock time at the start of a test.
 pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
 
-/// Returns the same agent after a restart, with the wall clock advanced from [`WALL`] to `wall`.
+/// Returns the same agent after a restart. The wall clock reads [`WALL`] when the state is saved,
+/// and `wall` when it is restored.
 pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
     let mut content = JournalContent::default();
     let records = core.all_registrations().into_iter();
@@ -50,10 +51,13 @@ impl Fixture {
         }
     }
 
+    /// Registers an instance of service `name` with the ID `w1`.
     fn register(&mut self, name: &str, checks: &[CheckDefinition]) {
         self.try_register(name, "w1", checks, false).unwrap();
     }
 
+    /// Registers instance `id` of service `name`. If `replace` is set, the instance's existing
+    /// checks that are not in `checks` are removed.
     pub(super) fn try_register(
         &mut self,
         name: &str,
@@ -257,7 +261,7 @@ fn node_checks_never_deregister_a_service() {
 }
 
 #[test]
-fn reports_are_only_for_ttl_checks() {
+fn ttl_update_is_rejected_for_other_or_unknown_checks() {
     let mut agent = Fixture::new();
     agent.core.set_node_maintenance(agent.now, Some(""));
     assert!(matches!(
@@ -293,7 +297,8 @@ fn drain_survives_reregistration_for_its_hold_time() {
         assert!(!is_drained(&agent));
     }
 
-    // A second drain clears the earlier registration, so it outlasts its hold time.
+    // A drain ends only if the instance registers again after it began. The registration between
+    // these two drains does not count for the second, which therefore outlasts its hold time.
     drain(&mut agent);
     agent.register("web", &[]);
     drain(&mut agent);
@@ -307,7 +312,7 @@ fn drain_survives_reregistration_for_its_hold_time() {
     agent.register("web", &[]);
     assert!(is_drained(&agent));
 
-    // A restart restarts the hold time, and the drain still ends with it.
+    // After a restart the hold time starts over, and the drain ends when that time is up.
     agent.restart();
     assert!(is_drained(&agent));
     agent.advance_secs(30);
@@ -315,7 +320,7 @@ fn drain_survives_reregistration_for_its_hold_time() {
 }
 
 #[test]
-fn maintenance_keeps_its_first_reason_and_ends() {
+fn maintenance_keeps_its_first_reason_until_disabled() {
     let mut agent = Fixture::new();
     agent.register("web", &[]);
     let (now, id) = (agent.now, "w1".parse().unwrap());
@@ -444,7 +449,7 @@ fn removed_check_leaves_no_timer() {
 }
 
 #[test]
-fn check_taken_by_another_service_survives_removal_of_the_first() {
+fn check_id_taken_by_second_service_survives_removal_of_first_service() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent

@@ -30,7 +30,8 @@ fn alias(id: &str, service: &str) -> CheckDefinition {
 }
 
 impl Fixture {
-    /// Takes the runs that are ready to start, in order, and returns their IDs and numbers.
+    /// Takes the check runs that are ready to start, in order. Returns the check ID and the run
+    /// number of each.
     fn take_runs(&mut self) -> Vec<(String, u64)> {
         let mut started = Vec::new();
         while let Some(start) = self.core.take_run(RunClass::Light) {
@@ -40,7 +41,8 @@ impl Fixture {
         started
     }
 
-    /// Advances time by `count` seconds, one at a time. Returns the seconds at which a run started.
+    /// Advances time by `count` seconds, one at a time, and finishes each run as passing. Returns
+    /// the seconds at which runs started.
     fn runs_in(&mut self, count: u64) -> Vec<u64> {
         let mut at = Vec::new();
         for second in 1..=count {
@@ -70,7 +72,7 @@ fn new_check_runs_immediately_and_then_on_schedule() {
     agent.core.tick(agent.now);
     let started = agent.take_runs();
     let [(id, number)] = &started[..] else {
-        panic!("one run: {started:?}");
+        panic!("expected one run: {started:?}");
     };
     agent.finish(id, *number, Status::Passing);
     assert_eq!(agent.checks(), ["a passing ran"]);
@@ -118,7 +120,7 @@ fn first_result_is_synced_immediately_and_later_outputs_are_deferred() {
 }
 
 #[test]
-fn early_runs_are_limited_to_fifty_per_second() {
+fn immediate_runs_of_new_checks_are_limited_to_fifty_per_second() {
     let mut agent = Fixture::new();
     for number in 0..500 {
         let definition = tcp(&format!("c{number}"), "127.0.0.1:1", 3_600);
@@ -129,7 +131,7 @@ fn early_runs_are_limited_to_fifty_per_second() {
         agent.advance_secs(1);
         runs.push(agent.take_runs().len());
     }
-    // A few checks also reach their first scheduled run.
+    // The count can exceed 50 because a few checks also reach their first scheduled run.
     assert!(
         runs.iter().all(|count| (50..=53).contains(count)),
         "{runs:?}"
@@ -144,7 +146,7 @@ fn runs_are_spread_over_the_interval() {
         let definition = tcp(&id, "127.0.0.1:1", 10);
         agent.core.register_check(agent.now, definition).unwrap();
     }
-    // In the first interval, some checks also run early.
+    // In the first interval, some checks also get the immediate run of a new check.
     for second in 0..10 {
         agent.advance_secs(1);
         let started = agent.take_runs();
@@ -187,7 +189,7 @@ fn unchanged_check_keeps_its_schedule() {
     agent.runs_in(10);
     let first = agent.runs_in(10);
     let [run_time] = first[..] else {
-        panic!("one run in one interval: {first:?}");
+        panic!("expected one run per interval: {first:?}");
     };
     let mut again = Vec::new();
     for second in 1..=10 {
@@ -222,7 +224,7 @@ fn result_of_replaced_definition_is_ignored() {
     );
     agent.finish("a", start.run.number, Status::Passing);
     assert_eq!(agent.checks(), ["a critical"]);
-    // Once immediately, and once on schedule.
+    // The new definition runs once immediately, and once on schedule.
     assert_eq!(agent.runs_in(10).len(), 2);
     assert_eq!(agent.checks(), ["a passing ran"]);
 }
@@ -251,7 +253,7 @@ fn slow_run_is_not_started_twice() {
     agent.advance_secs(10);
     let started = agent.take_runs();
     let [(id, number)] = &started[..] else {
-        panic!("one run: {started:?}");
+        panic!("expected one run: {started:?}");
     };
     agent.advance_secs(20);
     assert_eq!(agent.take_runs(), []);

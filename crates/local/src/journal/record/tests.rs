@@ -75,20 +75,23 @@ fn services() -> impl Strategy<Value = Service> {
     let tags = proptest::collection::vec("[^\0]{0,12}", 0..4);
     let address = prop_oneof![Just("10.0.0.1"), Just("2001:db8::1"), Just("db.example")];
     let numbers = (any::<u16>(), 1..u16::MAX, any::<u16>(), any::<bool>());
-    (meta, tags, address, numbers).prop_map(|(meta, tags, at, (port, passing, warning, open))| {
-        let mut web = service("web", "web-1");
-        let address = Address::from_text(at);
-        let tagged = TaggedAddress { address, port };
-        let tagged = TaggedAddresses::from([("lan".into(), tagged)]);
-        web.tagged_addresses = open.then(|| Box::new(tagged));
-        web.meta = Meta::from_pairs(meta);
-        web.tags = tags.into_iter().map(Into::into).collect();
-        (web.address, web.port) = (Address::from_text(at), port);
-        web.weights = Weights { passing, warning };
-        web.enable_tag_override = open;
-        web.passthrough = PassthroughFields::new(port.to_be_bytes()).filter(|_| open);
-        web
-    })
+    (meta, tags, address, numbers).prop_map(
+        |(meta, tags, address_text, (port, passing, warning, set_optional_fields))| {
+            let mut web = service("web", "web-1");
+            let address = Address::from_text(address_text);
+            let tagged = TaggedAddress { address, port };
+            let tagged = TaggedAddresses::from([("lan".into(), tagged)]);
+            web.tagged_addresses = set_optional_fields.then(|| Box::new(tagged));
+            web.meta = Meta::from_pairs(meta);
+            web.tags = tags.into_iter().map(Into::into).collect();
+            (web.address, web.port) = (Address::from_text(address_text), port);
+            web.weights = Weights { passing, warning };
+            web.enable_tag_override = set_optional_fields;
+            web.passthrough =
+                PassthroughFields::new(port.to_be_bytes()).filter(|_| set_optional_fields);
+            web
+        },
+    )
 }
 
 fn round_trip(records: &[Record]) -> Vec<Record> {
@@ -121,7 +124,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(line in any::<Vec<u8>>()) {
         drop(read(&line));
-        // Repeat with a valid checksum, to reach the parser behind it.
+        // Repeat with a valid checksum, so that the bytes reach the parser.
         let mut summed = format!("{:08x} ", crc32c::crc32c(&line)).into_bytes();
         summed.extend_from_slice(&line);
         drop(read(&summed));
@@ -135,7 +138,8 @@ proptest! {
         line.pop();
         let position = position.index(line.len());
         line[position] ^= 1_u8 << bit;
-        // Flipping the case of a checksum digit does not change its value.
+        // The line may still decode correctly: changing the case of a hex digit in the checksum
+        // does not change its value.
         prop_assert!(read(&line).map_or(true, |decoded| decoded == records));
     }
 }

@@ -1,4 +1,5 @@
-//! Runs openraft's storage test suite on both backends, with a minimal state machine.
+//! Runs openraft's storage test suite against the in-memory and the on-disk log, with a minimal
+//! state machine.
 
 use std::io;
 use std::sync::Arc;
@@ -95,7 +96,7 @@ impl RaftStateMachine<Types> for MinimalStateMachine {
 
 struct Builder {
     on_disk: bool,
-    max_recent: usize,
+    max_recent_bytes: usize,
 }
 
 impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Builder {
@@ -104,15 +105,15 @@ impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Bu
     ) -> Result<((TempDir, Tasks), LogStore, MinimalStateMachine), StorageError<Types>> {
         let (directory, tasks) = (TempDir::new(), Tasks::new());
         let path = self.on_disk.then_some(directory.0.as_path());
-        let log = LogStore::open_with(path, self.max_recent, &tasks).unwrap();
+        let log = LogStore::open_with(path, self.max_recent_bytes, &tasks).unwrap();
         Ok(((directory, tasks), log, MinimalStateMachine::default()))
     }
 }
 
-async fn run_suite(on_disk: bool, max_recent: usize) {
+async fn run_suite(on_disk: bool, max_recent_bytes: usize) {
     let builder = Builder {
         on_disk,
-        max_recent,
+        max_recent_bytes,
     };
     Suite::test_all(builder).await.unwrap();
 }

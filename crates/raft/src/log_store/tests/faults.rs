@@ -1,4 +1,5 @@
-//! Tests of kills, full disks and corrupt files. Child processes run this same test binary.
+//! Tests that the log survives `kill -9` and a full disk, and detects a corrupt file. The child
+//! processes run this same test binary.
 
 #![expect(clippy::print_stdout, reason = "the parent reads the child's output")]
 
@@ -20,8 +21,9 @@ const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
 /// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
 const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive_a_kill";
 
-/// Appends with 16 writes in flight and prints each acknowledged index, until it is killed or a
-/// write fails. Then prints the error.
+/// Appends entries, with 16 writes in flight, and prints each acknowledged index. If a write fails
+/// before the process is killed, prints the error, then the results of another write and of
+/// reopening the log.
 async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
@@ -45,7 +47,7 @@ async fn run_as_child(directory: &str) {
     let mut status = log.subscribe_status();
     let failed = status.wait_for(|now| *now != LogStatus::Open).await;
     assert!(matches!(&*failed.unwrap(), LogStatus::Failed(_)));
-    // The same process can reopen the log.
+    // A later write fails too. Afterwards, try to reopen the log in the same process.
     let again = append(&mut log, vec![command(1, 0, 1)]).await.unwrap_err();
     println!("later {again}");
     drop(log);
@@ -55,10 +57,11 @@ async fn run_as_child(directory: &str) {
     }
 }
 
-fn spawn_child(directory: &TempDir, shell: &str) -> Child {
+/// Starts a child process that runs `run_as_child`, after the shell commands in `shell_prelude`.
+fn spawn_child(directory: &TempDir, shell_prelude: &str) -> Child {
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new("sh");
-    command.args(["-c", &format!("{shell} exec \"$0\" \"$@\"")]);
+    command.args(["-c", &format!("{shell_prelude} exec \"$0\" \"$@\"")]);
     command.arg(program);
     command.args([CHILD_TEST, "--exact", "--nocapture"]);
     command.env(DIRECTORY_ENV, &directory.0);
@@ -78,19 +81,19 @@ async fn acknowledged_entries_survive_a_kill() {
         return run_as_child(&directory).await;
     }
     let directory = TempDir::new();
-    for lines in [1, 40, 333] {
+    for acks_before_kill in [1, 40, 333] {
         drop(fs::remove_dir_all(&directory.0));
         let mut child = spawn_child(&directory, "");
         let output = BufReader::new(child.stdout.take().unwrap());
-        let mut pending = output.lines().map_while(Result::ok);
-        let mut last = pending
+        let mut output_lines = output.lines().map_while(Result::ok);
+        let mut last = output_lines
             .by_ref()
             .filter_map(|line| parse_acknowledged(&line))
-            .nth(lines);
+            .nth(acks_before_kill);
         child.kill().unwrap();
         child.wait().unwrap();
-        // Also count what it printed just before the kill.
-        last = pending
+        // Include the indexes that the child printed just before it was killed.
+        last = output_lines
             .filter_map(|line| parse_acknowledged(&line))
             .last()
             .or(last);
@@ -109,7 +112,8 @@ async fn acknowledged_entries_survive_a_kill() {
 #[tokio::test]
 async fn failed_write_closes_the_log_without_loss() {
     let directory = TempDir::new();
-    // The shell's unit is 512 or 1,024 bytes, so the limit is a few megabytes.
+    // Simulate a full disk with a file size limit. Depending on the shell, `ulimit -f` counts
+    // blocks of 512 or 1,024 bytes, so the limit is 3 or 6 MB.
     let child = spawn_child(&directory, "trap '' XFSZ; ulimit -f 6000;");
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -119,6 +123,7 @@ async fn failed_write_closes_the_log_without_loss() {
         text.contains("later the log accepts no more writes: "),
         "{text}"
     );
+    // Matches both "reopened" and "not reopened".
     assert!(text.contains("eopened "), "{text}");
     let after_failure = text.split_once("failed ").unwrap().1;
     assert_eq!(
@@ -131,7 +136,7 @@ async fn failed_write_closes_the_log_without_loss() {
     let entries = read_all(&mut log).await;
     let last = last.unwrap();
     assert!(entries.len() as u64 > last, "{} of {last}", entries.len());
-    // Without the limit, the log accepts writes again.
+    // This process has no file size limit, so the log accepts writes again.
     let next = entries.len() as u64;
     append(&mut log, vec![command(1, next, 10)]).await.unwrap();
 }
@@ -150,6 +155,7 @@ async fn create_log(directory: &TempDir) -> Vec<u8> {
 async fn flipped_bit_is_reported_with_the_remedy() {
     let directory = TempDir::new();
     let mut bytes = create_log(&directory).await;
+    // Find the payload of entry 77 in the file, and flip one of its bits.
     let value = 77_u64.to_be_bytes().repeat(12);
     let at = bytes
         .windows(value.len())
@@ -177,8 +183,8 @@ async fn corruption_is_detected_or_harmless() {
     let bytes = create_log(&directory).await;
     let tasks = Tasks::new();
     let mut rejected = 0;
-    let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-    for at in used.iter().step_by(used.len() / 40) {
+    let nonzero_offsets: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+    for at in nonzero_offsets.iter().step_by(nonzero_offsets.len() / 40) {
         let mut damaged = bytes.clone();
         damaged[*at] ^= 0x10;
         fs::write(directory.file(), &damaged).unwrap();
@@ -193,7 +199,8 @@ async fn corruption_is_detected_or_harmless() {
             }
         }
     }
-    // Most pages are free, left over from earlier transactions.
+    // Most of the flipped bits are harmless, because they are in free pages left over from earlier
+    // transactions.
     assert!(rejected > 2, "{rejected} of 40");
 }
 
@@ -255,7 +262,7 @@ async fn commit_index_survives_a_kill() {
     let entries = (0..5).map(|index| command(1, index, 8)).collect();
     append(&mut log, entries).await.unwrap();
     log.save_committed(Some(make_log_id(1, 3))).await.unwrap();
-    // Copy the files as kill -9 would leave them, without anything that no transaction has written.
+    // Copy the files while the log is still open, to get the state that `kill -9` would leave.
     let image = TempDir::new();
     fs::create_dir_all(&image.0).unwrap();
     for entry in fs::read_dir(&directory.0).unwrap() {

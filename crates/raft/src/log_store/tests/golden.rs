@@ -1,7 +1,7 @@
 //! A golden log file in format 1, which every later build must be able to read.
 //!
-//! It is never overwritten: a new format gets a file of its own beside it. If the file is missing,
-//! the test writes it and fails.
+//! The file is never overwritten: each new format gets its own golden file in the same directory.
+//! If the file is missing, the test writes it and fails.
 
 use std::fs::{self, File};
 use std::io::Read;

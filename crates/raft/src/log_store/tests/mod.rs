@@ -1,4 +1,5 @@
-//! Tests of the log on both backends: what it stores, rejects and survives.
+//! Tests of the log store, both in memory and on disk: what it stores, what it rejects, and which
+//! failures it survives.
 
 mod conformance;
 mod faults;
@@ -52,6 +53,7 @@ fn make_log_id(term: u64, index: u64) -> LogIdOf<Types> {
     LogIdOf::<Types>::new(LeaderId { term, node_id }, index)
 }
 
+/// Returns a log entry with a payload of `bytes` bytes, which repeats the entry's index.
 fn command(term: u64, index: u64, bytes: usize) -> EntryOf<Types> {
     let bytes = index.to_be_bytes().into_iter().cycle().take(bytes);
     EntryOf::<Types> {
@@ -60,10 +62,12 @@ fn command(term: u64, index: u64, bytes: usize) -> EntryOf<Types> {
     }
 }
 
+/// Returns one 100-byte entry of term 1 for each index in `range`.
 fn commands(range: std::ops::Range<u64>) -> Vec<EntryOf<Types>> {
     range.map(|index| command(1, index, 100)).collect()
 }
 
+/// Returns an entry of term 2 with a joint configuration and one learner.
 fn membership(index: u64) -> EntryOf<Types> {
     let peer = |name: &str, address: &str| Peer {
         name: name.to_owned(),
@@ -84,6 +88,7 @@ fn membership(index: u64) -> EntryOf<Types> {
     }
 }
 
+/// Appends `entries` and waits until they are flushed.
 async fn append(log: &mut LogStore, entries: Vec<EntryOf<Types>>) -> io::Result<()> {
     let (sender, flushed) = Types::oneshot();
     log.append(entries, IOFlushed::signal(sender)).await?;
@@ -121,9 +126,9 @@ fn entries_round_trip_and_corruption_is_detected() {
         let bytes = encode_entry(&entry).unwrap();
         let index = entry.log_id.index;
         assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
-        for at in 0..bytes.len() * 8 {
+        for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
-            corrupt[at / 8] ^= 1 << (at % 8);
+            corrupt[bit / 8] ^= 1 << (bit % 8);
             let error = decode_entry(index, &corrupt).unwrap_err();
             assert!(matches!(error, RecordError::Checksum { .. }), "{error}");
         }
@@ -282,7 +287,7 @@ async fn agent_shutdown_closes_the_log_without_loss() {
 async fn the_file_stays_bounded_while_old_entries_are_purged() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
-    let mut largest = 0;
+    let mut size_after_warmup = 0;
     for round in 0..60 {
         append(&mut log, commands(round * 500..(round + 1) * 500))
             .await
@@ -291,20 +296,24 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
             log.purge(make_log_id(1, purge_to)).await.unwrap();
         }
         if round == 10 {
-            largest = directory.file().metadata().unwrap().len();
+            size_after_warmup = directory.file().metadata().unwrap().len();
         }
     }
     close(log).await;
     let bytes = directory.file().metadata().unwrap().len();
-    assert!(bytes <= 2 * largest, "{bytes} bytes, {largest} before");
+    assert!(
+        bytes <= 2 * size_after_warmup,
+        "{bytes} bytes, {size_after_warmup} before"
+    );
 }
 
 #[tokio::test]
-async fn commit_index_is_limited_to_the_log() {
+async fn commit_index_is_clamped_to_the_end_of_the_log() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
-    for (beyond, expected) in [
+    for (saved_commit, expected) in [
         (make_log_id(2, 900), Some(make_log_id(2, 1))),
-        // Another leader's commit index: it may not have retained these entries.
+        // These commit indexes come from another term than the stored entries. The leader of that
+        // term may have replaced the entries, so they do not count as committed.
         (make_log_id(1, 900), None),
         (make_log_id(9, 900), None),
         (make_log_id(9, 1), None),
@@ -316,7 +325,7 @@ async fn commit_index_is_limited_to_the_log() {
             .unwrap();
         let last = log.get_log_state().await.unwrap().last_log_id;
         assert_eq!(last, Some(make_log_id(2, 1)));
-        log.save_committed(Some(beyond)).await.unwrap();
+        log.save_committed(Some(saved_commit)).await.unwrap();
         close(log).await;
         let mut log = open(&directory, &tasks);
         assert_eq!(log.read_committed().await.unwrap(), expected);
@@ -325,6 +334,7 @@ async fn commit_index_is_limited_to_the_log() {
 }
 
 impl LogStore {
+    /// Opens the log with a cache that holds up to `max_recent_bytes` of recent entries.
     fn open_with(
         directory: Option<&std::path::Path>,
         max_recent_bytes: usize,

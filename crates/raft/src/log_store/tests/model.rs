@@ -44,10 +44,12 @@ struct Model {
 }
 
 impl Model {
+    /// Returns the index of the first entry that has not been purged.
     fn first(&self) -> u64 {
         self.purged.map_or(0, |purged| purged.index + 1)
     }
 
+    /// Returns the index of the next entry to append.
     fn next(&self) -> u64 {
         self.first() + self.entries.len() as u64
     }
@@ -57,6 +59,7 @@ impl Model {
         last.map(|entry| entry.log_id).or(self.purged)
     }
 
+    /// Applies `step` to both the model and the log.
     async fn step(&mut self, log: &mut LogStore, step: Step) {
         match step {
             Step::Append { count, bytes } => {
@@ -78,7 +81,8 @@ impl Model {
                 log.truncate_after(kept).await.unwrap();
             }
             Step::Purge { count } => {
-                // Also purge past the end, as after installing another server's snapshot.
+                // The purge may extend past the end of the log, as it does after a snapshot from
+                // another server is installed.
                 let upto = make_log_id(self.term, self.first() + count);
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(upto);
@@ -110,8 +114,8 @@ impl Model {
         assert_eq!(state.last_purged_log_id, self.purged);
         assert_eq!(state.last_log_id, self.last());
         assert_eq!(log.read_vote().await.unwrap(), self.vote);
-        // The commit index is limited to the log. Beyond its end, it counts only if the same leader
-        // wrote both.
+        // A stored commit index beyond the end of the log is clamped to the last entry, but only if
+        // both come from the same leader. Otherwise only the purged entries count as committed.
         let committed = match (self.committed, self.last()) {
             (Some(stored), Some(last)) if stored.index <= last.index && stored <= last => {
                 Some(stored)

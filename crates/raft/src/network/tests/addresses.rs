@@ -1,9 +1,11 @@
-//! Tests with servers that have moved from their address in the log, and with impostors.
+//! Tests with servers whose address differs from the one in the Raft log, and with impostors at the
+//! address that gossip reports.
 
 use super::*;
 use crate::{ClusterRelation, Identity};
 
-/// Long enough that its bytes cannot appear in a message by chance.
+/// The cluster ID, which must not leak. It is long enough that its bytes cannot appear in a message
+/// by chance.
 const SECRET: u128 = 0x1234_5678_9abc_def0_0fed_cba9_8765_4321;
 
 /// Gossip that reports one address for every server.
@@ -34,7 +36,8 @@ async fn unused_address() -> SocketAddr {
     socket.local_addr().unwrap()
 }
 
-/// Returns whether the follower, at the given address in the log, grants its vote.
+/// Returns whether a vote request to the follower succeeds when the Raft log lists the follower at
+/// address `logged`.
 async fn gets_vote(network: &mut Network, logged: SocketAddr) -> bool {
     let mut client = network.new_client(FOLLOWER, &follower(logged)).await;
     let request = VoteRequest::new(candidate(1), None);
@@ -45,18 +48,19 @@ async fn gets_vote(network: &mut Network, logged: SocketAddr) -> bool {
 async fn gossip_address_is_used_after_proof_of_identity() {
     let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
     let mut network = network_with_hint(&fixture, fixture.address);
-    // The peer could be relaying the proof of the real server, which has another address.
+    // The follower reports an address other than the one that was dialed. An impostor could be
+    // relaying the real server's proof of identity, so the address is not trusted.
     assert!(!gets_vote(&mut network, unused_address().await).await);
     *fixture.node.peer.lock() = follower(fixture.address);
     assert!(gets_vote(&mut network, unused_address().await).await);
 }
 
 #[tokio::test]
-async fn gossip_address_alone_does_not_learn_the_cluster_id() {
+async fn cluster_id_is_not_sent_to_an_unverified_gossip_address() {
     let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stranger = socket.local_addr().unwrap();
-    let (hello_sender, mut hinted) = tokio::sync::mpsc::channel(1);
+    let (hello_sender, mut hello_receiver) = tokio::sync::mpsc::channel(1);
     fixture.tasks.spawn(async move {
         while let Ok((mut connection, _)) = socket.accept().await {
             // One byte for the protocol, four for the length, then the handshake.
@@ -71,7 +75,7 @@ async fn gossip_address_alone_does_not_learn_the_cluster_id() {
     let mut network = network_with_hint(&fixture, stranger);
     assert!(!gets_vote(&mut network, unused_address().await).await);
     let secret = postcard::to_stdvec(&SECRET).unwrap();
-    let hello = hinted.recv().await.unwrap();
+    let hello = hello_receiver.recv().await.unwrap();
     assert!(!hello.windows(secret.len()).any(|part| part == secret));
     // The server is still reachable at its address in the log.
     assert!(gets_vote(&mut network, fixture.address).await);
@@ -79,12 +83,12 @@ async fn gossip_address_alone_does_not_learn_the_cluster_id() {
 
 #[tokio::test]
 async fn identity_reports_the_cluster_relation() {
-    for (theirs, expected) in [
+    for (follower_cluster, expected) in [
         (Some(SECRET), ClusterRelation::SameCluster),
         (Some(SECRET + 1), ClusterRelation::OtherCluster),
         (None, ClusterRelation::NoCluster),
     ] {
-        let fixture = Fixture::new(Some(SECRET), theirs).await;
+        let fixture = Fixture::new(Some(SECRET), follower_cluster).await;
         let identity = fixture
             .network
             .peer_client()
@@ -103,6 +107,9 @@ async fn identity_reports_the_cluster_relation() {
             .peer_client()
             .identify(LEADER, fixture.address)
             .await;
-        assert!(other.is_err(), "another server is there");
+        assert!(
+            other.is_err(),
+            "the server at this address has a different ID"
+        );
     }
 }

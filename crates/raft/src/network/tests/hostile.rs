@@ -1,4 +1,5 @@
-//! Tests with unknown peers, servers of other clusters and versions, and peers that go silent.
+//! Tests with unknown peers, with servers of another cluster or protocol version, and with peers
+//! that stop sending.
 
 use proptest::prelude::*;
 
@@ -15,6 +16,7 @@ pub(super) async fn raw_connection(fixture: &Fixture) -> TcpStream {
     connection
 }
 
+/// Returns a valid handshake from `LEADER` to `FOLLOWER`.
 pub(super) fn hello(purpose: Purpose) -> Hello {
     Hello {
         cluster: Some(CLUSTER),
@@ -108,11 +110,14 @@ async fn garbage_is_rejected_immediately() {
 #[tokio::test]
 async fn silent_peer_is_disconnected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut nothing = raw_connection(&fixture).await;
-    let mut half = raw_connection(&fixture).await;
-    half.write_all(&[0, 0, 0, 9, 0]).await.unwrap();
-    wait_for_close(&mut nothing).await;
-    wait_for_close(&mut half).await;
+    let mut sent_nothing = raw_connection(&fixture).await;
+    let mut sent_partial_handshake = raw_connection(&fixture).await;
+    sent_partial_handshake
+        .write_all(&[0, 0, 0, 9, 0])
+        .await
+        .unwrap();
+    wait_for_close(&mut sent_nothing).await;
+    wait_for_close(&mut sent_partial_handshake).await;
     fixture.wait_for_rejection(RejectReason::Silent).await;
 }
 
@@ -160,7 +165,7 @@ async fn disconnect_during_a_snapshot_leaves_nothing_behind() {
 async fn request_must_match_the_connection_purpose() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Asks)).unwrap();
+    let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Forwarding)).unwrap();
     let (number, body) = (1, message::Request::Append(entries(1..=1, 1)));
     message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
     send_handshake(&mut connection, &bytes).await;
@@ -196,7 +201,7 @@ async fn handshake_alone_does_not_join_a_cluster() {
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { cluster: None, .. }));
     assert_eq!(fixture.node.cluster_id(), None);
-    // A leader sends it part of its log.
+    // The follower joins a cluster only when a leader sends it log entries.
     let mut fixture = fixture;
     let mut client = fixture.client().await;
     let heartbeat_response = client.append_entries(heartbeat(), option()).await;
@@ -205,7 +210,7 @@ async fn handshake_alone_does_not_join_a_cluster() {
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
-    // The earlier connection now belongs to the wrong cluster.
+    // The first connection named a different cluster, so its next request closes it.
     let mut bytes = Vec::new();
     let (number, body) = (1, message::Request::Append(entries(2..=2, 1)));
     message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
@@ -249,7 +254,7 @@ async fn inquiry_does_not_reveal_the_cluster_id() {
 }
 
 #[tokio::test]
-async fn caller_with_this_servers_id_is_rejected() {
+async fn caller_that_claims_the_receivers_id_is_rejected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
     let request = Hello {
@@ -262,14 +267,15 @@ async fn caller_with_this_servers_id_is_rejected() {
     fixture.wait_for_rejection(RejectReason::Target).await;
 }
 
-/// Opens connections with made-up ids until one is rejected.
+/// Opens connections with made-up server IDs until one is rejected. Returns the accepted
+/// connections.
 async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for id in 100..400 {
         let mut connection = raw_connection(fixture).await;
         let request = Hello {
             from: ServerId(id),
-            ..hello(Purpose::Asks)
+            ..hello(Purpose::Forwarding)
         };
         let bytes = message::encode_handshake(VERSION, &request).unwrap();
         if let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await {
@@ -285,7 +291,7 @@ async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
-async fn made_up_ids_cannot_use_members_connection_limits() {
+async fn connections_with_made_up_ids_do_not_lock_out_members() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let connections = fill_connection_limit(&fixture).await;
     assert!(connections.len() <= 32, "{}", connections.len());
@@ -297,7 +303,7 @@ async fn made_up_ids_cannot_use_members_connection_limits() {
     drop(connections);
 }
 
-/// Connects through an in-memory pipe, so that the test can pause time.
+/// Connects and completes the handshake through an in-memory pipe, so that the test can pause time.
 pub(super) async fn connect_in_memory(
     fixture: &Fixture,
     purpose: Purpose,
@@ -330,7 +336,7 @@ async fn silence_after_the_handshake_times_out() {
         Purpose::Log,
         Purpose::Heartbeats,
         Purpose::Snapshot,
-        Purpose::Asks,
+        Purpose::Forwarding,
     ] {
         for pings in [0, 3] {
             let mut connection = connect_in_memory(&fixture, purpose).await;
@@ -372,18 +378,18 @@ proptest! {
     #[test]
     fn arbitrary_input_only_closes_its_connection(
         purpose in prop::sample::select(vec![
-            Purpose::Log, Purpose::Heartbeats, Purpose::Snapshot, Purpose::Asks,
+            Purpose::Log, Purpose::Heartbeats, Purpose::Snapshot, Purpose::Forwarding,
         ]),
         bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8),
         rest in prop::collection::vec(any::<u8>(), 0..50),
-        is_known in any::<bool>(),
+        sends_handshake in any::<bool>(),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
             let mut connection = raw_connection(&fixture).await;
             let mut bytes = Vec::new();
-            if is_known {
+            if sends_handshake {
                 bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
             }
             for body in bodies {

@@ -1,7 +1,7 @@
-//! Tests of both sides over loopback sockets: the network as openraft uses it, and a node that
-//! records what it receives.
+//! Tests of the Raft transport over loopback sockets. The sender is the network as openraft uses
+//! it, and the receiver is a mock node that records what it receives.
 //!
-//! Long, because every connection purpose is tested on the same two nodes.
+//! Long, because all kinds of connection are tested with the same two-node fixture.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -49,7 +49,7 @@ const LEADER: ServerId = ServerId(1);
 const FOLLOWER: ServerId = ServerId(2);
 const CLUSTER: u128 = 77;
 
-/// Returns the follower's name with this address.
+/// Returns a peer named "follower" at `address`.
 fn follower(address: SocketAddr) -> Peer {
     Peer {
         name: "follower".to_owned(),
@@ -57,7 +57,8 @@ fn follower(address: SocketAddr) -> Peer {
     }
 }
 
-/// A node that records what it receives.
+/// A node that records what it receives. It answers an append request with a conflict if the
+/// previous log index is 666, and with a higher vote if that index is 777.
 struct MockNode {
     cluster: Mutex<Option<u128>>,
     /// The first index of each append request, in the order received.
@@ -69,7 +70,7 @@ struct MockNode {
     position: Mutex<LogPosition>,
     /// The term reported to an outdated leader.
     higher_term: Mutex<u64>,
-    /// Whether every peer counts as having a member's address.
+    /// Whether the node treats every caller's IP address as that of a cluster member.
     is_member: Mutex<bool>,
     /// The name and address that the node reports for itself.
     peer: Mutex<Peer>,
@@ -206,21 +207,28 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new(ours: Option<u128>, theirs: Option<u128>) -> Self {
-        Self::with_tls(ours, theirs, [None, None]).await
+    /// Creates a fixture with the given cluster IDs. `None` means that the server is in no cluster
+    /// yet.
+    async fn new(leader_cluster: Option<u128>, follower_cluster: Option<u128>) -> Self {
+        Self::with_tls(leader_cluster, follower_cluster, [None, None]).await
     }
 
-    async fn with_tls(ours: Option<u128>, theirs: Option<u128>, tls: [Option<Tls>; 2]) -> Self {
+    /// Like `new`, with the TLS settings of the leader and of the follower, in that order.
+    async fn with_tls(
+        leader_cluster: Option<u128>,
+        follower_cluster: Option<u128>,
+        tls: [Option<Tls>; 2],
+    ) -> Self {
         let (tasks, metrics) = (Tasks::new(), Metrics::new());
-        let node = MockNode::new(theirs);
-        let [ours_tls, theirs_tls] = tls;
+        let node = MockNode::new(follower_cluster);
+        let [leader_tls, follower_tls] = tls;
         let handler = handler(FOLLOWER, Arc::clone(&node) as _, &metrics, &tasks);
-        let address = match theirs_tls {
+        let address = match follower_tls {
             None => listen(handler, &tasks).await,
             Some(tls) => tls::listen(handler, tls, &tasks),
         };
-        let cluster = watch::channel(ours).1;
-        let network = Network::new(LEADER, cluster, Arc::new(()), ours_tls, &metrics, &tasks);
+        let cluster = watch::channel(leader_cluster).1;
+        let network = Network::new(LEADER, cluster, Arc::new(()), leader_tls, &metrics, &tasks);
         Self {
             node,
             address,
@@ -270,14 +278,17 @@ async fn listen(handler: Arc<dyn ConnectionHandler>, tasks: &Tasks) -> SocketAdd
     address
 }
 
+/// Returns the vote of `LEADER` as the elected leader of `term`.
 fn vote(term: u64) -> VoteOf<Types> {
     VoteOf::<Types>::new_committed(term, LEADER)
 }
 
+/// Returns the vote of `LEADER` as a candidate in `term`.
 fn candidate(term: u64) -> VoteOf<Types> {
     VoteOf::<Types>::new(term, LEADER)
 }
 
+/// Returns the metadata of a snapshot at index 9, with `LEADER` as the only voter.
 fn meta() -> SnapshotMetaOf<Types> {
     let peer = Peer {
         name: "leader".to_owned(),
@@ -292,11 +303,12 @@ fn meta() -> SnapshotMetaOf<Types> {
     }
 }
 
-/// Returns an encoded command that deregisters this many nodes.
+/// Returns an encoded command that consists of `nodes` node deregistrations.
 fn command(nodes: usize) -> Bytes {
     deregister_command(&"n".repeat(60), nodes)
 }
 
+/// Returns the command that `MockNode` rejects with `ProposeError::Busy`.
 fn busy_command() -> Bytes {
     deregister_command("busy", 1)
 }
@@ -316,6 +328,7 @@ fn newer_release_command(bytes: usize) -> Bytes {
     out.into()
 }
 
+/// Returns RPC options with a 20 s timeout.
 fn option() -> RPCOption {
     RPCOption::new(Duration::from_secs(20))
 }
@@ -376,7 +389,7 @@ async fn every_request_gets_its_response() {
 async fn followers_forward_writes_and_reads() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let forwarder = fixture.network.peer_client();
-    // More than fits in one message.
+    // Together, the two large commands do not fit in one message.
     let large = command(14_000);
     let length = large.len() as u64;
     assert!(length > 800_000, "{length}");
@@ -398,8 +411,8 @@ async fn followers_forward_writes_and_reads() {
     );
     let read = |consistency| forwarder.read_index(FOLLOWER, fixture.address, consistency);
     assert_eq!(read(Consistency::Default).await, Ok(Ok(Index(42))));
-    let stale = read(Consistency::Consistent).await;
-    assert_eq!(stale, Ok(Err(FreshnessError::NotReady)));
+    let consistent = read(Consistency::Consistent).await;
+    assert_eq!(consistent, Ok(Err(FreshnessError::NotReady)));
     assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());
     fixture.tasks.stop(Duration::from_secs(5)).await;
     let gone = forwarder
@@ -419,25 +432,25 @@ async fn appends_are_pipelined_in_order() {
     let input = futures_util::stream::iter((1..=100).map(|index| entries(index..=index, 10)));
     let mut appended = client.stream_append(input, option()).await.unwrap();
     let mut started = fixture.node.appends_started.subscribe();
-    let all = async {
-        // Wait for the maximum number in flight, none of them answered.
+    let unblock = async {
+        // Wait until the maximum number of requests is in flight, then let the node answer them.
         drop(started.wait_for(|count| *count == 64).await);
         fixture.node.unblocked.send_replace(true);
         std::future::pending::<()>().await;
     };
     let read = async {
-        let mut last = Vec::new();
+        let mut acked_indexes = Vec::new();
         while let Some(result) = appended.next().await {
-            last.push(result.unwrap().unwrap().unwrap().index);
+            acked_indexes.push(result.unwrap().unwrap().unwrap().index);
         }
-        last
+        acked_indexes
     };
-    let last = tokio::select! {
-        last = read => last,
-        () = all => unreachable!("this future never completes"),
+    let acked_indexes = tokio::select! {
+        acked_indexes = read => acked_indexes,
+        () = unblock => unreachable!("this future never completes"),
     };
-    assert_eq!(last, (1..=100).collect::<Vec<_>>());
-    assert_eq!(*fixture.node.appended.lock(), last);
+    assert_eq!(acked_indexes, (1..=100).collect::<Vec<_>>());
+    assert_eq!(*fixture.node.appended.lock(), acked_indexes);
 }
 
 #[tokio::test]
@@ -557,13 +570,13 @@ async fn accepting_entries_joins_the_cluster() {
 }
 
 #[tokio::test]
-async fn bootstrap_vote_binds_without_joining() {
+async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut client = fixture.client().await;
     let request = VoteRequest::new(candidate(1), None);
     client.vote(request, option()).await.unwrap();
     assert_eq!(fixture.node.cluster_id(), None);
-    // For a while, it is not available to other clusters.
+    // Having voted, the follower rejects other clusters for a while.
     let other = Network::new(
         LEADER,
         watch::channel(Some(CLUSTER + 1)).1,
@@ -586,8 +599,8 @@ async fn bootstrap_vote_binds_without_joining() {
 
 #[tokio::test]
 async fn caller_without_a_cluster_is_rejected() {
-    for theirs in [None, Some(CLUSTER)] {
-        let mut fixture = Fixture::new(None, theirs).await;
+    for follower_cluster in [None, Some(CLUSTER)] {
+        let mut fixture = Fixture::new(None, follower_cluster).await;
         let mut client = fixture.client().await;
         let request = VoteRequest::new(candidate(1), None);
         let voted = client.vote(request, option()).await.unwrap_err();
@@ -595,7 +608,7 @@ async fn caller_without_a_cluster_is_rejected() {
         for error in [voted.to_string(), appended.unwrap_err().to_string()] {
             assert!(error.contains("in no cluster yet"), "{error}");
         }
-        assert_eq!(fixture.node.cluster_id(), theirs);
+        assert_eq!(fixture.node.cluster_id(), follower_cluster);
     }
 }
 
@@ -605,7 +618,8 @@ async fn server_is_reached_at_its_new_address() {
     let mut client = fixture.client().await;
     let request = || VoteRequest::new(candidate(1), None);
     client.vote(request(), option()).await.unwrap();
-    // The server restarts at a new address, which the log supplies here in place of gossip.
+    // The follower restarts at a new address. In this test the leader learns the address from the
+    // Raft log, not from gossip.
     let tasks = Tasks::new();
     let handler = handler(
         FOLLOWER,

@@ -13,7 +13,7 @@ async fn without_follower() -> Fixture {
 }
 
 #[tokio::test]
-async fn unreachable_server_is_reported_at_the_first_request() {
+async fn unreachable_server_is_reported_on_the_first_request() {
     let mut fixture = without_follower().await;
     let mut client = fixture.client().await;
     let requests = futures_util::stream::iter([heartbeat()]);

@@ -69,12 +69,13 @@ impl Authority {
         Self { directory, issuer }
     }
 
+    /// Issues a certificate for `name` and returns a TLS configuration that uses it.
     fn tls(&self, name: &str) -> Tls {
         let key = KeyPair::generate().unwrap();
         let parameters = CertificateParams::new([name.to_owned()]).unwrap();
         let certificate = parameters.signed_by(&key, &self.issuer).unwrap();
-        let write = |end: &str, text: &str| {
-            let path = self.directory.join(format!("{name}.{end}"));
+        let write = |extension: &str, text: &str| {
+            let path = self.directory.join(format!("{name}.{extension}"));
             fs::write(&path, text).unwrap();
             Some(path)
         };

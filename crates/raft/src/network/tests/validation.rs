@@ -1,5 +1,5 @@
-//! Well-formed messages that no correct server would send. Each closes the connection without
-//! reaching the node.
+//! Tests with well-formed messages that no correct server would send. The receiver closes the
+//! connection and does not pass the message on to its node.
 
 use openraft::entry::RaftEntry as _;
 
@@ -9,8 +9,8 @@ use crate::network::message::{self, Envelope, Request, Response};
 
 type Entries = AppendEntriesRequest<Types>;
 
-/// Sends a request on a new connection with this purpose. Returns `None` if the connection is
-/// closed.
+/// Sends a request on a new connection and returns the response, or `None` if the follower closes
+/// the connection instead.
 async fn send_request(fixture: &Fixture, purpose: Purpose, body: Request) -> Option<Response> {
     let mut connection = raw_connection(fixture).await;
     let mut bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
@@ -27,7 +27,7 @@ async fn send_request(fixture: &Fixture, purpose: Purpose, body: Request) -> Opt
     Some(message::decode::<Envelope<Response>>(&frame).unwrap().body)
 }
 
-/// Asserts that each request counts as a violation and does not reach the node.
+/// Asserts that each request is counted as a protocol violation and does not reach the node.
 async fn assert_rejected(purpose: Purpose, requests: Vec<Request>) {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     for (number, request) in (1..).zip(requests) {
@@ -47,6 +47,7 @@ async fn assert_rejected(purpose: Purpose, requests: Vec<Request>) {
     assert!(fixture.node.installed.lock().is_none());
 }
 
+/// Builds a valid append request for entries 5 to 7, and then applies `change` to it.
 fn append_with(change: impl FnOnce(&mut Entries)) -> Request {
     let mut request = entries(5..=7, 1);
     change(&mut request);
@@ -77,14 +78,14 @@ async fn invalid_commands_are_not_proposed() {
     ];
     let proposals =
         garbage.map(|last| Request::Propose(vec![Proposal(command(1)), Proposal(last)]));
-    assert_rejected(Purpose::Asks, proposals.into()).await;
+    assert_rejected(Purpose::Forwarding, proposals.into()).await;
 }
 
 #[tokio::test]
 async fn commands_from_a_newer_release_are_not_proposed() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let proposal = Request::Propose(vec![Proposal(newer_release_command(1))]);
-    let response = send_request(&fixture, Purpose::Asks, proposal).await;
+    let response = send_request(&fixture, Purpose::Forwarding, proposal).await;
     let Some(Response::Failed(text)) = response else {
         panic!("{response:?}");
     };
@@ -107,29 +108,29 @@ async fn entries_with_invalid_commands_are_rejected() {
 
 #[tokio::test]
 async fn implausible_terms_and_indexes_are_rejected() {
-    let vote_of = |term| VoteOf::<Types>::new(term, LEADER);
-    let led_by = |term| VoteOf::<Types>::new_committed(term, LEADER);
+    let candidate_vote = |term| VoteOf::<Types>::new(term, LEADER);
+    let leader_vote = |term| VoteOf::<Types>::new_committed(term, LEADER);
     let at = |term, index| Some(log_id::<Types>(term, LEADER, index));
     let terms = [u64::MAX, (1 << 62) + 1];
     let mut requests = Vec::new();
     for pre_vote in [false, true] {
-        // Voters adopt a candidate's term, so its limit is lower.
-        let request = VoteRequest::new(vote_of((1 << 16) + 1), None);
+        // Voters adopt a candidate's term, so the limit on that term is lower than on other terms.
+        let request = VoteRequest::new(candidate_vote((1 << 16) + 1), None);
         requests.push(Request::Vote { request, pre_vote });
     }
     for term in terms {
         for pre_vote in [false, true] {
-            let request = VoteRequest::new(vote_of(term), None);
+            let request = VoteRequest::new(candidate_vote(term), None);
             requests.push(Request::Vote { request, pre_vote });
-            let request = VoteRequest::new(vote_of(1), at(term, 1));
+            let request = VoteRequest::new(candidate_vote(1), at(term, 1));
             requests.push(Request::Vote { request, pre_vote });
         }
-        let transfer = TransferLeaderRequest::new(led_by(term), FOLLOWER, None);
+        let transfer = TransferLeaderRequest::new(leader_vote(term), FOLLOWER, None);
         requests.push(Request::Transfer(transfer));
-        requests.push(append_with(|request| request.vote = led_by(term)));
+        requests.push(append_with(|request| request.vote = leader_vote(term)));
     }
     for index in [u64::MAX, (1 << 62) + 1, (1 << 48) + 1] {
-        let request = VoteRequest::new(vote_of(1), at(1, index));
+        let request = VoteRequest::new(candidate_vote(1), at(1, index));
         let pre_vote = false;
         requests.push(Request::Vote { request, pre_vote });
         requests.push(append_with(|request| request.leader_commit = at(1, index)));
@@ -151,7 +152,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
         meta.last_log_id = last;
         ends.push(end(vote(1), meta));
     }
-    ends.push(end(led_by(u64::MAX), meta()));
+    ends.push(end(leader_vote(u64::MAX), meta()));
     assert_rejected(Purpose::Snapshot, ends).await;
 }
 
@@ -193,7 +194,7 @@ async fn server_far_behind_can_catch_up() {
             term + (1 << 32),
             index + (1 << 40),
         ),
-        // Very far ahead, but an empty server has no state to protect.
+        // The leader is very far ahead, but a server with an empty log has no state to protect.
         (LogPosition::default(), term, 1 << 40),
     ] {
         let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
@@ -211,7 +212,7 @@ async fn server_far_behind_can_catch_up() {
 
 #[tokio::test]
 async fn oversized_membership_is_rejected() {
-    let many = |count: u128| {
+    let append_with_members = |count: u128| {
         let ids: BTreeSet<_> = (1..=count).map(ServerId).collect();
         let peer = Peer {
             name: "s".to_owned(),
@@ -223,33 +224,37 @@ async fn oversized_membership_is_rejected() {
         append_with(|request| request.entries[1].payload = EntryPayload::Membership(servers))
     };
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let response = send_request(&fixture, Purpose::Log, many(64)).await;
+    let response = send_request(&fixture, Purpose::Log, append_with_members(64)).await;
     let accepted = Response::Append(AppendEntriesResponse::Success);
     assert_eq!(response, Some(accepted));
-    assert_rejected(Purpose::Log, vec![many(65), many(100_000)]).await;
+    assert_rejected(
+        Purpose::Log,
+        vec![append_with_members(65), append_with_members(100_000)],
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn server_may_only_send_its_own_vote() {
     let other = ServerId(9);
-    let led = VoteOf::<Types>::new_committed(1, other);
-    let candidate_of = |vote| Request::Vote {
+    let other_leaders_vote = VoteOf::<Types>::new_committed(1, other);
+    let vote_request = |vote| Request::Vote {
         request: VoteRequest::new(vote, None),
         pre_vote: false,
     };
     let transfer = |vote| Request::Transfer(TransferLeaderRequest::new(vote, FOLLOWER, None));
     let requests = vec![
-        append_with(|request| request.vote = led),
+        append_with(|request| request.vote = other_leaders_vote),
         append_with(|request| request.vote = candidate(1)),
-        candidate_of(VoteOf::<Types>::new(1, other)),
-        // Not even this server's own vote.
-        candidate_of(VoteOf::<Types>::new(1, FOLLOWER)),
-        candidate_of(vote(1)),
-        transfer(led),
+        vote_request(VoteOf::<Types>::new(1, other)),
+        // The sender may not use the receiver's ID either.
+        vote_request(VoteOf::<Types>::new(1, FOLLOWER)),
+        vote_request(vote(1)),
+        transfer(other_leaders_vote),
         transfer(candidate(1)),
     ];
     assert_rejected(Purpose::Heartbeats, requests).await;
-    let ends = [led, candidate(1)].map(|vote| Request::SnapshotEnd {
+    let ends = [other_leaders_vote, candidate(1)].map(|vote| Request::SnapshotEnd {
         vote,
         meta: meta(),
         bytes: 0,
@@ -262,27 +267,27 @@ async fn server_may_only_send_its_own_vote() {
 async fn impossible_logs_are_rejected() {
     let blank = |term, index| blank_ent::<Types>(term, LEADER, index);
     let at = |term, index| Some(log_id::<Types>(term, LEADER, index));
-    let later = |change: fn(&mut Entries)| {
+    let append_in_term_3 = |change: fn(&mut Entries)| {
         append_with(|request| {
             request.vote = vote(3);
             change(request);
         })
     };
     let logs = vec![
-        // Newer than the sender.
+        // Log IDs with a higher term than the sender's.
         append_with(|request| request.entries[2] = blank(2, 7)),
         append_with(|request| request.prev_log_id = at(2, 4)),
         append_with(|request| request.leader_commit = at(2, 4)),
-        // Leaders that decrease.
-        later(|request| request.entries[0] = blank_ent::<Types>(2, LEADER, 5)),
-        later(|request| request.leader_commit = Some(log_id::<Types>(2, LEADER, 6))),
-        later(|request| {
+        // Terms that decrease as the index increases.
+        append_in_term_3(|request| request.entries[0] = blank_ent::<Types>(2, LEADER, 5)),
+        append_in_term_3(|request| request.leader_commit = Some(log_id::<Types>(2, LEADER, 6))),
+        append_in_term_3(|request| {
             for entry in &mut request.entries {
                 *entry = blank_ent::<Types>(3, LEADER, entry.index());
             }
             request.leader_commit = Some(log_id::<Types>(1, LEADER, 900));
         }),
-        // Not contiguous.
+        // Indexes that are not contiguous.
         append_with(|request| drop(request.entries.remove(1))),
         append_with(|request| request.prev_log_id = None),
         append_with(|request| request.prev_log_id = at(1, 5)),
@@ -311,12 +316,12 @@ async fn membership_without_voters_is_rejected() {
 #[tokio::test]
 async fn messages_with_too_many_items_are_rejected() {
     let propose = Request::Propose(vec![Proposal(command(1)); 513]);
-    assert_rejected(Purpose::Asks, vec![propose]).await;
+    assert_rejected(Purpose::Forwarding, vec![propose]).await;
     let many = Request::Append(entries(1..=4_097, 0));
     assert_rejected(Purpose::Log, vec![many]).await;
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let propose = Request::Propose(vec![Proposal(command(1)); 512]);
-    let response = send_request(&fixture, Purpose::Asks, propose).await;
+    let response = send_request(&fixture, Purpose::Forwarding, propose).await;
     assert!(matches!(response, Some(Response::Propose(all)) if all.len() == 512));
 }
 

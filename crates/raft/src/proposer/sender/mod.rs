@@ -64,10 +64,7 @@ struct LocalOutcomes {
 
 impl Batch {
     fn len(&self) -> usize {
-        let forwarded = self
-            .forwarded
-            .iter()
-            .map(|forwarded| forwarded.commands.len());
+        let forwarded = self.forwarded.iter().map(|batch| batch.commands.len());
         self.local.len() + forwarded.sum::<usize>()
     }
 

@@ -50,6 +50,7 @@ impl PeerClient for SilentClient {
     }
 }
 
+/// Returns the status of a follower whose leader has the ID `leader`.
 fn follower_status(leader: u128) -> Arc<Status> {
     Arc::new(Status {
         leader: Some(ServerId(leader)),
@@ -70,6 +71,7 @@ fn command() -> Bytes {
     ))
 }
 
+/// Returns a command for the queue, and the receiver of its outcome.
 fn queued_command() -> (
     QueuedCommand,
     oneshot::Receiver<Result<Outcome, SubmitError>>,
@@ -96,7 +98,7 @@ fn queued_command() -> (
 async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
     let tasks = Tasks::new();
     let raft = start_raft(&tasks).await;
-    // Given a leader with the maximum number of batches in flight.
+    // Send commands until the maximum number of batches is in flight to the leader.
     let mut core = raft.node.core.clone();
     let (recorder, mut batches) = mpsc::channel(MAX_REMOTE_BATCHES + 1);
     core.peer_client = Arc::new(SilentClient(recorder));
@@ -115,7 +117,7 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
             push().await;
             assert_eq!(batches.recv().await, Some((ServerId(2), 1)));
         }
-        // When more commands arrive, they wait.
+        // Further commands wait.
         for _ in 0..3 {
             push().await;
         }
@@ -123,7 +125,7 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
             tokio::task::yield_now().await;
         }
         assert!(batches.try_recv().is_err());
-        // Then a new leader gets them, although the first has not responded.
+        // A new leader gets the waiting commands, although the old leader has not responded.
         status.send_replace(follower_status(3));
         assert_eq!(batches.recv().await, Some((ServerId(3), 3)));
     };
@@ -171,24 +173,34 @@ async fn each_caller_gets_its_own_outcomes() {
         queue: inbox,
         backlog: Quota::new(1 << 20),
     };
-    let ((first, one), (second, two)) = (queued_command(), queued_command());
+    let ((first, first_outcome), (second, second_outcome)) = (queued_command(), queued_command());
     assert!(queue.send(first).await.is_ok());
     assert!(queue.send(second).await.is_ok());
     let mut sender = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
-    let scenario = async { tokio::join!(inbox.submit(vec![command(); 3]), one, two) };
-    let (theirs, one, two) = tokio::select! {
+    let scenario = async {
+        tokio::join!(
+            inbox.submit(vec![command(); 3]),
+            first_outcome,
+            second_outcome
+        )
+    };
+    let (forwarded_outcomes, first_outcome, second_outcome) = tokio::select! {
         () = &mut sender => panic!("the batcher exited"),
         scenario = scenario => scenario,
     };
-    let ours = [one.unwrap(), two.unwrap()];
-    let mut all: Vec<_> = ours.iter().chain(&theirs).cloned().collect();
+    let local_outcomes = [first_outcome.unwrap(), second_outcome.unwrap()];
+    let mut all: Vec<_> = local_outcomes
+        .iter()
+        .chain(&forwarded_outcomes)
+        .cloned()
+        .collect();
     let index = |outcome: &Result<Outcome, SubmitError>| match outcome {
         Ok(Outcome::Applied { index, .. }) => index.0,
         other => panic!("{other:?}"),
     };
     // Each caller's commands are in order, and none is applied twice.
-    assert!(index(&ours[0]) < index(&ours[1]));
-    assert!(theirs.is_sorted_by_key(index));
+    assert!(index(&local_outcomes[0]) < index(&local_outcomes[1]));
+    assert!(forwarded_outcomes.is_sorted_by_key(index));
     all.sort_by_key(index);
     assert_eq!(all.iter().map(index).collect::<Vec<_>>(), [2, 3, 4, 5, 6]);
     assert!(tasks.stop(Duration::from_secs(10)).await);

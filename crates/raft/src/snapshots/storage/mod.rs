@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use herald_store::State;
 
 use super::{PartialSnapshot, ReceiveSlot, Sink, SnapshotError, SnapshotImage, TempFile, remove};
-use crate::lock;
 use crate::log_store::free_space;
 use crate::types::SnapshotMeta;
 
@@ -140,11 +139,8 @@ impl SnapshotStore {
         if free >= needed {
             return Ok(());
         }
-        let text = format!(
-            "{} MiB are free, but {} MiB are needed",
-            free >> 20,
-            needed >> 20
-        );
+        let (free, needed) = (free >> 20, needed >> 20);
+        let text = format!("{free} MiB are free, but {needed} MiB are needed");
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
@@ -162,7 +158,7 @@ impl SnapshotStore {
     /// # Errors
     /// The file cannot be created, or another snapshot is being received.
     pub(crate) fn begin_receive(&self, from_leader: bool) -> io::Result<PartialSnapshot> {
-        let mut receiving = lock(&self.0.receiving);
+        let mut receiving = self.0.receiving.lock();
         // The store holds only a weak reference to the slot, so a dropped transfer frees the slot
         // without any cleanup.
         if let Some(other) = receiving.upgrade() {
@@ -222,19 +218,19 @@ impl SnapshotStore {
         if found != *meta || state.applied().0 > last {
             return Err(SnapshotError::Mismatch);
         }
-        *lock(&self.0.verified) = Some(LoadedSnapshot { meta: found, state });
+        *self.0.verified.lock() = Some(LoadedSnapshot { meta: found, state });
         Ok(())
     }
 
     /// Takes the snapshot cached by [`SnapshotStore::verify`], if it matches `meta`.
     pub(crate) fn take_verified(&self, meta: &SnapshotMeta) -> Option<LoadedSnapshot> {
-        let verified = lock(&self.0.verified).take();
+        let verified = self.0.verified.lock().take();
         verified.filter(|verified| verified.meta == *meta)
     }
 
     /// Drops the cached snapshot, whether or not it was installed.
     pub(crate) fn clear_verified(&self) {
-        *lock(&self.0.verified) = None;
+        *self.0.verified.lock() = None;
     }
 
     /// Stores a complete snapshot as the latest, under its final name. Blocks on the disk.
@@ -262,15 +258,15 @@ impl SnapshotStore {
             }
             (image, _) => image,
         };
-        lock(&self.0.files).add(meta.clone(), image.clone());
+        self.0.files.lock().add(meta.clone(), image.clone());
         Ok(image)
     }
 
     /// Removes a snapshot that was not persisted.
     pub(crate) fn discard(image: &SnapshotImage) {
         if let SnapshotImage::Disk(path) = image
-            // Never a final name: that file has been persisted and is still needed.
-            && path.extension().is_some_and(|extension| extension == PARTIAL_EXTENSION)
+            // A file that has its final name has been persisted, and is still needed.
+            && is_partial(path)
             && path.exists()
         {
             remove(path);
@@ -279,7 +275,7 @@ impl SnapshotStore {
 
     /// Returns the latest snapshot.
     pub(crate) fn latest(&self) -> Option<(SnapshotMeta, SnapshotImage)> {
-        lock(&self.0.files).images.last().cloned()
+        self.0.files.lock().images.last().cloned()
     }
 }
 
@@ -312,6 +308,11 @@ fn file_name(meta: &SnapshotMeta) -> String {
     format!("{term}-{index}.{SNAPSHOT_EXTENSION}")
 }
 
+/// Returns whether `path` is the temporary name of an unfinished snapshot.
+fn is_partial(path: &Path) -> bool {
+    path.extension() == Some(PARTIAL_EXTENSION.as_ref())
+}
+
 /// Parses the index and term, in that order, from a snapshot's file name.
 fn parse_file_name(path: &Path) -> Option<(u64, u64)> {
     let name = path.file_stem()?.to_str()?;
@@ -327,12 +328,7 @@ fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
         let path = entry?.path();
         match parse_file_name(&path) {
             Some(position) => found.push((position, path)),
-            None if path
-                .extension()
-                .is_some_and(|extension| extension == PARTIAL_EXTENSION) =>
-            {
-                remove(&path);
-            }
+            None if is_partial(&path) => remove(&path),
             // Files that herald did not create are left alone.
             None => {}
         }

@@ -15,6 +15,7 @@ impl TempDir {
         Self(path)
     }
 
+    /// Returns the sorted names of the files in the snapshot directory.
     fn names(&self) -> Vec<String> {
         let entries = fs::read_dir(self.0.join("snapshots")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -88,7 +89,10 @@ fn unfinished_snapshot_leaves_nothing_behind() {
     let (store, _) = directory.open();
     let mut incoming = store.begin_receive(false).unwrap();
     incoming.write_all(b"half").unwrap();
-    assert!(store.begin_receive(false).is_err(), "one at a time");
+    assert!(
+        store.begin_receive(false).is_err(),
+        "only one transfer may run at a time"
+    );
     drop(incoming);
     assert!(directory.names().is_empty());
     // If the process is killed mid-write, the file stays until the next start.
@@ -113,14 +117,17 @@ fn replaced_snapshot_stays_while_it_is_being_sent() {
 }
 
 #[test]
-fn leader_preempts_another_transfer() {
+fn transfer_from_the_leader_preempts_another_transfer() {
     let directory = TempDir::new();
     for directory in [Some(directory.0.as_path()), None] {
         let (store, _) = SnapshotStore::open(directory).unwrap();
         let mut first = store.begin_receive(false).unwrap();
         first.write_all(b"half").unwrap();
         let mut second = store.begin_receive(true).unwrap();
-        assert!(store.begin_receive(false).is_err(), "one at a time");
+        assert!(
+            store.begin_receive(false).is_err(),
+            "only one transfer may run at a time"
+        );
         assert!(first.write_all(b"more").is_err());
         assert!(first.finish().is_err());
         second.write_all(b"whole").unwrap();
@@ -149,7 +156,7 @@ fn received_snapshot_has_a_size_limit() {
 }
 
 #[test]
-fn snapshot_is_read_only_once_before_installation() {
+fn verified_snapshot_is_cached_for_one_installation() {
     let (store, _) = SnapshotStore::open(None).unwrap();
     let image = |index| {
         write(
@@ -163,7 +170,10 @@ fn snapshot_is_read_only_once_before_installation() {
     assert!(store.take_verified(&meta(8)).is_none());
     store.verify(&meta(9), &image(9)).unwrap();
     assert_eq!(store.take_verified(&meta(9)).unwrap().meta, meta(9));
-    assert!(store.take_verified(&meta(9)).is_none(), "once");
+    assert!(
+        store.take_verified(&meta(9)).is_none(),
+        "it can be taken only once"
+    );
     let other = store.verify(&meta(9), &image(8));
     assert!(matches!(other, Err(SnapshotError::Mismatch)), "{other:?}");
     let garbage = SnapshotImage::Memory(b"none".as_slice().into());

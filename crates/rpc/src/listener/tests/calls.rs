@@ -3,7 +3,7 @@
 use super::*;
 use crate::serve::CallTransport;
 
-/// Opens a mux and sends `requests` on its first stream.
+/// Opens a multiplexed (yamux) connection and sends `requests` on its first stream.
 async fn open_mux(listener: &TestListener, requests: &[u8]) -> TcpStream {
     let mut stream = listener.connect(&[protocol::MUX]).await;
     stream.write_all(&frame(0, SYN, 1, requests)).await.unwrap();
@@ -30,7 +30,7 @@ async fn pipelined_requests_are_answered_in_order() {
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&requests).await.unwrap();
     assert_eq!(read_bytes(&mut plain, responses.len()).await, responses);
-    // The same, sent one byte at a time.
+    // Send the same requests again, one byte at a time.
     for byte in &requests {
         plain.write_all(&[*byte]).await.unwrap();
     }
@@ -134,7 +134,7 @@ async fn calls_are_cancelled_with_their_stream_mux_or_connection() {
     stream.write_all(&frame(1, RST, 1, b"")).await.unwrap();
     listener.wait_for_parked(1).await;
     assert_eq!(listener.metrics.abandoned.get(), 1);
-    // A peer that has sent FIN may still read.
+    // FIN does not cancel a call, because the peer may still read the response.
     stream.write_all(&frame(1, FIN, 3, b"")).await.unwrap();
     let echo = frame(0, SYN, 5, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&echo).await.unwrap();
@@ -214,8 +214,8 @@ async fn waiting_call_uses_little_memory() {
         .server
         .calls
         .serve(far, &source, CallTransport::Stream);
-    // A waiting stream costs this future, its request, and about as much again in the runtime and
-    // the mux.
+    // A stream with a waiting call uses memory for this future and for its request. The runtime and
+    // the mux add about the same amount again.
     let bytes = size_of_val(&serving);
     assert!(bytes < 1_200, "{bytes}");
 }

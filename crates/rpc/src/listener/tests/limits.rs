@@ -70,6 +70,7 @@ async fn connection_without_protocol_byte_times_out() {
     assert_eq!(read_until_closed(&mut silent).await, b"");
     assert_eq!(started.elapsed().as_secs(), 5);
     assert_eq!(rejected_count(&listener, RejectReason::Silent), 1);
+    // A peer that disconnects before sending the protocol byte is counted as `Gone`.
     drop(listener.duplex(b"").await);
     // After the protocol byte, a connection may stay idle indefinitely.
     let mut stream = listener.duplex(&[protocol::RPC]).await;
@@ -106,6 +107,7 @@ async fn unread_response_closes_its_stream() {
     tokio::time::sleep(Duration::from_secs(200)).await;
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();
+    // Only what fitted in the connection's 1 MiB buffer was sent before the timeout.
     assert_eq!(bytes.len(), 1 << 20);
 }
 
@@ -134,7 +136,8 @@ async fn call_on_half_closed_connection_runs_until_timeout() {
 async fn responses_over_the_per_peer_quota_become_errors() {
     let listener = TestListener::start(config());
     let mut plain = listener.connect(&[protocol::RPC]).await;
-    // These are never read. A fourth would exceed 64 MiB.
+    // These three responses of 16 MiB each are left unread. A fourth would exceed the peer's quota
+    // of 64 MiB.
     let mut waiting = Vec::new();
     for _ in 0..3 {
         let mut stream = listener.connect(&[protocol::RPC]).await;
@@ -164,6 +167,7 @@ async fn responses_over_the_per_peer_quota_become_errors() {
 async fn one_peer_cannot_take_all_request_memory() {
     let quotas = MemoryBudget::per_peer(1 << 20, 1 << 19);
     let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|it| quotas.for_address(it.into()));
+    // Reservations are counted in chunks of 4 KiB, so 128 is the whole quota of one peer.
     let reservation = first.try_reserve(128).unwrap();
     assert!(first.try_reserve(1).is_none());
     assert!(second.try_reserve(128).is_some());
@@ -174,6 +178,7 @@ async fn one_peer_cannot_take_all_request_memory() {
 #[tokio::test]
 async fn stream_over_the_per_peer_limit_is_reset() {
     let mut listener = TestListener::start(config());
+    // Allow three streams in all, and one per peer.
     Arc::get_mut(&mut listener.server).unwrap().streams = QuotaPool::new(3, 1);
     let park = request(1, "Test.Park", b"\x80");
     let mut first = listener.duplex(&[protocol::MUX]).await;
@@ -188,11 +193,11 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     first.write_all(&frame(1, RST, 1, b"")).await.unwrap();
     listener.wait_for_parked(0).await;
     let echo = request(2, "Test.Echo", b"\x05");
-    let mut sequence = 1;
+    let mut stream_id = 1;
     let reply = loop {
-        // The permit is released shortly after the call ends.
-        sequence += 2;
-        let call = frame(0, SYN, sequence, &echo);
+        // The permit may not have been released yet, so retry on new streams until one is accepted.
+        stream_id += 2;
+        let call = frame(0, SYN, stream_id, &echo);
         second.write_all(&call).await.unwrap();
         let reply = next_frame(&mut second).await;
         if reply.0 == 0 {
@@ -200,5 +205,5 @@ async fn stream_over_the_per_peer_limit_is_reset() {
         }
     };
     let expected = response(2, "Test.Echo", "", b"\x05");
-    assert_eq!(reply, (0, 0, sequence, expected));
+    assert_eq!(reply, (0, 0, stream_id, expected));
 }

@@ -1,4 +1,5 @@
-//! Listener tests with a small service, over real sockets, or in memory where time matters.
+//! Tests of the listener with a small test service. They use real sockets, or in-memory connections
+//! if they need to pause time.
 
 mod calls;
 mod limits;
@@ -21,10 +22,11 @@ const LEADER: &[u8] = b"\xb0127.0.0.81:27300";
 
 /// A service with one method for each way a call can end.
 struct TestService {
-    /// The number of calls that are blocked forever.
+    /// The number of parked calls, that is, calls to `Test.Park`, which never completes.
     parked: watch::Sender<usize>,
 }
 
+/// Decrements the number of parked calls when a parked call is cancelled.
 struct ParkGuard<'a>(&'a watch::Sender<usize>);
 
 impl Drop for ParkGuard<'_> {
@@ -118,13 +120,14 @@ impl TestListener {
         }
     }
 
+    /// Opens a TCP connection and sends `first`, usually the protocol byte.
     async fn connect(&self, first: &[u8]) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(first).await.unwrap();
         stream
     }
 
-    /// Opens an in-memory connection.
+    /// Opens an in-memory connection and sends `first`, usually the protocol byte.
     async fn duplex(&self, first: &[u8]) -> DuplexStream {
         let (client_end, server_end) = duplex(1 << 20);
         let server = Arc::clone(&self.server);
@@ -196,7 +199,7 @@ async fn read_until_closed(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a yamux frame.
+/// Encodes a yamux frame. `kind` is 0 for data and 1 for a window update.
 fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0, kind];
     bytes.extend(flags.to_be_bytes());
@@ -210,10 +213,10 @@ const SYN: u16 = 1;
 const FIN: u16 = 4;
 const RST: u16 = 8;
 
-/// Type, flags, stream ID and payload.
+/// A yamux frame: its type (0 for data, 1 for a window update), flags, stream ID and payload.
 type Frame = (u8, u16, u32, Vec<u8>);
 
-/// Reads the next frame, skipping acknowledgements and window updates.
+/// Reads the next yamux frame. Window updates are skipped unless they carry FIN or RST.
 async fn next_frame(stream: &mut (impl AsyncRead + Unpin)) -> Frame {
     loop {
         let header = read_bytes(stream, 12).await;

@@ -36,17 +36,17 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
 #[test]
 fn arbitrary_input_affects_no_other_connection_or_stream() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let _inside = runtime.enter();
+    let _runtime_guard = runtime.enter();
     let listener = TestListener::start(config());
     proptest!(ProptestConfig::with_cases(200), |((first, parts) in conversation())| {
         runtime.block_on(async {
             let mut stream = listener.connect(&[first]).await;
             for part in &parts {
-                // The server may have closed it.
+                // The server may already have closed the connection.
                 let _ = stream.write_all(part).await;
             }
             listener.assert_responsive().await;
-            // The same input on one stream of a mux, next to another stream.
+            // Send the same input on one stream of a mux. A second stream must still be served.
             let mut mux = listener.connect(&[protocol::MUX]).await;
             let bytes = parts.concat();
             mux.write_all(&frame(0, 1, 1, &bytes)).await.unwrap();

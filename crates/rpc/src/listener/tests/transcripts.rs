@@ -5,12 +5,15 @@ use serde_json::Value as Json;
 use super::*;
 
 /// Transcripts in which Consul closes a whole connection because of one stream. herald closes only
-/// that stream, so the next one is answered.
+/// that stream, and still answers the call on the next stream.
 const CONSUL_BUGS: [&str; 2] = [
     "mode 4: RST from client",
     "mode 4: stream opened and FINed without data (1.8.7 drops the whole connection)",
 ];
 
+/// Returns the name and the steps of each recorded connection. A step is a flag that is true if the
+/// client sent the data, and the data in hex. Text that starts with `<` instead of hex means that
+/// the server closed the connection.
 fn transcripts() -> Vec<(String, Vec<(bool, String)>)> {
     let text = include_str!("../../../../../tests/vectors/rpc/transport.json");
     let all: Vec<Json> = serde_json::from_str(text).unwrap();
@@ -23,7 +26,8 @@ fn transcripts() -> Vec<(String, Vec<(bool, String)>)> {
     all.iter().map(transcript).collect()
 }
 
-/// Decodes hex. The recording truncates long payloads and notes their length; those are padded.
+/// Decodes hex. The recording truncates long payloads and notes their original length; such a
+/// payload is padded to that length.
 fn decode_hex(hex: &str) -> Vec<u8> {
     let (hex, length) = match hex.split_once("...") {
         Some((hex, length)) => (hex, length.trim_end_matches('B').parse().unwrap()),
@@ -35,7 +39,8 @@ fn decode_hex(hex: &str) -> Vec<u8> {
     bytes
 }
 
-/// Asserts that the received bytes match the recording.
+/// Asserts that the received bytes match the recording. If `mux` is true, they are compared as
+/// yamux frames, ignoring window updates.
 async fn assert_receives(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
     if !mux {
         assert_eq!(read_bytes(stream, recorded.len()).await, recorded);
@@ -60,6 +65,7 @@ async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
             // The server may already have closed the connection.
             let _ = stream.write_all(&decode_hex(hex)).await;
         } else if CONSUL_BUGS.contains(&name) {
+            // Ignore Consul's recorded reaction. herald's is checked after the loop.
         } else if hex.starts_with('<') {
             let last = read_until_closed(&mut stream).await;
             let go_away = last.get(..2) == Some(&[0, 3]) && last.len() == 12;

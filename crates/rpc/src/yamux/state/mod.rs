@@ -241,10 +241,8 @@ impl MuxState {
             self.control.push_back(Control::Reject(stream));
             return Ok(());
         }
-        self.streams.insert(
-            stream,
-            StreamState::new(OpenPhase::AckPending, &self.totals),
-        );
+        let entry = StreamState::new(OpenPhase::AckPending, &self.totals);
+        self.streams.insert(stream, entry);
         self.handles += 1;
         opened.push(stream);
         self.enqueue(stream);
@@ -253,17 +251,16 @@ impl MuxState {
 
     fn handle_data(&mut self, header: Header) -> Result<Option<Body>, Violation> {
         let is_reset = header.flags.has(Flags::RST);
-        let (mut accept, mut stopped_lingering) = (false, false);
+        let mut accept = false;
         // Data for an unknown stream is discarded: it may have been in flight when we reset it.
         if let Some(entry) = self.streams.get_mut(&header.stream)
             && !is_reset
         {
             let was_lingering = entry.is_lingering();
             accept = entry.on_data_header(header.length, &mut self.wakes)?;
-            stopped_lingering = was_lingering && !entry.is_lingering();
-        }
-        if stopped_lingering {
-            self.forget_lingering(header.stream);
+            if was_lingering && !entry.is_lingering() {
+                self.forget_lingering(header.stream);
+            }
         }
         // The header may have reset the stream, which leaves an RST to send.
         self.enqueue(header.stream);
@@ -291,13 +288,12 @@ impl MuxState {
 
     /// Delivers payload bytes to their stream.
     pub(super) fn deliver(&mut self, stream: u32, bytes: &[u8]) {
-        if let Some(entry) = self.streams.get_mut(&stream) {
-            let fits = entry.deliver(bytes, self.max_unread, &mut self.wakes);
-            if !fits {
-                self.overflows.inc();
-                // The stream was reset, so it has an RST to send.
-                self.enqueue(stream);
-            }
+        if let Some(entry) = self.streams.get_mut(&stream)
+            && !entry.deliver(bytes, self.max_unread, &mut self.wakes)
+        {
+            self.overflows.inc();
+            // The bytes exceeded the limit and the stream was reset, so it has an RST to send.
+            self.enqueue(stream);
         }
     }
 
@@ -334,18 +330,14 @@ impl MuxState {
     /// The mux has closed, the peer accepts no more streams, or stream IDs are exhausted.
     pub(super) fn open(&mut self) -> io::Result<u32> {
         let Some(stream) = self.next_id else {
-            return Err(io::Error::new(
-                io::ErrorKind::NotConnected,
-                "session shutdown",
-            ));
+            let kind = io::ErrorKind::NotConnected;
+            return Err(io::Error::new(kind, "session shutdown"));
         };
         // The opening side uses odd IDs. IDs are never reused, so once they run out no more streams
         // can be opened.
         self.next_id = stream.checked_add(2);
-        self.streams.insert(
-            stream,
-            StreamState::new(OpenPhase::SynPending, &self.totals),
-        );
+        let entry = StreamState::new(OpenPhase::SynPending, &self.totals);
+        self.streams.insert(stream, entry);
         self.handles += 1;
         Ok(stream)
     }

@@ -1,4 +1,7 @@
-//! Tests of operations on stream handles, and the frames that the peer sees.
+//! Tests of operations on stream handles, and of the frames that the peer sees as a result.
+//!
+//! A stream *lingers* if it has been shut down and dropped locally, but the peer has not sent FIN
+//! yet.
 
 use herald_base::clock;
 
@@ -55,7 +58,7 @@ async fn half_closed_stream_lingers_until_the_peers_fin() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lingering_stream_discards_data_and_resets_at_a_full_window() {
+async fn lingering_stream_discards_data_and_is_reset_once_its_window_is_used_up() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
     mux.peer.send(&data(0, 1, b"unread")).await;
@@ -108,6 +111,7 @@ async fn lingering_streams_are_bounded() {
         drop(stream);
         let received = mux.peer.frames().await;
         assert_eq!(received[0], Frame::bare(UPDATE, FIN, 2 * id + 1, 0));
+        // Beyond 256 lingering streams, each new one causes a second frame, which resets a stream.
         assert_eq!(received.len(), if id < 256 { 1 } else { 2 });
     }
     assert_eq!(mux.streams(), 256);
@@ -226,7 +230,7 @@ async fn syn_is_sent_with_the_first_data() {
 
 #[tokio::test(start_paused = true)]
 async fn unused_stream_closes_without_frames() {
-    // Consul servers would close the mux on an empty stream.
+    // A Consul server closes the whole mux if a stream is opened and closed without data.
     let mut mux = OpeningMux::start();
     drop(mux.opener.open().unwrap());
     let mut stream = mux.opener.open().unwrap();
@@ -255,7 +259,7 @@ async fn go_away_keeps_open_streams_and_rejects_new_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mux_closes_with_its_last_opener_and_stream() {
+async fn mux_closes_when_its_last_opener_and_stream_are_dropped() {
     let OpeningMux {
         mut peer,
         opener,
@@ -293,7 +297,7 @@ async fn shutdown_completes_once_fin_is_sent() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
     let before = started.elapsed();
-    // Use a separate task, so that nothing else wakes it.
+    // Shut down in a separate task, so that only the mux can wake it.
     let (done, shut) = oneshot::channel();
     let tasks = Tasks::new();
     tasks.spawn(async move {

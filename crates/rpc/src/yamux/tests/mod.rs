@@ -1,5 +1,5 @@
-//! Tests of a mux through its connection and its streams. Time is paused, and advances whenever all
-//! tasks are idle.
+//! Tests of a mux (a yamux session), observed through its connection and its streams. Time is
+//! paused, and advances whenever all tasks are idle.
 
 mod handles;
 mod random;
@@ -23,6 +23,7 @@ use super::state::{MuxState, Side};
 use super::{CloseReason, Opener, Settings, Stream};
 
 const DATA: u8 = 0;
+/// The frame type of a window update.
 const UPDATE: u8 = 1;
 const PING: u8 = 2;
 const GO_AWAY: u8 = 3;
@@ -41,7 +42,7 @@ fn settings() -> Settings {
     }
 }
 
-/// Encodes a header.
+/// Encodes a yamux frame header.
 fn header(kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8> {
     let mut bytes = vec![0, kind];
     bytes.extend(flags.to_be_bytes());
@@ -111,7 +112,7 @@ fn parse_frames(mut bytes: &[u8]) -> Vec<Frame> {
     frames
 }
 
-/// The remote end of a connection, operated frame by frame.
+/// The remote end of a connection, on which a test sends and reads raw frames.
 struct Peer(DuplexStream);
 
 impl Peer {
@@ -150,11 +151,13 @@ impl Peer {
     }
 }
 
-/// An accepting mux and its peer.
+/// A mux that accepts streams (the server side), and the peer that it is connected to.
 struct AcceptingMux {
     peer: Peer,
     shared: Arc<Shared>,
+    /// Receives the streams that the peer opens.
     opened: mpsc::Receiver<Stream>,
+    /// Receives the reason when the mux closes.
     end: oneshot::Receiver<CloseReason>,
     _tasks: Tasks,
 }
@@ -194,7 +197,8 @@ impl AcceptingMux {
         self.opened.recv().await.unwrap()
     }
 
-    /// Opens a stream the way Consul agents do.
+    /// Makes the peer open stream `number` as Consul agents do, with SYN on an empty window update.
+    /// Returns the accepted stream.
     async fn open(&mut self, number: u32) -> Stream {
         self.peer.send(&header(UPDATE, SYN, number, 0)).await;
         let stream = self.accept().await;
@@ -205,16 +209,18 @@ impl AcceptingMux {
         stream
     }
 
+    /// Returns the number of streams for which the mux holds state.
     fn streams(&self) -> usize {
         self.shared.with(|state| state.streams())
     }
 
+    /// Returns the memory that the mux's state uses, in bytes.
     fn memory(&self) -> usize {
         self.shared.with(|state| state.memory())
     }
 }
 
-/// An opening mux and its peer.
+/// A mux that opens streams (the client side), and the peer that it is connected to.
 struct OpeningMux {
     peer: Peer,
     opener: Opener,

@@ -51,7 +51,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Applies one action to the mux, on one of the streams in `handles`.
+/// Applies one action to the mux. `choice` selects the stream from the IDs in `handles`.
 fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: usize) {
     let waker = std::task::Waker::noop();
     let cx = std::task::Context::from_waker(waker);
@@ -89,6 +89,8 @@ fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: us
     drop(state.take_wakes());
 }
 
+/// Feeds each event's bytes to a mux and applies its action to the stream that its number selects.
+/// Asserts that memory stays bounded, and that all of it is released in the end.
 fn run_events(side: Side, events: Vec<(Vec<u8>, Action, usize)>) {
     let mut state = MuxState::new(side);
     let mut parser = FrameParser::new();

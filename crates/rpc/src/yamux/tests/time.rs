@@ -23,7 +23,8 @@ async fn mux_stays_open_while_pings_are_answered() {
 
 #[tokio::test(start_paused = true)]
 async fn unanswered_ping_closes_the_mux() {
-    // Even a pong with the wrong token keeps the mux open until the next ping.
+    // Columns: the token in the peer's response, if it responds, and when the mux closes. Even a
+    // response with the wrong token keeps the mux open until the next ping times out.
     for (answer, end_secs) in [(None, 40), (Some(7), 70)] {
         let started = clock::now();
         let mut mux = AcceptingMux::start(settings());
@@ -52,10 +53,11 @@ async fn each_ping_has_its_own_timeout() {
     mux.peer.0.read_exact(&mut bytes).await.unwrap();
     mux.peer.send(&header(PING, ACK, 0, 0)).await;
     mux.peer.0.read_exact(&mut bytes).await.unwrap();
-    // This ping was sent at 8 s. The one at 4 s has been answered.
+    // This second ping was sent at 8 s. The timeout of the first ping, which was sent at 4 s and
+    // answered, must not apply to it.
     tokio::time::sleep(Duration::from_secs(9)).await;
     mux.peer.send(&header(PING, ACK, 0, 1)).await;
-    // No ping is sent while one is outstanding, so the next comes at 20 s.
+    // No ping is sent while another is outstanding, so the third ping is sent at 20 s.
     mux.peer.0.read_exact(&mut bytes).await.unwrap();
     assert_eq!(parse_frames(&bytes), [Frame::bare(PING, SYN, 0, 2)]);
     assert_eq!(started.elapsed().as_secs(), 20);

@@ -1,4 +1,4 @@
-//! Tests of two of our muxes connected to each other.
+//! Tests of two herald muxes connected to each other.
 
 use proptest::prelude::*;
 use tokio::io::{ReadHalf, WriteHalf, split};
@@ -6,8 +6,7 @@ use tokio::io::{ReadHalf, WriteHalf, split};
 use super::*;
 use crate::yamux::serve;
 
-/// Two muxes joined by an in-memory connection. Each stream that one opens is accepted by the
-/// other.
+/// Two muxes joined by an in-memory connection. One opens streams, and the other accepts them.
 struct Pair {
     opener: Opener,
     opened: mpsc::Receiver<Stream>,
@@ -15,6 +14,7 @@ struct Pair {
 }
 
 impl Pair {
+    /// Starts both muxes on a connection that buffers `connection_bytes` bytes in each direction.
     fn start(connection_bytes: usize) -> Self {
         let (near, far) = duplex(connection_bytes);
         let tasks = Tasks::new();
@@ -51,7 +51,7 @@ fn test_data(seed: usize, length: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Writes the data in pieces, then shuts down.
+/// Writes the data in chunks of `piece` bytes, then shuts the stream down.
 async fn write_all(mut half: WriteHalf<Stream>, bytes: Vec<u8>, piece: usize) {
     for piece in bytes.chunks(piece) {
         half.write_all(piece).await.unwrap();
@@ -59,7 +59,7 @@ async fn write_all(mut half: WriteHalf<Stream>, bytes: Vec<u8>, piece: usize) {
     half.shutdown().await.unwrap();
 }
 
-/// Reads to the end, in pieces.
+/// Reads to the end of the stream, at most `piece` bytes at a time.
 async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
     let (mut bytes, mut part) = (Vec::new(), vec![0; piece]);
     loop {
@@ -70,8 +70,9 @@ async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
     }
 }
 
-/// Sends data both ways on one stream per length, concurrently, alongside `unread` streams that
-/// nobody reads.
+/// Opens one stream for each entry of `lengths`, and concurrently sends that many bytes in both
+/// directions, in chunks of `piece` bytes. Asserts that all data arrives intact. Meanwhile,
+/// `unread` further streams are written to but never read.
 async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unread: usize) {
     let mut pair = Pair::start(connection_bytes);
     let mut unread_streams = Vec::new();
@@ -94,7 +95,7 @@ async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unre
             pair.tasks.spawn(async move {
                 let _ = result.send(read_all(read, piece).await);
             });
-            // What one end sends, the other one receives.
+            // Each end receives the data of the opposite end, whose seed is `seed ^ 1`.
             readers.push((seed ^ 1, *length, reader));
         }
     }

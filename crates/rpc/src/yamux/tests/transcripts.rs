@@ -1,5 +1,5 @@
-//! Replays connections recorded with Consul. Where Consul closes a mux because of one stream, ours
-//! stays open.
+//! Replays connections recorded with Consul. In the cases where Consul closes a whole mux because
+//! of one stream, herald's mux stays open.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,6 +13,8 @@ type Responses = BTreeMap<Vec<u8>, Vec<u8>>;
 #[derive(serde::Deserialize)]
 struct Transcript {
     name: String,
+    /// The steps, each as its direction and its data in hex. An event, such as the end of the
+    /// connection, has text that starts with `<` instead of hex.
     transcript: Vec<(String, String)>,
 }
 
@@ -21,8 +23,8 @@ impl Transcript {
     fn parts(&self, direction: &str) -> Vec<Vec<u8>> {
         let parts = self.transcript.iter();
         parts
-            .filter(|(first_payload, text)| {
-                first_payload == direction && text != "04" && !text.starts_with('<')
+            .filter(|(step_direction, text)| {
+                step_direction == direction && text != "04" && !text.starts_with('<')
             })
             .map(|(_, text)| decode_hex(text))
             .collect()
@@ -38,7 +40,8 @@ impl Transcript {
     }
 }
 
-/// Decodes hex. A truncated chunk ends with its original length, and is padded to it.
+/// Decodes hex. The recording truncates long chunks and appends their original length; such a chunk
+/// is padded to that length.
 fn decode_hex(text: &str) -> Vec<u8> {
     let (text, length) = match text.split_once("...") {
         Some((text, length)) => (text, length.trim_end_matches('B').parse().unwrap()),
@@ -49,6 +52,7 @@ fn decode_hex(text: &str) -> Vec<u8> {
     bytes
 }
 
+/// Returns the recorded connections that start with the protocol byte for yamux, `04`.
 fn mux_transcripts() -> Vec<Transcript> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc/transport.json");
     let all: Vec<Transcript> =
@@ -101,7 +105,7 @@ async fn serve_stream(mut stream: Stream, responses: Responses) {
     let mut request = Vec::new();
     while let Ok(byte) = stream.read_u8().await {
         request.push(byte);
-        // No request starts with this byte. It selects an unsupported protocol.
+        // No request starts with the byte 6, which selects an unsupported protocol.
         if request == [6] {
             break;
         }
@@ -158,7 +162,7 @@ fn without_acks(frames: &[Frame]) -> Vec<Frame> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn responses_match_consuls() {
+async fn responses_match_those_recorded_from_consul() {
     let muxes = mux_transcripts();
     let responses = recorded_responses(&muxes);
     for transcript in muxes.iter().filter(|mux| !mux.is_closed_by_server()) {
@@ -178,13 +182,16 @@ async fn responses_match_consuls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn protocol_violations_match_consuls() {
+async fn protocol_violations_close_the_mux_as_in_consul() {
     let muxes = mux_transcripts();
     let responses = recorded_responses(&muxes);
     let mut seen = 0;
     for transcript in &muxes {
-        let violates = ["bad yamux", "bad frame", "duplicate SYN", "data over"];
-        if !violates.iter().any(|name| transcript.name.contains(name)) {
+        let violation_names = ["bad yamux", "bad frame", "duplicate SYN", "data over"];
+        if !violation_names
+            .iter()
+            .any(|name| transcript.name.contains(name))
+        {
             continue;
         }
         seen += 1;

@@ -37,7 +37,7 @@ async fn stream_zero_cannot_be_opened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn window_overflow_resets_only_its_stream() {
+async fn window_update_that_overflows_resets_only_its_stream() {
     let mut mux = AcceptingMux::start(settings());
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
@@ -62,7 +62,7 @@ async fn a_stream_may_be_opened_with_a_larger_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn data_for_unknown_streams_is_discarded_unbuffered() {
+async fn data_for_unknown_streams_is_discarded_without_buffering() {
     let mut mux = AcceptingMux::start(settings());
     // 5 MB are announced, and no memory is reserved for them.
     mux.peer.send(&header(DATA, 0, 99, 5_000_000)).await;
@@ -74,7 +74,7 @@ async fn data_for_unknown_streams_is_discarded_unbuffered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_over_the_limit_is_reset_until_another_closes() {
+async fn new_streams_are_reset_while_the_stream_limit_is_reached() {
     let settings = Settings {
         max_streams: 2,
         ..settings()
@@ -100,7 +100,8 @@ async fn accepting_side_cannot_open_streams() {
     assert!(!mux.opener.is_closed());
 }
 
-/// Floods the mux without ever reading. Returns the bytes that it accepted and why it closed.
+/// Floods the mux with the frames that `make` builds, without ever reading from it. Returns the
+/// number of bytes that the mux accepted, and the reason why it closed.
 async fn flood(
     mux: &mut AcceptingMux,
     mut make: impl FnMut(u32) -> Vec<u8>,
@@ -186,7 +187,8 @@ async fn unread_bytes_are_bounded_across_streams() {
     mux.peer.send(&data(0, 1, &vec![1; 60_000])).await;
     mux.peer.send(&data(0, 3, &vec![3; 40_000])).await;
     assert_eq!(mux.peer.frames().await, []);
-    // One more byte resets its stream and frees that stream's buffer.
+    // One more byte exceeds the limit. The stream that receives it is reset and its buffer is
+    // freed.
     mux.peer.send(&data(0, 3, &[3])).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 3, 0)]);
     second.read_u8().await.unwrap_err();
@@ -205,7 +207,7 @@ async fn unsent_bytes_are_bounded_across_streams() {
     let mut streams = Vec::new();
     for number in (1..200).step_by(2) {
         let mut stream = mux.open(number).await;
-        // The peer reads one window from each stream and grants no more.
+        // Use up the stream's window. The peer reads the data but sends no window update.
         stream.write_all(&vec![1; 262_144]).await.unwrap();
         stream.flush().await.unwrap();
         mux.peer.frames().await;

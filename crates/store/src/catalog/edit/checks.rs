@@ -6,7 +6,7 @@ use imbl::OrdSet;
 
 use herald_types::{Check, CheckId, NodeName, PassthroughFields, Status};
 
-use super::{Affects, Editor, InvariantViolation};
+use super::{Affects, EditResult, Editor, InvariantViolation};
 use crate::catalog::instance::{CheckEntry, CheckSummary, Instance, is_same_check};
 use crate::catalog::keyed::{ByCheckId, ById};
 use crate::catalog::state::NodeEntry;
@@ -18,11 +18,7 @@ type InstanceChange = (Arc<Instance>, Arc<Instance>);
 
 impl Editor<'_> {
     /// Adds a check, or replaces the one with its ID unless they are equal. Its service must exist.
-    pub(in crate::catalog) fn put_check(
-        &mut self,
-        node: &NodeName,
-        mut check: Check,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn put_check(&mut self, node: &NodeName, mut check: Check) -> EditResult {
         let entry = self.node(node)?;
         if let Some(service) = &mut check.service_id {
             let instance = entry.instance(service);
@@ -55,11 +51,7 @@ impl Editor<'_> {
     }
 
     /// Removes a check, if it exists.
-    pub(in crate::catalog) fn remove_check(
-        &mut self,
-        node: &NodeName,
-        id: &CheckId,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn remove_check(&mut self, node: &NodeName, id: &CheckId) -> EditResult {
         match self.node(node)?.check(id).cloned() {
             Some(old) => self.replace_check(node, Some(&old), None),
             None => Ok(()),
@@ -73,7 +65,7 @@ impl Editor<'_> {
         node: &NodeName,
         old: Option<&Arc<CheckEntry>>,
         new: Option<&Arc<CheckEntry>>,
-    ) -> Result<(), InvariantViolation> {
+    ) -> EditResult {
         let index = self.index;
         for (check, added) in [(old, false), (new, true)] {
             if let Some(check) = check {
@@ -113,10 +105,9 @@ impl Editor<'_> {
     }
 
     /// Updates the health of all instances on a node after one of its own checks changed.
-    fn own_checks_changed(&mut self, node: &NodeName) -> Result<(), InvariantViolation> {
+    fn own_checks_changed(&mut self, node: &NodeName) -> EditResult {
         let entry = self.node_mut(node)?;
-        let summary =
-            CheckSummary::from_checks(entry.own_checks.iter().map(|ByCheckId(check)| check));
+        let summary = CheckSummary::from_checks(entry.node_checks());
         let summary_changed = entry.check_summary != summary;
         entry.check_summary = summary;
         let node_instances: Vec<_> = entry.instances().cloned().collect();
@@ -141,7 +132,7 @@ impl NodeEntry {
         &mut self,
         old: Option<&Arc<CheckEntry>>,
         new: Option<&Arc<CheckEntry>>,
-    ) -> Result<Vec<InstanceChange>, InvariantViolation> {
+    ) -> EditResult<Vec<InstanceChange>> {
         let service = |check: &Arc<CheckEntry>| check.check.service_id.clone();
         let (old_service, new_service) = (old.and_then(service), new.and_then(service));
         // A check can move to another instance. If it stays, one replacement is enough.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use herald_types::{Check, NodeName, Service, ServiceId};
 
-use super::{Affects, Editor, InvariantViolation};
+use super::{Affects, EditResult, Editor, InvariantViolation};
 use crate::catalog::instance::{CheckEntry, Instance, distinct_tags, is_same_service};
 use crate::catalog::keyed::{AddressEntry, ByCheckId, ById, ByNodeAndId};
 use crate::catalog::keys::WatchKey;
@@ -14,11 +14,7 @@ use crate::catalog::transition::{Transition, Versions};
 impl Editor<'_> {
     /// Adds an instance, or replaces the one with its ID unless they are equal. Existing checks are
     /// retained.
-    pub(in crate::catalog) fn put_instance(
-        &mut self,
-        node: &NodeName,
-        mut service: Service,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn put_instance(&mut self, node: &NodeName, mut service: Service) -> EditResult {
         let entry = self.node(node)?;
         let old = entry.instance(&service.id).cloned();
         if let Some(old) = &old
@@ -61,29 +57,27 @@ impl Editor<'_> {
     /// Adds a new instance with new checks, which is the common case of a registration. Equivalent
     /// to [`put_instance`](Self::put_instance) followed by [`put_check`](Self::put_check) for each
     /// check, but looks up and modifies each entry only once.
-    pub(in crate::catalog) fn add_instance(
+    pub(crate) fn add_instance(
         &mut self,
         node: &NodeName,
         mut service: Service,
         checks: Vec<Check>,
-    ) -> Result<(), InvariantViolation> {
+    ) -> EditResult {
         if let Some(entry) = self.state.services.get(&service.name) {
             entry.intern(&mut service);
         }
         let (index, since) = (self.index, self.changes.time);
-        let mut checks: Vec<_> = checks
-            .into_iter()
-            .map(|mut check| {
-                // Share the ID's allocation.
-                check.service_id = Some(service.id.clone());
-                Arc::new(CheckEntry {
-                    check,
-                    create_index: index,
-                    modify_index: index,
-                    since,
-                })
+        let to_entry = |mut check: Check| {
+            // Share the ID's allocation.
+            check.service_id = Some(service.id.clone());
+            Arc::new(CheckEntry {
+                check,
+                create_index: index,
+                modify_index: index,
+                since,
             })
-            .collect();
+        };
+        let mut checks: Vec<_> = checks.into_iter().map(to_entry).collect();
         // `Instance::checks` is sorted by ID.
         checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
         self.state.totals.count_instance(&service, true);
@@ -115,11 +109,7 @@ impl Editor<'_> {
     }
 
     /// Removes an instance and its checks, if it exists.
-    pub(in crate::catalog) fn remove_instance(
-        &mut self,
-        node: &NodeName,
-        id: &ServiceId,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn remove_instance(&mut self, node: &NodeName, id: &ServiceId) -> EditResult {
         let Some(old) = self.node(node)?.instance(id).cloned() else {
             return Ok(());
         };
@@ -147,7 +137,7 @@ impl Editor<'_> {
         old: Option<&Arc<Instance>>,
         new: Option<&Arc<Instance>>,
         affects: Affects,
-    ) -> Result<(), InvariantViolation> {
+    ) -> EditResult {
         // Add before removing, so that the service is not deleted in between.
         if let Some(new) = new {
             self.add_to_service(new, affects);
@@ -162,7 +152,7 @@ impl Editor<'_> {
                 tables.instance_changes += 1;
             }
             tables.services = self.index;
-            self.changes.watch_keys.push(WatchKey::Services);
+            self.touch_key(WatchKey::Services);
         }
         Ok(())
     }
@@ -206,7 +196,7 @@ impl Editor<'_> {
         old: &Arc<Instance>,
         new: Option<&Arc<Instance>>,
         affects: Affects,
-    ) -> Result<(), InvariantViolation> {
+    ) -> EditResult {
         let name = &old.service.name;
         let key = ByNodeAndId(Arc::clone(old));
         // If the key is the same, inserting the new instance has already replaced the old one.
@@ -218,9 +208,8 @@ impl Editor<'_> {
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
         let entry = entry.ok_or(InvariantViolation("an instance's service is missing"))?;
         if !replaced && entry.instances.remove(&key).is_none() {
-            return Err(InvariantViolation(
-                "an instance is missing from its service",
-            ));
+            let what = "an instance is missing from its service";
+            return Err(InvariantViolation(what));
         }
         if affects.instances {
             for tag in distinct_tags(&old.service.tags) {

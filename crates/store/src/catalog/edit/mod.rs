@@ -19,6 +19,9 @@ mod nodes;
 
 pub(super) use crate::change::InvariantViolation;
 
+/// The result of an edit, which only fails if the catalog is inconsistent.
+type EditResult<T = ()> = Result<T, InvariantViolation>;
+
 /// What a batch has touched. Everything else equals the published state.
 #[derive(Debug, Default)]
 pub struct Changes {
@@ -33,23 +36,28 @@ pub struct Changes {
     pub(crate) dirty: DirtySet,
 }
 
+/// Identifies a service instance by its node and its ID.
+pub(crate) type InstanceKey = (NodeName, ServiceId);
+
 /// The nodes and instances whose DNS views may have changed.
 #[derive(Debug, Default)]
 pub(crate) struct DirtySet {
     /// Nodes added, changed or removed.
     pub(crate) nodes: BTreeSet<NodeName>,
     /// The changed instances of each service, identified by node name and instance ID.
-    pub(crate) instances: BTreeMap<ServiceName, BTreeSet<(NodeName, ServiceId)>>,
+    pub(crate) instances: BTreeMap<ServiceName, BTreeSet<InstanceKey>>,
 }
 
 impl DirtySet {
+    /// Marks a service as dirty, and returns the set of its dirty instances.
+    pub(crate) fn mark_service(&mut self, name: ServiceName) -> &mut BTreeSet<InstanceKey> {
+        self.instances.entry(name).or_default()
+    }
+
     pub(crate) fn extend(&mut self, other: Self) {
         self.nodes.extend(other.nodes);
         for (service, instance_keys) in other.instances {
-            self.instances
-                .entry(service)
-                .or_default()
-                .extend(instance_keys);
+            self.mark_service(service).extend(instance_keys);
         }
     }
 }
@@ -86,34 +94,34 @@ struct Affects {
 }
 
 impl Editor<'_> {
-    fn node(&self, name: &NodeName) -> Result<&Arc<NodeEntry>, InvariantViolation> {
+    fn node(&self, name: &NodeName) -> EditResult<&Arc<NodeEntry>> {
         let entry = self.state.nodes.get(name);
         entry.ok_or(InvariantViolation("an expected node is missing"))
     }
 
-    fn node_mut(&mut self, name: &NodeName) -> Result<&mut NodeEntry, InvariantViolation> {
+    fn node_mut(&mut self, name: &NodeName) -> EditResult<&mut NodeEntry> {
         let entry = self.state.nodes.get_mut(name).map(Arc::make_mut);
         entry.ok_or(InvariantViolation("an expected node is missing"))
     }
 
+    /// Records that the blocking queries on `key` may have to be woken.
+    fn touch_key(&mut self, key: WatchKey) {
+        self.changes.watch_keys.push(key);
+    }
+
+    /// Records that a node was added, changed or removed.
     fn touch_node(&mut self, name: &NodeName) {
         self.state.indexes.nodes = self.index;
         self.changes.dirty.nodes.insert(name.clone());
-        self.changes.watch_keys.push(WatchKey::Nodes);
-        self.changes
-            .watch_keys
-            .push(WatchKey::NodeServices(name.clone()));
+        self.touch_key(WatchKey::Nodes);
+        self.touch_key(WatchKey::NodeServices(name.clone()));
     }
 
     /// Records that an instance on `node` changed, and returns the node's entry. `checks` says
     /// whether reads of the node's checks see the change too.
-    fn touch_node_services(
-        &mut self,
-        node: &NodeName,
-        checks: bool,
-    ) -> Result<&mut NodeEntry, InvariantViolation> {
-        let (index, keys) = (self.index, &mut self.changes.watch_keys);
-        keys.push(WatchKey::NodeServices(node.clone()));
+    fn touch_node_services(&mut self, node: &NodeName, checks: bool) -> EditResult<&mut NodeEntry> {
+        let index = self.index;
+        self.touch_key(WatchKey::NodeServices(node.clone()));
         if checks {
             self.touch_check_keys(node);
         }
@@ -126,9 +134,7 @@ impl Editor<'_> {
     }
 
     fn touch_check_keys(&mut self, node: &NodeName) {
-        self.changes
-            .watch_keys
-            .push(WatchKey::NodeChecks(node.clone()));
+        self.touch_key(WatchKey::NodeChecks(node.clone()));
         self.touch_check_table();
     }
 
@@ -146,14 +152,10 @@ impl Editor<'_> {
 
     fn touch_check_table(&mut self) {
         self.state.indexes.checks = self.index;
-        self.changes.watch_keys.push(WatchKey::Checks);
+        self.touch_key(WatchKey::Checks);
     }
 
-    fn touch_service(
-        &mut self,
-        name: &ServiceName,
-        affects: Affects,
-    ) -> Result<(), InvariantViolation> {
+    fn touch_service(&mut self, name: &ServiceName, affects: Affects) -> EditResult {
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
         let entry = entry.ok_or(InvariantViolation("an expected service is missing"))?;
         entry.touch(self.index, affects);
@@ -175,13 +177,9 @@ impl Editor<'_> {
 
     /// Marks the DNS view of an instance as out of date.
     fn mark_dirty(&mut self, instance: &Instance) {
-        let instance_keys = self
-            .changes
-            .dirty
-            .instances
-            .entry(instance.service.name.clone());
+        let name = instance.service.name.clone();
         let instance_key = (instance.node.clone(), instance.service.id.clone());
-        instance_keys.or_default().insert(instance_key);
+        self.changes.dirty.mark_service(name).insert(instance_key);
     }
 }
 

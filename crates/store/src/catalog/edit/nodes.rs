@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use herald_types::{Index, Node, NodeName};
 
-use super::{Affects, Editor, InvariantViolation, NodeEvent};
+use super::{Affects, EditResult, Editor, NodeEvent};
 use crate::catalog::instance::Instance;
 use crate::catalog::keyed::{AddressEntry, ById};
 use crate::catalog::keys::WatchKey;
@@ -15,19 +15,16 @@ use crate::catalog::view::NodeView;
 
 impl Editor<'_> {
     /// Adds a node that does not exist yet.
-    pub(in crate::catalog) fn add_node(&mut self, node: Node) {
+    pub(crate) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
         self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
         // Reads of the node's checks get a new index too: until now they returned the index for a
         // missing node.
-        self.changes.watch_keys.push(WatchKey::NodeChecks(name));
+        self.touch_key(WatchKey::NodeChecks(name));
     }
 
     /// Replaces a stored node of the same name, unless it is equal.
-    pub(in crate::catalog) fn replace_node(
-        &mut self,
-        node: Node,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn replace_node(&mut self, node: Node) -> EditResult {
         let name = node.name.clone();
         let entry = self.node(&name)?;
         // Every registration repeats its node, which must not wake blocking queries.
@@ -50,11 +47,7 @@ impl Editor<'_> {
 
     /// Renames a node, or changes the letter case of its name. Its instances and checks are
     /// retained.
-    pub(in crate::catalog) fn rename_node(
-        &mut self,
-        old: &NodeName,
-        node: Node,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn rename_node(&mut self, old: &NodeName, node: Node) -> EditResult {
         let mut entry = NodeEntry::clone(self.node(old)?);
         let (before, has_checks) = (Arc::clone(&entry.node), !entry.checks.is_empty());
         let (name, name_changed) = (node.name.clone(), node.name != *old);
@@ -68,8 +61,7 @@ impl Editor<'_> {
         // Reads of checks include the node's name.
         if name_changed || has_checks {
             entry.checks_index = self.index;
-            let checks = WatchKey::NodeChecks(name.clone());
-            self.changes.watch_keys.push(checks);
+            self.touch_key(WatchKey::NodeChecks(name.clone()));
         }
         if has_checks {
             self.touch_check_table();
@@ -81,10 +73,8 @@ impl Editor<'_> {
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         // Instances store their node's name, which is also part of their key in the service.
-        let moved: Vec<_> = node_instances
-            .iter()
-            .map(|old| with_node_name(old, &name))
-            .collect();
+        let moved = node_instances.iter().map(|old| with_node_name(old, &name));
+        let moved: Vec<_> = moved.collect();
         entry.instances = moved.iter().cloned().map(ById).collect();
         self.insert_node(Some(&before), entry);
         for (old, new) in node_instances.iter().zip(&moved) {
@@ -95,10 +85,7 @@ impl Editor<'_> {
     }
 
     /// Removes a node with everything on it.
-    pub(in crate::catalog) fn remove_node(
-        &mut self,
-        name: &NodeName,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn remove_node(&mut self, name: &NodeName) -> EditResult {
         // Hold on to the old entry, because the removals below modify the stored one.
         let entry = Arc::clone(self.node(name)?);
         for instance in entry.instances() {
@@ -129,11 +116,7 @@ impl Editor<'_> {
     }
 
     /// Sets or clears the unreachable mark of an existing node. Only health reads are affected.
-    pub(in crate::catalog) fn set_unreachable(
-        &mut self,
-        name: &NodeName,
-        unreachable: bool,
-    ) -> Result<(), InvariantViolation> {
+    pub(crate) fn set_unreachable(&mut self, name: &NodeName, unreachable: bool) -> EditResult {
         if self.node(name)?.unreachable == unreachable {
             return Ok(());
         }
@@ -189,9 +172,7 @@ impl Editor<'_> {
     fn retire_name(&mut self, name: &NodeName) {
         self.state.indexes.node_extinction = self.index;
         self.touch_node(name);
-        self.changes
-            .watch_keys
-            .push(WatchKey::NodeChecks(name.clone()));
+        self.touch_key(WatchKey::NodeChecks(name.clone()));
     }
 }
 

@@ -90,11 +90,11 @@ impl NodeBuilder {
         if self.entry.unreachable {
             totals.count_unreachable(true);
         }
-        let owned_checks = checks.iter().filter(|c| c.check.service_id.is_none());
-        let owned_checks: Vec<_> = owned_checks.cloned().collect();
+        let node_checks = checks.iter().filter(|c| c.check.service_id.is_none());
+        let node_checks: Vec<_> = node_checks.cloned().collect();
         let entry = NodeEntry {
-            check_summary: CheckSummary::from_checks(&owned_checks),
-            own_checks: owned_checks.into_iter().map(ByCheckId).collect(),
+            check_summary: CheckSummary::from_checks(&node_checks),
+            own_checks: node_checks.into_iter().map(ByCheckId).collect(),
             checks: dense_insert_order(checks.into_iter().map(ByCheckId)).collect(),
             ..self.entry
         };
@@ -175,7 +175,7 @@ fn attach_checks(
     let mut all = Vec::with_capacity(checks.len());
     for mut entry in checks {
         let check = &mut entry.check;
-        let mut owned_checks = None;
+        let mut instance_checks = None;
         if let Some(id) = &mut check.service_id {
             let position = instances.binary_search_by(|row| row.service.id.cmp(id));
             let position =
@@ -185,15 +185,15 @@ fn attach_checks(
                 // Share the ID's allocation.
                 *id = owner.clone();
             }
-            owned_checks = per_instance.get_mut(position);
+            instance_checks = per_instance.get_mut(position);
         }
         // The checks of one agent tend to have the same passthrough fields, so share them.
         let previous = all.last();
         let known = previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, known);
         let entry = Arc::new(entry);
-        if let Some(owned_checks) = owned_checks {
-            owned_checks.push(Arc::clone(&entry));
+        if let Some(instance_checks) = instance_checks {
+            instance_checks.push(Arc::clone(&entry));
         }
         all.push(entry);
     }

@@ -108,7 +108,7 @@ impl EntryDecoder {
             TABLES => Entry::Tables(SnapshotHeader::decode(from, extension)?),
             SERVICES => Entry::Service(rows::decode_service(from)?),
             NODES => return self.add_node_part(NodePart::decode(from, extension)?),
-            END => Entry::End(EntryCounts::take(from)?),
+            END => Entry::End(EntryCounts::decode(from)?),
             _ => Entry::Generic,
         });
         Ok(())
@@ -171,7 +171,7 @@ impl StateBuilder {
                 let totals = node.totals;
                 self.actual.nodes += 1;
                 self.actual.instances += totals.instances;
-                self.actual.checks += totals.passing + totals.warning + totals.critical;
+                self.actual.checks += totals.checks_by_status.iter().sum::<u64>();
                 self.builder.add_node(*node)?;
             }
         }
@@ -184,9 +184,8 @@ impl StateBuilder {
         if self.declared != Some(self.actual) {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }
-        let header = self
-            .header
-            .ok_or(InvariantViolation("the header is missing"))?;
+        let missing = InvariantViolation("the header is missing");
+        let header = self.header.ok_or(missing)?;
         state.catalog = Arc::new(self.builder.finish(header.tables)?);
         state.applied = header.applied;
         Ok(state)

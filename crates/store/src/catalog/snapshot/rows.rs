@@ -147,7 +147,7 @@ impl NodePart {
         extension: &mut impl NodeExtension,
     ) -> Result<Self, StoredError> {
         from.record("bytes after the last field of an entry", |fields| {
-            Ok(match u16::take(fields)? {
+            Ok(match u16::decode(fields)? {
                 NODE => Self::Node(decode_node(fields, extension)?),
                 INSTANCE => Self::Instance(InstanceRow {
                     service: fields.required()?,

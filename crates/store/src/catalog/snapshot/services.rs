@@ -116,14 +116,10 @@ impl ServiceBuilders {
 fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
     let count = all.iter().map(|builder| builder.instances.len()).sum();
     let mut addresses = Vec::with_capacity(count);
-    for ServiceBuilder {
-        entry, instances, ..
-    } in all
-    {
-        let ips = instances
-            .iter()
-            .filter_map(|instance| instance.service.address.ip());
-        addresses.extend(ips.map(|ip| AddressEntry::new(ip, entry.name.clone())));
+    for builder in all {
+        let (name, instances) = (&builder.entry.name, builder.instances.iter());
+        let ips = instances.filter_map(|instance| instance.service.address.ip());
+        addresses.extend(ips.map(|ip| AddressEntry::new(ip, name.clone())));
     }
     addresses.sort_unstable();
     addresses

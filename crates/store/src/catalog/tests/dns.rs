@@ -1,4 +1,5 @@
-//! Tests of what DNS sees: slots, views, and their order and counts.
+//! Tests of the DNS index. Each service or node name has a slot, which holds the current view: an
+//! immutable copy of the data that DNS answers are built from.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,11 +12,14 @@ fn view(catalog: &TestStore, service: &str) -> Arc<ServiceView> {
     slot.load().clone().unwrap()
 }
 
+/// Returns the IDs of the instances in `subset` that DNS may return.
 fn ids(subset: &Subset) -> Vec<&str> {
     let instances = subset.eligible(false).instances().iter();
     instances.map(|view| view.id.as_str()).collect()
 }
 
+/// Returns a store with one instance of `web` on node `n1`. `tagged` lists the instance's tagged
+/// addresses as (label, address) pairs.
 fn store_with_instance(address: &str, tagged: &[(&str, &str)], node_address: &str) -> TestStore {
     let mut catalog = TestStore::new();
     let mut web = service("a", "web", &[], address);
@@ -27,7 +31,7 @@ fn store_with_instance(address: &str, tagged: &[(&str, &str)], node_address: &st
 }
 
 #[test]
-fn instances_are_sorted_by_their_records() {
+fn instances_are_sorted_by_address_family_and_status() {
     let mut catalog = TestStore::new();
     let instances = [
         ("host", "db.example.com"),
@@ -137,19 +141,20 @@ fn dotted_names_have_empty_non_terminals() {
 #[test]
 fn equal_addresses_count_as_duplicates() {
     let mut catalog = TestStore::new();
-    let mut put = |id: &str, address: &str, status| {
+    // Registers an instance and returns the service's number of duplicate addresses.
+    let mut register = |id: &str, address: &str, status| {
         let entry = Some(service(id, "web", &[], address));
         let checks = vec![check(id, Some(id), status)];
         catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
         view(&catalog, "web").all.eligible(false).duplicates()
     };
-    assert_eq!(put("a", "10.0.0.5", Status::Passing), 0);
-    assert_eq!(put("b", "10.0.0.6", Status::Passing), 0);
-    assert_eq!(put("c", "10.0.0.5", Status::Passing), 1);
-    assert_eq!(put("c", "10.0.0.5", Status::Warning), 1);
-    assert_eq!(put("c", "10.0.0.5", Status::Critical), 0);
-    assert_eq!(put("h", "a.example", Status::Passing), 0);
-    assert_eq!(put("i", "A.example.", Status::Passing), 1);
+    assert_eq!(register("a", "10.0.0.5", Status::Passing), 0);
+    assert_eq!(register("b", "10.0.0.6", Status::Passing), 0);
+    assert_eq!(register("c", "10.0.0.5", Status::Passing), 1);
+    assert_eq!(register("c", "10.0.0.5", Status::Warning), 1);
+    assert_eq!(register("c", "10.0.0.5", Status::Critical), 0);
+    assert_eq!(register("h", "a.example", Status::Passing), 0);
+    assert_eq!(register("i", "A.example.", Status::Passing), 1);
 }
 
 #[test]
@@ -206,7 +211,7 @@ fn slot_lives_until_its_name_is_removed() {
         vec![],
     )]);
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 2);
-    // Removed and re-added within one command, so readers never see the name missing.
+    // The service is removed and added again within one command, so readers never see it missing.
     catalog.apply_ok([
         deregister_node("n1"),
         registration(
@@ -226,12 +231,12 @@ fn slot_lives_until_its_name_is_removed() {
         Some(service("a", "web", &[], "")),
         vec![],
     )]);
-    let relinked = catalog.reader.dns().service(b"web").unwrap();
-    assert!(!Arc::ptr_eq(&slot, &relinked) && slot.load().is_none());
+    let new_slot = catalog.reader.dns().service(b"web").unwrap();
+    assert!(!Arc::ptr_eq(&slot, &new_slot) && slot.load().is_none());
 }
 
 #[test]
-fn output_change_publishes_no_new_view() {
+fn check_output_change_publishes_no_new_view() {
     let mut catalog = TestStore::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
     let entry = Some(service("a", "web", &[], ""));

@@ -52,7 +52,8 @@ fn full_check() -> Check {
     check
 }
 
-/// Returns each kind of operation, with all fields set and with none.
+/// Returns commands that cover each kind of operation, both with all optional fields and without
+/// them. Each is paired with the name of its golden file.
 fn commands() -> Vec<(&'static str, Command)> {
     let small = registration(node("n2", ""), None, Vec::new());
     let full = registration(full_node(), Some(full_service()), vec![full_check()]);
@@ -88,7 +89,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .collect()
 }
 
-/// Returns the kinds that were added later, which have their own files.
+/// Like `commands`, for the kinds of operation that were added to the format later.
 fn later_commands() -> Vec<(&'static str, Command)> {
     let (mut service, mut check) = (full_service(), full_check());
     service.passthrough = PassthroughFields::new(*b"\x81\xa4Tags\x90");
@@ -101,8 +102,8 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     vec![("register_rest.command", command)]
 }
 
-/// Returns a catalog with these commands applied, from which an entry of each kind has been
-/// removed.
+/// Returns a catalog to which `commands()` have been applied. A node has also been registered and
+/// removed again, together with its service and its coordinate.
 fn catalog() -> TestStore {
     let mut catalog = TestStore::new();
     for (_, command) in commands() {
@@ -135,7 +136,8 @@ fn golden_commands_round_trip() {
         let bytes = fs::read(path(file)).unwrap();
         let command = decode(&bytes).unwrap();
         assert_eq!(format!("{command:?}"), format!("{expected:?}"), "{file}");
-        // Servers of one release write identical bytes, whichever of them is the leader.
+        // All servers of one release must encode a command identically, since any of them may be
+        // the leader.
         assert_eq!(encode(&expected), bytes, "{file}");
     }
 }

@@ -1,10 +1,12 @@
-//! Tests of which indexes each change advances, and so which watchers it wakes.
+//! Tests of which blocking query indexes each change advances, and therefore which watchers it
+//! wakes.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use super::*;
 
+/// Returns the watch keys under test, each with the label that the tests use for it.
 fn keys() -> Vec<(&'static str, Scope)> {
     vec![
         ("nodes", Scope::Catalog(Key::Nodes)),
@@ -38,7 +40,7 @@ fn keys() -> Vec<(&'static str, Scope)> {
     ]
 }
 
-/// `web` runs on n1, `db` on n2; each has a check.
+/// Returns a catalog in which `web` runs on n1 and `db` on n2. Each instance has one check.
 fn catalog() -> TestStore {
     let mut catalog = TestStore::new();
     for (number, service_name) in [("1", "web"), ("2", "db")] {
@@ -50,7 +52,8 @@ fn catalog() -> TestStore {
     catalog
 }
 
-/// Returns the keys whose index `operation` advances, and asserts that exactly those are woken.
+/// Applies `operation` and returns the labels of the keys whose index advanced. Asserts that
+/// exactly the watchers of those keys are woken.
 fn advanced_keys(catalog: &mut TestStore, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();
@@ -254,7 +257,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
 }
 
 #[test]
-fn missing_service_has_extinction_or_table_index() {
+fn missing_service_has_index_of_last_service_removal_or_else_of_table() {
     let mut catalog = TestStore::new();
     let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
     assert_eq!(catalog.index(&missing), Index(1));

@@ -20,7 +20,7 @@ use super::{Deregistration, Operation as Change, Registration, WatchKey as Key};
 use crate::coordinate::{Coordinates, NodeCoordinate};
 use crate::{Command, Operation, Outcome, Reader, Scope, Writer, open_server};
 
-/// A store whose log the test writes directly.
+/// A store to which tests apply commands directly, without Raft.
 struct TestStore {
     writer: Writer,
     reader: Reader,
@@ -42,7 +42,8 @@ impl TestStore {
         outcomes.pop().unwrap()
     }
 
-    /// Applies operations that must not be rejected.
+    /// Applies the operations as one command and returns its index. Panics if the command is
+    /// rejected.
     fn apply_ok<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
         match self.apply(operations.into()) {
             Outcome::Applied { index, .. } => index,
@@ -55,6 +56,7 @@ impl TestStore {
     }
 }
 
+/// Parses `text` as whichever name or ID type the caller needs.
 fn name<N: FromStr<Err: std::fmt::Debug>>(text: &str) -> N {
     text.parse().unwrap()
 }
@@ -95,6 +97,7 @@ fn service(id: &str, name: &str, tags: &[&str], address: &str) -> Service {
     }
 }
 
+/// Adds a tagged address to `service`.
 fn with_tagged(mut service: Service, label: &str, address: &str) -> Service {
     let tagged = TaggedAddress {
         address: Address::from_text(address),
@@ -128,7 +131,8 @@ fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) -> Ope
     })))
 }
 
-/// Builds a registration that leaves the node unchanged.
+/// Builds a registration of a service or checks on an existing node, which leaves the node's own
+/// fields unchanged.
 fn register_on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operation {
     Operation::Catalog(Change::Register(Box::new(Registration {
         node: node(node_name, ""),

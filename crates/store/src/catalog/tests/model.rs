@@ -1,5 +1,6 @@
-//! Compares random command sequences with a naive model, and incrementally updated views with
-//! rebuilt ones.
+//! Property tests that apply random command sequences to both the catalog and a naive model, and
+//! compare the results. They also compare the incrementally updated DNS views with views built from
+//! scratch.
 //!
 //! Long, because the model, the generators and the comparisons are only useful together.
 
@@ -100,6 +101,8 @@ impl Model {
         })
     }
 
+    /// Inserts, updates or renames a node. Returns `false` if its name belongs to another live
+    /// node.
     fn put_node(&mut self, node: &Node) -> bool {
         let same_id = |entry: &&ModelNode| node.id.is_some() && entry.node.id == node.id;
         let by_id = self.0.values().find(same_id).map(|e| e.node.name.clone());
@@ -108,8 +111,8 @@ impl Model {
             && owner.node.id != node.id
             && (owner.node.id.is_some() || renamed.is_some())
         {
-            let agent = owner.checks.get(&name("serfHealth"));
-            if agent.is_none_or(|check| check.status != Status::Critical) {
+            let serf_health = owner.checks.get(&name("serfHealth"));
+            if serf_health.is_none_or(|check| check.status != Status::Critical) {
                 return false;
             }
         }
@@ -129,17 +132,17 @@ impl Model {
         true
     }
 
-    /// Returns whether the machine with `id` may use the name `node`.
+    /// Returns whether the agent with node ID `id` may use the node name `node`.
     fn owns(&self, id: NodeId, node: &NodeName) -> bool {
         self.0.get(node).is_none_or(|owner| {
-            let agent = owner.checks.get(&name("serfHealth"));
-            let dead = agent.is_some_and(|check| check.status == Status::Critical);
+            let serf_health = owner.checks.get(&name("serfHealth"));
+            let dead = serf_health.is_some_and(|check| check.status == Status::Critical);
             owner.node.id.is_none_or(|owner| owner == id) || dead
         })
     }
 
-    /// Returns whether `node`, known under another name, takes over the name of a dead node, which
-    /// is then removed.
+    /// Returns whether registering `node` would rename an existing node to a name that is in use.
+    /// If the rename is allowed, the previous holder of that name is removed.
     fn is_taken_over(&self, node: &Node) -> bool {
         let has_other_name =
             |entry: &ModelNode| entry.node.id == node.id && entry.node.name != node.name;
@@ -184,6 +187,7 @@ impl Model {
         lines
     }
 
+    /// Returns the name of the first node with this address.
     fn owner_of(&self, ip: IpAddr) -> Option<NodeName> {
         let nodes = self.0.values();
         let mut named = nodes.filter(|entry| entry.node.address.ip() == Some(ip));
@@ -238,14 +242,21 @@ impl ModelNode {
                 .flat_map(|s| checks_of(Some(&s.id)))
                 .for_each(|c| show(&labelled(c))),
             Scope::Catalog(Key::ServiceHealth(name)) => of_service(name).for_each(|service| {
-                let own: Vec<_> = checks_of(Some(&service.id)).collect();
-                let nodes: Vec<_> = checks_of(None).collect();
-                show(&(&self.node, self.unreachable, service, own, nodes));
+                let service_checks: Vec<_> = checks_of(Some(&service.id)).collect();
+                let node_checks: Vec<_> = checks_of(None).collect();
+                show(&(
+                    &self.node,
+                    self.unreachable,
+                    service,
+                    service_checks,
+                    node_checks,
+                ));
             }),
         }
     }
 }
 
+/// Returns every watch key that the generated commands can affect.
 pub(super) fn keys() -> Vec<Scope> {
     let mut keys = vec![
         Scope::Catalog(Key::Nodes),
@@ -299,20 +310,20 @@ fn any_service() -> impl Strategy<Value = Service> {
         lan_v6,
     );
     parts.prop_map(|(id, service_name, tags, address, port, lan_v6)| {
-        let mut own = service(id, service_name, &tags, address);
-        own.port = port;
+        let mut instance = service(id, service_name, &tags, address);
+        instance.port = port;
         match lan_v6 {
-            Some(lan_v6) => with_tagged(own, "lan_ipv6", lan_v6),
-            None => own,
+            Some(lan_v6) => with_tagged(instance, "lan_ipv6", lan_v6),
+            None => instance,
         }
     })
 }
 
 fn any_check() -> impl Strategy<Value = Check> {
     let status = select(&[Status::Passing, Status::Warning, Status::Critical][..]);
-    let own_service = prop::option::of(select(&IDS[..]));
-    (select(&CHECKS[..]), own_service, status)
-        .prop_map(|(id, own_service, status)| check(id, own_service, status))
+    let service_id = prop::option::of(select(&IDS[..]));
+    (select(&CHECKS[..]), service_id, status)
+        .prop_map(|(id, service_id, status)| check(id, service_id, status))
 }
 
 fn any_node() -> impl Strategy<Value = Node> {
@@ -325,8 +336,8 @@ fn any_node() -> impl Strategy<Value = Node> {
 
 fn any_operation() -> impl Strategy<Value = Operation> {
     let service = prop::option::weighted(0.7, any_service());
-    // Use each ID once: with duplicates the last check wins, so repeating the command would be a
-    // change.
+    // Use each check ID only once. With duplicates, each check overwrites the previous one, so
+    // repeating the command would count as a change.
     let checks = vec(any_check(), 0..3).prop_map(|checks| {
         let by_id: BTreeMap<_, _> = checks.into_iter().map(|c| (c.id.clone(), c)).collect();
         by_id.into_values().collect()
@@ -352,7 +363,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         1 | 2 => deregister_service(node, id),
         _ => deregister_check(node, check),
     });
-    // Each node once, as with the checks.
+    // Use each node only once, for the same reason as with the check IDs.
     let positions = prop::collection::btree_map(select(&NODES[..]).prop_map(name), 0..3_u8, 1..3);
     let locate = positions.prop_map(|positions| {
         let positions = positions.into_iter();
@@ -369,6 +380,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     prop_oneof![8 => register, 2 => deregister, 1 => locate, 1 => set_unreachable]
 }
 
+/// Generates a sequence of commands, each given as its list of operations.
 pub(super) fn any_log() -> impl Strategy<Value = Vec<Vec<Operation>>> {
     let one = vec(any_operation(), 1..2);
     let several = vec(any_operation(), 2..4);
@@ -399,8 +411,8 @@ fn check_contents(state: &State, model: &Model) {
             assert!(instance.node.same_spelling(&entry.node.name));
             let id = Some(&instance.service.id);
             let expected_rows = entry.checks().filter(|c| c.check.service_id.as_ref() == id);
-            let own: Vec<_> = instance.checks.iter().map(Arc::as_ptr).collect();
-            assert_eq!(own, expected_rows.map(Arc::as_ptr).collect::<Vec<_>>());
+            let actual: Vec<_> = instance.checks.iter().map(Arc::as_ptr).collect();
+            assert_eq!(actual, expected_rows.map(Arc::as_ptr).collect::<Vec<_>>());
         }
         if let Some(id) = entry.node.id {
             assert!(Arc::ptr_eq(state.catalog.node_by_id(id).unwrap(), entry));
@@ -459,11 +471,11 @@ fn check_services(state: &State, model: &Model) {
     let names: BTreeSet<_> = model.services().map(|s| s.name.clone()).collect();
     assert!(state.catalog.services().map(|s| s.name.clone()).eq(names));
     for entry in state.catalog.services() {
-        let own: Vec<_> = entry.instances().map(Arc::as_ptr).collect();
+        let actual: Vec<_> = entry.instances().map(Arc::as_ptr).collect();
         let all = state.catalog.nodes().flat_map(|node| node.instances());
         let expected = all.filter(|instance| instance.service.name == entry.name);
-        assert_eq!(own, expected.map(Arc::as_ptr).collect::<Vec<_>>());
-        assert_eq!(own.len(), entry.len());
+        assert_eq!(actual, expected.map(Arc::as_ptr).collect::<Vec<_>>());
+        assert_eq!(actual.len(), entry.len());
         let tags: BTreeSet<_> = entry
             .instances()
             .flat_map(|i| i.service.tags.iter())
@@ -472,6 +484,7 @@ fn check_services(state: &State, model: &Model) {
     }
 }
 
+/// Checks the lookups of tags, node name suffixes and addresses against the model.
 fn check_index(catalog: &TestStore, model: &Model) {
     let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
     for tag in TAGS.map(str::to_ascii_lowercase) {
@@ -484,18 +497,19 @@ fn check_index(catalog: &TestStore, model: &Model) {
         .iter()
         .filter_map(|text| Address::from_text(text).ip())
     {
-        let has = |service: &&Service| service.address.ip() == Some(ip);
+        let has_ip = |service: &&Service| service.address.ip() == Some(ip);
         let owner = state.catalog.owner_of(ip);
         match model.owner_of(ip) {
             Some(node) => assert_eq!(owner, Some(AddressOwner::Node(node))),
-            None => assert_eq!(owner.is_some(), model.services().any(|s| has(&s))),
+            None => assert_eq!(owner.is_some(), model.services().any(|s| has_ip(&s))),
         }
         if let Some(AddressOwner::Service(name)) = owner {
-            assert!(model.services().filter(has).any(|s| s.name == name));
+            assert!(model.services().filter(has_ip).any(|s| s.name == name));
         }
     }
 }
 
+/// Checks that the published DNS views equal views built from scratch.
 pub(super) fn check_views(catalog: &TestStore) {
     let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
     assert_eq!(dns.nodes.len(), state.catalog.nodes().count());
@@ -549,18 +563,18 @@ fn check_subset(subset: &Subset) {
             }
         }
     }
-    let shares = |left: &InstanceView, right: &InstanceView| {
+    let share_address = |left: &InstanceView, right: &InstanceView| {
         let host = |view: &InstanceView| view.host().map(<[u8]>::to_ascii_lowercase);
         left.v4.is_some() && left.v4 == right.v4
             || left.v6.is_some() && left.v6 == right.v6
             || left.family() == Family::Host && host(left) == host(right)
     };
-    let later = |(position, view): &(usize, &&Arc<InstanceView>)| {
+    let is_duplicate = |(position, view): &(usize, &&Arc<InstanceView>)| {
         all.iter()
             .take(*position)
-            .any(|before| shares(before, view))
+            .any(|before| share_address(before, view))
     };
-    let duplicates = all.iter().enumerate().filter(later).count();
+    let duplicates = all.iter().enumerate().filter(is_duplicate).count();
     assert!(duplicates == 0 || subset.eligible(false).duplicates() > 0);
     if !all.iter().any(|view| view.family() == Family::Both) {
         assert_eq!(subset.eligible(false).duplicates(), duplicates);
@@ -571,12 +585,12 @@ fn check_subset(subset: &Subset) {
 fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) {
     let keys = keys();
     let (old, old_model) = (catalog.reader.state(), model.clone());
-    // An entry that is added and removed within one command advances indexes without a visible
-    // change.
-    let single = match &*operations {
-        [Operation::Catalog(Change::Register(one))] => {
-            let taken_over = !one.skip_node_update && old_model.is_taken_over(&one.node);
-            (one.service.is_none() || one.checks.is_empty()) && !taken_over
+    // A command can add an entry and remove it again, which advances indexes without a visible
+    // change. So only a command that makes a single change must leave the other indexes alone.
+    let is_single_change = match &*operations {
+        [Operation::Catalog(Change::Register(request))] => {
+            let taken_over = !request.skip_node_update && old_model.is_taken_over(&request.node);
+            (request.service.is_none() || request.checks.is_empty()) && !taken_over
         }
         [
             Operation::Catalog(Change::Deregister(_) | Change::SetUnreachable(..))
@@ -597,7 +611,7 @@ fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) 
                 new.applied(),
                 "{key:?} changed but its index did not advance"
             );
-        } else if single && exists(&old, &key) && exists(&new, &key) {
+        } else if is_single_change && exists(&old, &key) && exists(&new, &key) {
             assert_eq!(before, after, "{key:?} advanced without a change");
         }
     }
@@ -622,22 +636,22 @@ proptest! {
 
     #[test]
     fn state_is_independent_of_batching(log in any_log(), batch in 1..9_usize) {
-        let (mut whole, mut cut) = (TestStore::new(), TestStore::new());
+        let (mut single_batch, mut batched) = (TestStore::new(), TestStore::new());
         let commands: Vec<_> = log
             .into_iter()
             .zip(1..)
             .map(|(operations, index)| (Index(index), Command { request: 0, operations }))
             .collect();
-        let outcomes = whole.writer.apply(commands.clone()).unwrap();
-        let mut others = Vec::new();
+        let outcomes = single_batch.writer.apply(commands.clone()).unwrap();
+        let mut batched_outcomes = Vec::new();
         for batch in commands.chunks(batch) {
-            others.extend(cut.writer.apply(batch.to_vec()).unwrap());
-            check_views(&cut);
+            batched_outcomes.extend(batched.writer.apply(batch.to_vec()).unwrap());
+            check_views(&batched);
         }
-        check_views(&whole);
-        prop_assert_eq!(outcomes, others);
+        check_views(&single_batch);
+        prop_assert_eq!(outcomes, batched_outcomes);
         let text = |catalog: &TestStore| format!("{:?}", catalog.reader.state());
-        prop_assert_eq!(text(&whole), text(&cut));
+        prop_assert_eq!(text(&single_batch), text(&batched));
     }
 
     #[test]
@@ -663,9 +677,9 @@ proptest! {
         let address = |number: u16| format!("10.0.{}.{}", number % 3, number / 4);
         let put = |number: u16, status| {
             let id = format!("i{number}");
-            let own = Some(service(&id, "web", &["t"], &address(number)));
+            let instance = Some(service(&id, "web", &["t"], &address(number)));
             let host = node(&format!("n{}", number % 50), "10.1.0.1");
-            registration(host, own, vec![check(&id, Some(&id), status)])
+            registration(host, instance, vec![check(&id, Some(&id), status)])
         };
         let fill: Vec<_> = (0..400).map(|number| put(number, Status::Passing)).collect();
         catalog.apply(fill);

@@ -6,6 +6,7 @@ use super::*;
 use crate::catalog::CatalogError;
 use crate::catalog::state::AddressOwner;
 
+/// Returns `node/instance ID` for each instance of `service`.
 fn ids(catalog: &TestStore, service: &str) -> Vec<String> {
     let state = catalog.reader.state();
     let Some(entry) = state.catalog.service(&name(service)) else {
@@ -285,7 +286,7 @@ fn check_can_move_to_another_service() {
 }
 
 #[test]
-fn reverse_lookups_find_the_first_node_then_a_service() {
+fn reverse_lookup_finds_the_first_node_by_name_or_else_a_service() {
     let mut catalog = TestStore::new();
     let shared = [10, 0, 0, 1].into();
     for node_name in ["n2", "n1"] {
@@ -310,7 +311,7 @@ fn reverse_lookups_find_the_first_node_then_a_service() {
 }
 
 #[test]
-fn out_of_order_entry_is_corrupt_and_publishes_nothing() {
+fn out_of_order_log_index_is_reported_as_corruption_and_publishes_nothing() {
     let mut catalog = TestStore::new();
     let register = |node_name| Command {
         request: 0,

@@ -1,5 +1,5 @@
-//! Tests that log and snapshot produce the same state, and of what readers see when a snapshot is
-//! installed.
+//! Tests that restoring a snapshot produces the same state as replaying the log, and tests of what
+//! readers see when a snapshot is installed.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -17,6 +17,7 @@ fn snapshot_bytes(state: &State) -> Vec<u8> {
     bytes
 }
 
+/// Decodes a snapshot, and asserts that the single-threaded decoder produces the same state.
 fn restored(bytes: &[u8]) -> State {
     let state = read(&mut &bytes[..]).unwrap();
     let single_threaded = read_single_threaded(&mut &bytes[..]).unwrap();
@@ -77,10 +78,10 @@ proptest! {
             other.writer.install(restored(&written)).unwrap();
             assert_same(&original, &other);
             prop_assert_eq!(&snapshot_bytes(&other.reader.state()), &written);
-            let mut rest = TestStore::new();
-            apply_all(&mut rest, &log);
+            let mut replayed = TestStore::new();
+            apply_all(&mut replayed, &log);
             apply_all(&mut other, &log[cut..]);
-            assert_same(&rest, &other);
+            assert_same(&replayed, &other);
         }
     }
 
@@ -108,12 +109,12 @@ proptest! {
             prop_assert_eq!(reader.applied(), Index::ZERO);
             prop_assert_eq!(reader.catalog().node_count(), 0);
         }
-        let mut started = TestStore { writer: recovery.finish(), reader };
-        assert_same(&original, &started);
+        let mut recovered = TestStore { writer: recovery.finish(), reader };
+        assert_same(&original, &recovered);
         // The recovered store keeps working like any other.
         apply_all(&mut original, &log);
-        apply_all(&mut started, &log);
-        assert_same(&original, &started);
+        apply_all(&mut recovered, &log);
+        assert_same(&original, &recovered);
     }
 
     #[test]
@@ -173,6 +174,8 @@ proptest! {
 
 /// Recomputes the checksums of all complete chunks.
 fn fix_checksums(bytes: &mut [u8]) {
+    // Skip the 10-byte file header. Each chunk has an 8-byte header, a payload and a 4-byte
+    // checksum.
     let mut at = 10;
     while let Some(head) = bytes.get(at..at + 8) {
         let length = u32::from_le_bytes(head[4..].try_into().unwrap());
@@ -186,6 +189,7 @@ fn fix_checksums(bytes: &mut [u8]) {
     }
 }
 
+/// Returns a store with two instances of `Web`: a passing one on n1 and a critical one on n2.
 fn web() -> TestStore {
     let mut catalog = TestStore::new();
     for (host, status) in [("n1", Status::Passing), ("n2", Status::Critical)] {
@@ -261,9 +265,9 @@ fn errors_say_what_is_wrong() {
         "{damaged}"
     );
     // The last byte before the checksum is the number of checks.
-    let less = change(original.len() - 5, 1).to_string();
+    let wrong_count = change(original.len() - 5, 1).to_string();
     assert_eq!(
-        less,
+        wrong_count,
         "the snapshot contradicts itself: its entries do not match the counts at its end"
     );
 }
@@ -302,10 +306,10 @@ fn entries_longer_than_a_chunk_are_split_and_rejoined() {
 
 #[test]
 fn digest_depends_on_letter_case_and_log_index() {
-    let digest = |spelling: &str, extra: bool| {
+    let digest = |spelling: &str, advance_index: bool| {
         let mut catalog = TestStore::new();
         catalog.apply_ok([registration(node(spelling, ""), None, Vec::new())]);
-        if extra {
+        if advance_index {
             catalog.apply_ok([deregister_node("other")]);
         }
         catalog.reader.state().digest()
@@ -334,11 +338,11 @@ fn cached_slots_see_an_installed_snapshot() {
     catalog.writer.install(restored(&old)).unwrap();
     let (reader, dns) = (catalog.reader.clone(), catalog.reader.dns());
     let slot = dns.service(b"web").unwrap();
-    let (removed, snapshot) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
-    let view = snapshot.load().clone().unwrap();
+    let (removed, unchanged) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
+    let view = unchanged.load().clone().unwrap();
     catalog.writer.install(restored(&new)).unwrap();
 
-    // The same slot is still linked, and holds the latest view.
+    // The DNS index still has the same slot for `web`, and that slot holds the new view.
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
     assert!(Arc::ptr_eq(
         &slot,
@@ -353,12 +357,12 @@ fn cached_slots_see_an_installed_snapshot() {
         .map(|i| i.node.name.clone())
         .collect();
     assert_eq!(nodes, [name::<NodeName>("n2")]);
-    // A removed name is empty and unlinked; an added name is linked.
+    // The slot of a removed name is emptied and leaves the DNS index. An added name gets a slot.
     assert!(removed.load().is_none());
     assert!(dns.node(b"n1").is_none());
     assert!(dns.service(b"db").unwrap().load().is_some());
     // Unchanged views were not rebuilt.
-    assert!(Arc::ptr_eq(&view, snapshot.load().as_ref().unwrap()));
+    assert!(Arc::ptr_eq(&view, unchanged.load().as_ref().unwrap()));
     assert_eq!(reader.applied(), Index(3));
 }
 

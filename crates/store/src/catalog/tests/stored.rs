@@ -209,7 +209,8 @@ fn any_command() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Names compare case-insensitively, so their letter case only shows in the `Debug` output.
+/// Formats a value for comparison. Names compare case-insensitively, so a difference in letter case
+/// shows only in the `Debug` output.
 fn debug_string(value: &dyn std::fmt::Debug) -> String {
     format!("{value:?}")
 }
@@ -225,7 +226,7 @@ fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A body with one operation.
+/// Builds a command body with a request ID of zero and one operation of the given kind.
 fn body(kind: u8, record: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0; 16];
     bytes.push(kind);
@@ -375,8 +376,8 @@ fn data_from_a_later_release_is_rejected() {
 
 #[test]
 fn declared_lengths_are_not_trusted() {
-    let far = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-    for record in [&far[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
+    let max_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+    for record in [&max_varint[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
         let read = decode(&framed(1, 2, &body(2, record)));
         assert!(
             matches!(read, Err(StoredError::Malformed { .. })),
@@ -385,7 +386,7 @@ fn declared_lengths_are_not_trusted() {
     }
     let mut list = vec![0; 16];
     list.extend([3, 10]);
-    list.extend(far);
+    list.extend(max_varint);
     let read = decode(&framed(1, 3, &list));
     assert!(
         matches!(read, Err(StoredError::Malformed { .. })),
@@ -405,7 +406,7 @@ fn errors_say_what_and_where() {
 }
 
 #[test]
-fn downgrade_fails_unless_newer_operations_are_optional() {
+fn downgrade_drops_optional_operations_and_fails_on_required_ones() {
     let mark = Operation::Catalog(Change::SetUnreachable(name("n1"), true));
     let command = Command::new(0, [mark, set_coordinate("n1", 1)]);
     assert_eq!(command.clone().downgrade_to(6).as_ref(), Ok(&command));

@@ -1,4 +1,4 @@
-//! Tests against recorded calls, and of rejected requests.
+//! Tests of the `Coordinate` methods, with calls recorded from Consul and with invalid requests.
 
 use proptest::prelude::*;
 
@@ -29,12 +29,12 @@ async fn register(fixture: &Fixture, node: &str) {
     fixture.write(operation).await;
 }
 
-async fn set_coordinate(fixture: &Fixture, node: &str, numbers: &CoordinateRecord) {
+async fn set_coordinate(fixture: &Fixture, node: &str, record: &CoordinateRecord) {
     let coordinate = Coordinate::new(
-        numbers.vector.as_slice(),
-        numbers.error,
-        numbers.adjustment,
-        numbers.height,
+        record.vector.as_slice(),
+        record.error,
+        record.adjustment,
+        record.height,
     );
     let location = NodeCoordinate {
         node: node.parse().unwrap(),
@@ -77,9 +77,11 @@ async fn reads_match_the_recordings() {
             register(&fixture, &location.node).await;
             set_coordinate(&fixture, &location.node, &location.coordinate).await;
         }
+        // A node without a coordinate must not appear in the response.
         register(&fixture, "nobody-knows-where").await;
         let response = fixture.call(&call.method, &call.request).await.unwrap();
-        // The recorded index comes from another log; everything else must match.
+        // The recorded index comes from Consul's Raft log, so it differs. Everything else must
+        // match.
         let mut found: LocationsReply<'_> = from_msgpack(&response);
         assert!(found.meta.index > 0);
         found.meta.index = expected.meta.index;
@@ -106,7 +108,8 @@ async fn datacenter_list_matches_the_recordings() {
 #[tokio::test]
 async fn recorded_requests_round_trip() {
     let mut compared = 0;
-    // Agents write every key; the other callers do not.
+    // Only requests that have all five keys (map header `0x85`) re-encode to the same bytes. Agents
+    // write every key, but the test client does not.
     for call in recorded_calls("agent_coordinate.json") {
         let request: CoordinateUpdate<'_> = match &*call.method {
             "Coordinate.Update" => from_msgpack(&call.request),
@@ -121,7 +124,7 @@ async fn recorded_requests_round_trip() {
 }
 
 #[tokio::test]
-async fn update_is_visible_within_a_period() {
+async fn update_is_visible_after_the_next_batch_write() {
     let fixture = Fixture::new().await;
     let api = &fixture.service.api;
     api.start_coordinate_writer(
@@ -168,22 +171,22 @@ async fn update_error(fixture: &Fixture, request: &impl Encode) -> ServiceError 
 #[tokio::test]
 async fn invalid_update_is_rejected() {
     let fixture = Fixture::new().await;
-    let start = Coordinate::ORIGIN;
+    let origin = Coordinate::ORIGIN;
     let not_a_number = Coordinate {
         error: f64::NAN,
-        ..start
+        ..origin
     };
     let no_datacenter = CoordinateUpdate {
         datacenter: Text::default(),
-        ..update_request("n1", Some(&start))
+        ..update_request("n1", Some(&origin))
     };
     let remote = CoordinateUpdate {
         datacenter: "dc2".into(),
-        ..update_request("n1", Some(&start))
+        ..update_request("n1", Some(&origin))
     };
     for (request, text) in [
         (update_request("n1", None), "field Coord is missing"),
-        (update_request("", Some(&start)), "Must provide node"),
+        (update_request("", Some(&origin)), "Must provide node"),
         (
             update_request("n1", Some(&not_a_number)),
             "invalid coordinate",
@@ -285,7 +288,7 @@ fn member(name: &str, datacenter: Option<&str>, status: MemberStatus) -> Member 
 }
 
 #[test]
-fn servers_are_grouped_by_datacenter_without_the_suffix() {
+fn servers_are_grouped_by_datacenter_and_named_without_its_suffix() {
     let known = ["dc1", "dc3", "dc2"].map(|name| name.parse().unwrap());
     let members = [
         member("b.dc2", Some("dc2"), MemberStatus::Failed),

@@ -1,4 +1,4 @@
-//! Coordinates on the wire, and their validation.
+//! Tests of encoding, decoding and validating coordinates.
 
 use super::super::*;
 
@@ -8,14 +8,14 @@ fn read<'a, T: Decode<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
 
 fn to_msgpack(value: &impl Encode) -> Vec<u8> {
     let mut out = Vec::new();
-    value.write(&mut Writer::old(&mut out));
+    value.write(&mut Writer::old_dialect(&mut out));
     out
 }
 
 #[test]
 fn vector_round_trips() {
     let mut bytes = Vec::new();
-    let mut writer = Writer::old(&mut bytes);
+    let mut writer = Writer::old_dialect(&mut bytes);
     writer.array(7);
     (0..7).for_each(|number| writer.float(f64::from(number)));
     let vector: Vector = read(&bytes).unwrap();
@@ -26,7 +26,7 @@ fn vector_round_trips() {
 #[test]
 fn excess_components_are_counted_but_not_stored() {
     let mut bytes = Vec::new();
-    let mut writer = Writer::old(&mut bytes);
+    let mut writer = Writer::old_dialect(&mut bytes);
     writer.array(1_000);
     (0..1_000).for_each(|_| writer.float(1.0));
     let vector: Vector = read(&bytes).unwrap();
@@ -58,7 +58,8 @@ fn valid_update() -> CoordinateUpdate<'static> {
     }
 }
 
-fn with_numbers(change: impl FnOnce(&mut CoordinateRecord)) -> CoordinateUpdate<'static> {
+/// Returns a valid update after applying `change` to its coordinate.
+fn update_with_coordinate(change: impl FnOnce(&mut CoordinateRecord)) -> CoordinateUpdate<'static> {
     let mut update = valid_update();
     update.coordinate.as_mut().map(change);
     update
@@ -69,11 +70,11 @@ fn update_names_a_node_and_optionally_a_datacenter() {
     let (datacenter, location) = valid_update().validate().unwrap();
     assert_eq!(datacenter, Some("dc1".parse().unwrap()));
     assert_eq!(location.node.as_str(), "n1");
-    let unnamed = CoordinateUpdate {
+    let no_datacenter = CoordinateUpdate {
         datacenter: "".into(),
         ..valid_update()
     };
-    assert_eq!(unnamed.validate().unwrap().0, None);
+    assert_eq!(no_datacenter.validate().unwrap().0, None);
 }
 
 #[test]
@@ -100,16 +101,20 @@ fn invalid_update_is_rejected() {
         segment.validate(),
         Err(CoordinateUpdateError::Segment { segment: truncated })
     );
-    let without = CoordinateUpdate {
+    let no_coordinate = CoordinateUpdate {
         coordinate: None,
         ..valid_update()
     };
-    assert_eq!(without.validate(), Err(CoordinateUpdateError::NoCoordinate));
+    assert_eq!(
+        no_coordinate.validate(),
+        Err(CoordinateUpdateError::NoCoordinate)
+    );
     let dimensions = CoordinateError::Dimensions;
     for count in [0, Coordinate::DIMENSIONS - 1, Coordinate::DIMENSIONS + 1] {
-        let other =
-            with_numbers(|numbers| numbers.vector = std::iter::repeat_n(0.0, count).collect());
-        assert_eq!(other.validate(), Err(dimensions.into()), "{count}");
+        let wrong_length = update_with_coordinate(|record| {
+            record.vector = std::iter::repeat_n(0.0, count).collect();
+        });
+        assert_eq!(wrong_length.validate(), Err(dimensions.into()), "{count}");
     }
 }
 
@@ -117,10 +122,10 @@ fn invalid_update_is_rejected() {
 fn non_finite_values_are_rejected() {
     for bad in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
         for update in [
-            with_numbers(|numbers| numbers.vector.components[7] = bad),
-            with_numbers(|numbers| numbers.error = bad),
-            with_numbers(|numbers| numbers.adjustment = bad),
-            with_numbers(|numbers| numbers.height = bad),
+            update_with_coordinate(|record| record.vector.components[7] = bad),
+            update_with_coordinate(|record| record.error = bad),
+            update_with_coordinate(|record| record.adjustment = bad),
+            update_with_coordinate(|record| record.height = bad),
         ] {
             assert_eq!(update.validate(), Err(CoordinateError::NotFinite.into()));
         }

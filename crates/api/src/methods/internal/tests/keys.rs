@@ -38,6 +38,7 @@ fn keyring_request<'a>(operation: &'a str, key: &'a str) -> KeyringRequest<'a> {
 #[tokio::test]
 async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
     let fixture = Fixture::new().await;
+    // Returns, for each pool that responded, whether it is the WAN pool.
     let pools = async |request: KeyringRequest<'_>| {
         let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
         let reply: KeyringReply<'_> = from_msgpack(&reply);
@@ -92,13 +93,13 @@ async fn key_changes_query_both_pools_and_report_failures() {
 async fn invalid_keyring_request_is_rejected_up_front() {
     let fixture = Fixture::new().await;
     let key = "YmJiYmJiYmJiYmJiYmJiYg==";
-    let range = "Relay factor must be in range: [0, 5]";
-    let local = "argument LocalOnly can only be used for list operations";
-    let relay = KeyringRequest {
+    let relay_factor_error = "Relay factor must be in range: [0, 5]";
+    let local_only_error = "argument LocalOnly can only be used for list operations";
+    let relay_factor_too_high = KeyringRequest {
         relay_factor: 6,
         ..keyring_request("list", "")
     };
-    let change = KeyringRequest {
+    let local_only_install = KeyringRequest {
         local_only: true,
         ..keyring_request("install", key)
     };
@@ -113,8 +114,8 @@ async fn invalid_keyring_request_is_rejected_up_front() {
             keyring_request("install", "AAAA"),
             "key has 3 bytes, it must have 16, 24 or 32",
         ),
-        (relay, range),
-        (change, local),
+        (relay_factor_too_high, relay_factor_error),
+        (local_only_install, local_only_error),
     ] {
         let body = to_msgpack(&request);
         let result = fixture.call("Internal.KeyringOperation", &body).await;

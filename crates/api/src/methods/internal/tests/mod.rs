@@ -1,4 +1,5 @@
-//! Tests of recorded calls, dumps and their blocking queries, and events.
+//! Tests of the `Internal` methods: calls recorded from Consul, node and service dumps with their
+//! blocking queries, and user events.
 
 mod keys;
 
@@ -28,8 +29,8 @@ fn calls(method: &str) -> Vec<RecordedCall> {
         .collect()
 }
 
-/// Builds a node with one instance and its check, as the recorded test client registers it. All
-/// names end in `suffix`.
+/// Builds a node with one instance and its check, as the test client registered it in the
+/// recordings. `suffix` is part of every name, and `id` is the node ID.
 fn registration(suffix: &str, id: &str) -> Registration {
     let service = Service {
         id: format!("rcsvc-{suffix}1").parse().unwrap(),
@@ -76,6 +77,7 @@ fn meta(key: &str, value: &str) -> Meta {
     Meta::from_pairs(pairs)
 }
 
+/// Applies a registration and returns the index of the write.
 async fn register(fixture: &Fixture, registration: Registration) -> u64 {
     let operation = Operation::Register(Box::new(registration));
     fixture.write(operation).await.0
@@ -109,8 +111,8 @@ async fn node_info_matches_the_recordings() {
         while fixture.service.api.reader().applied().0 < index - 1 {
             register(&fixture, bare_registration("other")).await;
         }
-        let stored = register(&fixture, registration(suffix, id)).await;
-        assert_eq!(stored, index);
+        let write_index = register(&fixture, registration(suffix, id)).await;
+        assert_eq!(write_index, index);
         let name = format!("rc-a-{suffix}");
         let calls = calls("Internal.NodeInfo");
         let is_for_node =
@@ -124,7 +126,8 @@ async fn node_info_matches_the_recordings() {
     }
 }
 
-/// Replaces the nil inside `part`, which must occur exactly once, with an empty map.
+/// Finds `part`, which must occur exactly once in `bytes`, and replaces the nil in it with an empty
+/// map.
 fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let positions = bytes.windows(part.len()).enumerate();
@@ -182,7 +185,7 @@ fn nodes_of(reply: &[u8]) -> Vec<(String, usize, usize)> {
     .collect()
 }
 
-/// Returns the instances of a dump: node, ID and number of checks.
+/// Returns the node name, service ID and number of checks of each instance in a dump.
 fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
     let reply: CheckServiceNodesReply<'_> = from_msgpack(reply);
     let rows = reply.nodes.unwrap_or_default().into_iter();
@@ -235,7 +238,7 @@ async fn empty_dumps_are_nil() {
             "Dump"
         };
         let mut nil = Vec::new();
-        let mut writer = Writer::old(&mut nil);
+        let mut writer = Writer::old_dialect(&mut nil);
         writer.string(field_name);
         writer.nil();
         assert!(reply.windows(nil.len()).any(|part| part == nil), "{method}");
@@ -297,7 +300,7 @@ async fn is_pending_after_poll<F: Future>(mut future: Pin<&mut F>) -> bool {
 }
 
 #[tokio::test]
-async fn dumps_wake_for_nodes_services_and_checks() {
+async fn blocking_dumps_wake_when_a_node_service_or_check_changes() {
     let fixture = Fixture::new().await;
     let mut changes = vec![
         bare_registration("a"),
@@ -317,10 +320,10 @@ async fn dumps_wake_for_nodes_services_and_checks() {
             is_pending_after_poll(node_dump.as_mut()).await
                 && is_pending_after_poll(service_dump.as_mut()).await
         );
-        let stored = register(&fixture, change).await;
+        let write_index = register(&fixture, change).await;
         let (node_dump, service_dump) = tokio::join!(node_dump, service_dump);
         for reply in [node_dump, service_dump] {
-            assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, stored);
+            assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, write_index);
         }
     }
 }
@@ -444,7 +447,7 @@ proptest! {
                 Ok(Err(error)) => assert!(error.to_string().len() < 1_000, "{error}"),
                 Err(_) => {
                     let options: QueryOptions<'_> = from_msgpack(&body);
-                    assert!(options.min_query_index > 0, "{} waits", call.method);
+                    assert!(options.min_query_index > 0, "{} blocked without an index", call.method);
                 }
             }
         });

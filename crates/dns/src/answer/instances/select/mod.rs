@@ -122,8 +122,8 @@ impl Spans {
 enum Key {
     Address(IpAddr),
     Endpoint(IpAddr, u16),
-    /// A 128-bit hash of a name, and a port.
-    Named(u128, u16),
+    /// A target that is a name: the 128-bit hash of the name, and the port.
+    HashedName(u128, u16),
 }
 
 /// Buffers that selections reuse, so that the steady state does not allocate.
@@ -157,11 +157,8 @@ impl Scratch {
     ) -> usize {
         let instances = eligible.instances();
         self.listed.clear();
-        self.listed.extend(
-            spans
-                .positions()
-                .filter(|position| instances.get(*position).is_some_and(|view| filter(view))),
-        );
+        let passes = |position: &usize| instances.get(*position).is_some_and(|view| filter(view));
+        self.listed.extend(spans.positions().filter(passes));
         self.listed.len()
     }
 }
@@ -217,18 +214,13 @@ impl<'v, 't> Selection<'v, 't> {
         let may_repeat = total > 1 && eligible.duplicates() > 0;
         let draws = capacity.min(total);
         // Choose the method that is cheapest for this many draws; all give the same distribution.
-        let method = if may_repeat {
-            if draws > MAX_FEW_DRAWS {
-                DrawMethod::Runs
-            } else {
-                DrawMethod::Few
+        let method = match (may_repeat, draws > MAX_FEW_DRAWS) {
+            (false, _) if draws >= MIN_LISTED_DRAWS && total / MAX_LISTED_RATIO <= draws => {
+                DrawMethod::Listed
             }
-        } else if draws >= MIN_LISTED_DRAWS && total / MAX_LISTED_RATIO <= draws {
-            DrawMethod::Listed
-        } else if draws > MAX_FEW_DRAWS {
-            DrawMethod::Many
-        } else {
-            DrawMethod::Few
+            (true, true) => DrawMethod::Runs,
+            (false, true) => DrawMethod::Many,
+            (_, false) => DrawMethod::Few,
         };
         scratch.drawn.clear();
         scratch.seen.clear();
@@ -265,12 +257,8 @@ impl<'v, 't> Selection<'v, 't> {
         scratch: &'t mut Scratch,
         random: &'t mut Random,
     ) -> Self {
-        let fits = |at: &usize| {
-            eligible
-                .instances()
-                .get(*at)
-                .is_some_and(|it| kind.is_produced_by(it))
-        };
+        let instances = eligible.instances();
+        let fits = |at: &usize| instances.get(*at).is_some_and(|it| kind.is_produced_by(it));
         scratch.listed = positions.iter().copied().filter(fits).collect();
         scratch.seen_many.clear();
         Self {
@@ -316,10 +304,8 @@ impl<'v, 't> Selection<'v, 't> {
             }
             DrawMethod::Runs => {
                 self.remaining -= 1;
-                self.scratch
-                    .runs
-                    .get(self.remaining)
-                    .map(|(_, start)| *start)
+                let run = self.scratch.runs.get(self.remaining);
+                run.map(|(_, start)| *start)
             }
         }
     }
@@ -481,15 +467,17 @@ fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
         RecordKind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
         RecordKind::V6 => instance.v6.map(|ip| Key::Address(ip.into())),
         RecordKind::Any => instance.any().map(Key::Address),
-        RecordKind::Host => instance.host().map(|host| Key::Named(hash(1, host), 0)),
+        RecordKind::Host => instance
+            .host()
+            .map(|host| Key::HashedName(hash(1, host), 0)),
         RecordKind::Target => Some(match &instance.target {
             Target::V4(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::V6(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::Node => {
                 let name = instance.node.name.as_str().as_bytes();
-                Key::Named(hash(0, name), instance.port)
+                Key::HashedName(hash(0, name), instance.port)
             }
-            Target::Host(host) => Key::Named(hash(1, host), instance.port),
+            Target::Host(host) => Key::HashedName(hash(1, host), instance.port),
         }),
     }
 }

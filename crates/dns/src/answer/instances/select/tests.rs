@@ -5,7 +5,8 @@ use herald_types::{Address, Status};
 use super::*;
 use crate::tests::fixture::Fixture;
 
-/// Builds a service whose instances have these addresses, numbered within 10.1.x.x.
+/// Builds the service `web` with one instance per item of `addresses`. Each number stands for an
+/// address in 10.1.x.x, so equal numbers give instances with the same address.
 fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
     let mut fixture = Fixture::new();
     fixture.node("n1", "10.0.0.1");
@@ -18,12 +19,14 @@ fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
     fixture
 }
 
+/// Calls `action` with the instances of `web` that may appear in answers.
 fn with_eligible<R>(fixture: &Fixture, action: impl FnOnce(&Eligible) -> R) -> R {
     let slot = fixture.sources.catalog.dns().service(b"web").unwrap();
     action(slot.load().as_ref().unwrap().all.eligible(false))
 }
 
-/// Draws all instances, and returns the method used and the addresses in order.
+/// Draws until no instance is left, and returns the method used and the addresses in the order
+/// drawn. `capacity` is the expected number of draws, which determines the method.
 fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (DrawMethod, Vec<IpAddr>) {
     let mut scratch = Scratch::default();
     let spans = Spans::for_kind(eligible, RecordKind::V4, false);
@@ -66,7 +69,7 @@ fn every_method_draws_each_instance_once() {
 #[test]
 fn duplicate_records_are_drawn_once() {
     let mut random = Random::from_seed(4);
-    // Runs of 1 to 60 instances, some of which are in warning state.
+    // Address N is shared by N instances, for N from 1 to 60. Some instances have a warning.
     let addresses = (1..=60_usize).flat_map(|run| std::iter::repeat_n(run, run));
     let mut fixture = service(addresses);
     for number in (0..1800).step_by(37) {
@@ -83,7 +86,8 @@ fn duplicate_records_are_drawn_once() {
     });
 }
 
-/// The odds match a shuffle of all instances in which only the first with each address counts.
+/// An address that 300 of 400 instances share comes first in three quarters of the draws, as if all
+/// instances were shuffled and repeated addresses then removed.
 #[test]
 fn shared_address_comes_first_more_often() {
     let mut random = Random::from_seed(5);
@@ -120,7 +124,7 @@ fn each_instance_is_first_about_equally_often() {
 }
 
 #[test]
-fn listed_selection_draws_only_from_the_list() {
+fn filtered_selection_draws_only_matching_instances() {
     let mut random = Random::from_seed(7);
     let fixture = service(0..50);
     with_eligible(&fixture, |eligible| {

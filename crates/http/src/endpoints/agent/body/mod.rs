@@ -6,7 +6,7 @@
 use herald_base::document::{Dialect, Fields};
 use herald_local::{CheckDefinition, DefinitionError, RawCheck, RawService, ServiceDefinition};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, ApiResult};
 use crate::extract::ApiBody;
 
 /// Body of `PUT /v1/agent/service/register`.
@@ -36,7 +36,7 @@ impl ServiceBody {
     ///
     /// # Errors
     /// 400: a value is invalid.
-    pub(crate) fn validate(self) -> Result<ServiceDefinition, ApiError> {
+    pub(crate) fn validate(self) -> ApiResult<ServiceDefinition> {
         let definition = self.0.validate()?;
         let mut checks = definition.checks.iter();
         checks.try_for_each(CheckDefinition::validate_url)?;
@@ -54,7 +54,7 @@ impl CheckBody {
     ///
     /// # Errors
     /// 400: a value is invalid.
-    pub(crate) fn validate(self) -> Result<CheckDefinition, ApiError> {
+    pub(crate) fn validate(self) -> ApiResult<CheckDefinition> {
         let definition = self.0.validate()?;
         definition.validate_url()?;
         Ok(definition)

@@ -9,12 +9,14 @@ use super::*;
 use crate::arbitrary::body;
 use crate::extract::decode_body;
 
+/// Decodes and validates a service registration. An error is returned as `<status> <message>`.
 fn service(text: &str) -> Result<ServiceDefinition, String> {
     let body: Result<ServiceBody, _> = decode_body(text.as_bytes());
     body.and_then(ServiceBody::validate)
         .map_err(|error| format!("{} {}", error.status().as_u16(), error.text()))
 }
 
+/// Decodes and validates a check registration. An error is returned as `<status> <message>`.
 fn check(text: &str) -> Result<CheckDefinition, String> {
     let body: Result<CheckBody, _> = decode_body(text.as_bytes());
     body.and_then(CheckBody::validate)
@@ -384,6 +386,7 @@ fn invalid_checks_are_rejected_with_field_value_and_limit() {
     }
 }
 
+/// The keys from which the property tests build request bodies.
 const FIELDS: &[&str] = &[
     "ID",
     "Name",
