@@ -64,6 +64,8 @@ pub(crate) struct SnapshotFile {
     size_bytes: u64,
     state: SavedState,
     rejoin_after_leave: bool,
+    /// Whether a failure may have left the file incomplete, or `file` referring to a replaced file.
+    needs_compaction: bool,
 }
 
 impl SnapshotFile {
@@ -99,6 +101,7 @@ impl SnapshotFile {
             size_bytes: bytes,
             state,
             rejoin_after_leave,
+            needs_compaction: false,
         })
     }
 
@@ -108,13 +111,20 @@ impl SnapshotFile {
     }
 
     /// Appends and syncs the pending records, then compacts the file if it has grown too large.
+    /// After a failed write, compacts instead of appending.
     fn append(&mut self, pending: &PendingRecords) -> io::Result<()> {
         let lines = pending.lines();
         // Update the state first, so that a later compaction includes these records even if this
         // write fails.
         self.state.replay(lines.as_bytes(), self.rejoin_after_leave);
+        if self.needs_compaction {
+            return self.compact();
+        }
+        // A failed write loses these records, and can leave a partial line.
+        self.needs_compaction = true;
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
+        self.needs_compaction = false;
         self.size_bytes += u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
         // A `member` line includes the tags, so it is about four times as long as an `alive` line.
         let members = self.state.alive.len() + 4 * self.state.members.len();
@@ -137,12 +147,14 @@ impl SnapshotFile {
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, &self.path)?;
+        self.needs_compaction = true;
         // The rename is durable only once the directory is synced.
         if let Some(directory) = self.path.parent() {
             File::open(directory)?.sync_all()?;
         }
         // The old handle refers to the replaced file.
         self.file = file;
+        self.needs_compaction = false;
         self.size_bytes = u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
         Ok(())
     }
@@ -392,6 +404,25 @@ mod tests {
             names,
             expected.map(|(name, text)| (name.into(), address(text)))
         );
+    }
+
+    #[test]
+    fn write_after_a_failed_append_restores_the_file() {
+        let directory = TempDir::new("failed");
+        let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
+        // A read-only handle fails the write. The other handle leaves the partial line.
+        let read_only = File::open(directory.file()).unwrap();
+        let mut writable = std::mem::replace(&mut snapshot_file.file, read_only);
+        snapshot_file.append(&sample_records()).unwrap_err();
+        writable.write_all(b"alive: a 10.0").unwrap();
+        snapshot_file.file = writable;
+        let next = PendingRecords {
+            clock: Some(9),
+            ..PendingRecords::default()
+        };
+        snapshot_file.append(&next).unwrap();
+        let saved_state = directory.saved_state(false);
+        assert_eq!((saved_state.alive.len(), saved_state.clock), (1, 9));
     }
 
     #[test]
