@@ -1,8 +1,12 @@
 //! Limits of the HTTP server: how it responds to floods, slow clients and malformed requests, and
 //! that it still serves the next valid request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::{Notify, Semaphore};
+
+use herald_api::{AllowAll, Authorizer, TokenPermissions};
 use herald_http::Config;
 
 use crate::support::cluster::{TestCluster, wait_until};
@@ -235,6 +239,47 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
         put(api.address, "/v1/catalog/register", &body).await.status == 200
     })
     .await;
+}
+
+/// Blocks requests with the token `wait` until `release` is closed.
+#[derive(Debug)]
+struct Gate {
+    entered: Notify,
+    release: Semaphore,
+}
+
+impl Authorizer for Gate {
+    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
+        if token == Some("wait") {
+            self.entered.notify_one();
+            let runtime = tokio::runtime::Handle::current();
+            tokio::task::block_in_place(|| drop(runtime.block_on(self.release.acquire())));
+        }
+        Some(Arc::new(AllowAll))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
+    let gate = Arc::new(Gate {
+        entered: Notify::new(),
+        release: Semaphore::new(0),
+    });
+    let limited = Config {
+        max_total_body_bytes: 100,
+        ..config()
+    };
+    let api = InProcessApi::with_config_and_authorizer(limited, Arc::<Gate>::clone(&gate)).await;
+    let body = "x".repeat(60);
+    // A KV write is authorized by its handler, after the body has been read.
+    let (first, second) = tokio::join!(put(api.address, "/v1/kv/a?token=wait", &body), async {
+        gate.entered.notified().await;
+        let reply = put(api.address, "/v1/kv/b", &body).await;
+        gate.release.close();
+        reply
+    });
+    assert_eq!((first.status, second.status), (200, 503));
+    assert_eq!(put(api.address, "/v1/kv/b", &body).await.status, 200);
 }
 
 #[tokio::test]

@@ -135,6 +135,14 @@ impl InProcessApi {
         Self::start_inner(config(), false, None, broadcast::channel(1).1, authorizer).await
     }
 
+    /// Starts with a custom configuration, and authorizes requests with `authorizer`.
+    pub(crate) async fn with_config_and_authorizer(
+        config: http::Config,
+        authorizer: Arc<dyn Authorizer>,
+    ) -> Self {
+        Self::start_inner(config, false, None, broadcast::channel(1).1, authorizer).await
+    }
+
     async fn start_inner(
         config: http::Config,
         development: bool,

@@ -99,7 +99,8 @@ keys! {
         max_body_bytes: usize = 2 * 1024 * 1024,
         /// Time allowed for a whole request body to arrive. Slower requests get 408.
         body_timeout: Duration = Duration::from_secs(30),
-        /// Maximum bytes buffered for all request bodies together. Further requests get 503.
+        /// Maximum bytes buffered for all request bodies together, each until its handler returns.
+        /// Further requests get 503.
         max_total_body_bytes: usize = 256 * 1024 * 1024,
         /// Maximum total bytes of read responses that clients have not received yet. One client
         /// address may use half of this limit. Further requests get 503.

@@ -160,6 +160,8 @@ async fn common_middleware(
             // Pass on the parsed values, so that extractors need not parse them again.
             request.extensions_mut().insert(query);
             request.extensions_mut().insert(PathTail(tail));
+            // A handler that waits, for example for a write, still has the body in memory.
+            let _permit = body::BodyPermit::attach(&mut request);
             next.run(request).await
         }
         Err(error) => error.into_response(),

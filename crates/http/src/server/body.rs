@@ -1,14 +1,14 @@
 //! Reads request bodies within limits on size, time and total memory across requests.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_LENGTH;
 use http_body_util::BodyExt;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::metrics::Limit;
 use crate::app::App;
@@ -28,7 +28,7 @@ pub(crate) struct BodyLimits {
     pub(crate) timeout: Duration,
 }
 
-/// Memory budget shared by all request bodies while they are read and decoded.
+/// Memory budget shared by all request bodies, from their first byte until their handlers return.
 #[derive(Debug)]
 pub(crate) struct BodyBudget(Arc<Semaphore>);
 
@@ -38,6 +38,23 @@ impl BodyBudget {
         // `Semaphore::new` panics above `MAX_PERMITS`.
         let permits = max_bytes.min(Semaphore::MAX_PERMITS);
         Self(Arc::new(Semaphore::new(permits)))
+    }
+}
+
+/// Request extension in which [`read`] stores the body's share of the [`BodyBudget`]. The share is
+/// released when the last clone is dropped.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BodyPermit(Arc<OnceLock<OwnedSemaphorePermit>>);
+
+impl BodyPermit {
+    /// Adds an empty permit to `request` and returns a clone, or `None` if there is no body.
+    pub(crate) fn attach(request: &mut Request) -> Option<Self> {
+        if request.body().is_end_stream() {
+            return None;
+        }
+        let permit = Self::default();
+        request.extensions_mut().insert(permit.clone());
+        Some(permit)
     }
 }
 
@@ -65,7 +82,7 @@ pub(crate) fn validate_length(request: &Request, app: &App) -> ApiResult<()> {
 /// 400: the chunked encoding is malformed, or the client disconnected.
 pub(crate) async fn read(request: Request, app: &App) -> ApiResult<Vec<u8>> {
     let limits = app.body_limits_for(request.uri());
-    let collected = tokio::time::timeout(limits.timeout, collect(request.into_body(), limits, app));
+    let collected = tokio::time::timeout(limits.timeout, collect(request, limits, app));
     collected.await.unwrap_or_else(|_| {
         app.http_metrics.record_limit_hit(Limit::BodyTime);
         let text = format!("request body did not arrive within {:?}", limits.timeout);
@@ -99,7 +116,9 @@ pub(crate) async fn discard(mut rest: impl HttpBody<Data = Bytes> + Unpin) -> bo
     read.unwrap_or(false)
 }
 
-async fn collect(mut body: Body, limits: BodyLimits, app: &App) -> ApiResult<Vec<u8>> {
+async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<Vec<u8>> {
+    let held = request.extensions().get::<BodyPermit>().cloned();
+    let mut body = request.into_body();
     let (budget, metrics) = (&app.body_budget, &app.http_metrics);
     let mut bytes = Vec::new();
     let mut permit = None;
@@ -120,19 +139,23 @@ async fn collect(mut body: Body, limits: BodyLimits, app: &App) -> ApiResult<Vec
         // Fail rather than wait: requests that each hold part of the budget could block each other.
         reserve(&mut permit, budget, data.len()).ok_or_else(|| {
             metrics.record_limit_hit(Limit::BodyMemory);
-            let text = "too many request bodies are being read, try again";
+            let text = "too many request bodies are in memory, try again";
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
                 .with_retry_after()
                 .with_connection_close()
         })?;
         bytes.extend_from_slice(&data);
     }
+    if let (Some(held), Some(permit)) = (held, permit) {
+        // This cannot fail, because a body is read only once.
+        drop(held.0.set(permit));
+    }
     Ok(bytes)
 }
 
 /// Adds `bytes` from the budget to `permit`. Returns `None` if the budget is exhausted.
 fn reserve(
-    permit: &mut Option<tokio::sync::OwnedSemaphorePermit>,
+    permit: &mut Option<OwnedSemaphorePermit>,
     budget: &BodyBudget,
     bytes: usize,
 ) -> Option<()> {
