@@ -160,7 +160,8 @@ impl Responder {
                 let action = exchange.reply(&mut self.state, &mut self.remotes, buffer);
                 let action = exchange.check_misses(&mut self.state, buffer, action);
                 self.summary.stale = self.state.query.stale;
-                self.summary.partial = self.state.query.is_partial;
+                // The slow path builds a new answer, and counts that one.
+                self.summary.partial = self.state.query.is_partial && action != Action::SlowPath;
                 self.summary.failed_over = self.state.query.failed_over.is_some();
                 // Answers have RA (recursion available) set whenever recursors are configured.
                 // Clear it for a client that may not use them.

@@ -22,7 +22,7 @@ use super::handler_pool::InMemoryResolver;
 use super::slow_path::SlowPathSources;
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::handler::{Action, ReceivedQuery};
-use crate::upstream::UpstreamResults;
+use crate::upstream::{ResolveError, UpstreamResults};
 use crate::wire::edns::EdeCode;
 use crate::wire::response::{self, alias_target, has_type};
 
@@ -190,7 +190,8 @@ impl AliasResolver<'_> {
         let (upstream, datacenters) = (&self.sources.upstream, &self.sources.datacenters);
         self.sources.freshness.wait_until_loaded(deadline).await;
         let attempt = |results: &UpstreamResults| self.memory.answer(&query, &received, results);
-        let (action, bytes, _) = upstream.resolve(datacenters, deadline, attempt).await?;
+        let resolved = upstream.resolve(datacenters, deadline, attempt).await;
+        let (action, bytes, _) = resolved.map_err(ResolveError::code)?;
         Ok((action, bytes))
     }
 

@@ -39,8 +39,11 @@ use crate::static_zones::StaticZones;
 use crate::transfer::Primary;
 use crate::upstream::freshness::Freshness;
 use crate::upstream::remote_dc::Datacenters;
-use crate::upstream::{Upstream, UpstreamResults, WAN_EXTRA_TIME};
+use crate::upstream::{ResolveError, Upstream, UpstreamResults, WAN_EXTRA_TIME};
 use crate::wire::edns::EdeCode;
+
+/// The error of a query that reaches the slow path's own deadline.
+const TIMED_OUT: ResolveError = ResolveError::Timeout(EdeCode::NoReachableAuthority);
 
 /// A handle to the slow path. Clones share the same pool.
 #[derive(Clone)]
@@ -240,11 +243,19 @@ impl Pool {
             // The query may turn out to need another datacenter, which gets extra time.
             let deadline = job.started + self.deadline + WAN_EXTRA_TIME;
             let outcome = tokio::time::timeout_at(deadline, self.answer(&job)).await;
-            match outcome.unwrap_or(Err(EdeCode::NoReachableAuthority)) {
+            match outcome.unwrap_or(Err(TIMED_OUT)) {
                 Ok(next) => (job.action, job.message) = next,
-                Err(code) => {
-                    self.metrics.engine.slow_path_timeouts.inc();
-                    return self.send(&job, servfail(&job, code), reply_to);
+                Err(error) => {
+                    let engine = &self.metrics.engine;
+                    let counter = match error {
+                        ResolveError::Timeout(_) => Some(&engine.slow_path_timeouts),
+                        ResolveError::Busy(_) => Some(&engine.slow_path_rejected),
+                        ResolveError::Failed(_) => None,
+                    };
+                    if let Some(counter) = counter {
+                        counter.inc();
+                    }
+                    return self.send(&job, servfail(&job, error.code()), reply_to);
                 }
             }
             if let Action::Send(_) = job.action {
@@ -291,16 +302,16 @@ impl Pool {
     }
 
     /// Answers from the static zones or from memory. Returns the next action with its message, or
-    /// the extended error for a SERVFAIL.
-    async fn answer(&self, job: &Job) -> Result<(Action, Vec<u8>), EdeCode> {
+    /// the reason for a SERVFAIL.
+    async fn answer(&self, job: &Job) -> Result<(Action, Vec<u8>), ResolveError> {
         let sources = &self.sources;
         let from_zones = async {
             let _active = self.acquire_concurrency().await?;
             let settings = sources.settings.load_full();
-            Ok::<_, EdeCode>(sources.zones.answer(&job.message, &job.received, &settings))
+            Ok::<_, ResolveError>(sources.zones.answer(&job.message, &job.received, &settings))
         };
         let from_zones = tokio::time::timeout_at(job.started + self.deadline, from_zones).await;
-        if let Some(next) = from_zones.map_err(|_| EdeCode::NoReachableAuthority)?? {
+        if let Some(next) = from_zones.map_err(|_| TIMED_OUT)?? {
             return Ok(next);
         }
         // Reserve a tenth of the time to answer from memory if the upstream times out.
@@ -324,13 +335,14 @@ impl Pool {
             Transport::Tcp => &self.metrics.tcp,
         };
         row.stale.add_shared(u64::from(summary.stale));
+        row.partial.add_shared(u64::from(summary.partial));
         row.failed_over.add_shared(u64::from(summary.failed_over));
         Ok((action, message))
     }
 
-    async fn acquire_concurrency(&self) -> Result<SemaphorePermit<'_>, EdeCode> {
+    async fn acquire_concurrency(&self) -> Result<SemaphorePermit<'_>, ResolveError> {
         let active = self.concurrency.acquire().await;
-        active.map_err(|_| EdeCode::NoReachableAuthority)
+        active.map_err(|_| ResolveError::Failed(EdeCode::NoReachableAuthority))
     }
 }
 

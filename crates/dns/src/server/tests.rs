@@ -59,7 +59,8 @@ impl Handler for AlwaysSlow {
     }
 }
 
-/// Defers everything to the slow path and marks its answers as stale. Reports every query as SRV.
+/// Defers everything to the slow path and marks its answers as stale and partial. Reports every
+/// query as SRV.
 #[derive(Default)]
 struct Stale(QuerySummary);
 
@@ -81,6 +82,7 @@ impl Handler for Stale {
         _: &UpstreamResults,
     ) -> Action {
         self.0.stale = true;
+        self.0.partial = true;
         Echo.handle(received, buffer)
     }
 
@@ -734,6 +736,8 @@ mod slow_path {
             "herald_dns_slow_path_queries_total{transport=\"tcp\"} 2",
             "herald_dns_stale_answers_total{transport=\"udp\"} 1",
             "herald_dns_stale_answers_total{transport=\"tcp\"} 2",
+            "herald_dns_partial_answers_total{transport=\"udp\"} 1",
+            "herald_dns_partial_answers_total{transport=\"tcp\"} 2",
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
@@ -862,6 +866,20 @@ mod slow_path {
             assert!(text.contains(&format!("herald_{metric}_total 4")), "{text}");
             engine.stop().await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn failed_query_is_counted_as_neither_timed_out_nor_rejected() {
+        let engine = start_engine(&config(), StaticZones::none(), || AlwaysSlow);
+        // `AlwaysSlow` has no answer to a query this short.
+        let answer = decode_message(&exchange_udp(&engine.client(), &query(7)));
+        assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
+        let text = engine.metrics.to_openmetrics();
+        for metric in ["timeouts", "rejected"] {
+            let line = format!("herald_dns_slow_path_{metric}_total 0");
+            assert!(text.contains(&line), "{line} is not in\n{text}");
+        }
+        engine.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -66,6 +66,25 @@ pub struct PreparedQueryLimiter {
     remote_permits: Arc<Semaphore>,
 }
 
+/// Why a query has no answer, with the extended error for its SERVFAIL. All are safe to retry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ResolveError {
+    /// The deadline passed.
+    Timeout(EdeCode),
+    /// Too many lookups are in flight.
+    Busy(EdeCode),
+    /// Any other failure.
+    Failed(EdeCode),
+}
+
+impl ResolveError {
+    /// Returns the extended error for the SERVFAIL.
+    pub(crate) fn code(self) -> EdeCode {
+        let (Self::Timeout(code) | Self::Busy(code) | Self::Failed(code)) = self;
+        code
+    }
+}
+
 /// What must be fetched from the upstream before a query can be answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LookupMiss {
@@ -231,14 +250,14 @@ impl UpstreamResults {
 
 impl Upstream {
     /// Calls `attempt` until it produces an answer, fetching whatever it reports as missing. Gives
-    /// up at `deadline`, or [`WAN_EXTRA_TIME`] later if remote datacenters may be involved. The error is
-    /// the extended error code for the SERVFAIL.
+    /// up at `deadline`, or [`WAN_EXTRA_TIME`] later if remote datacenters may be involved.
     pub(super) async fn resolve<T>(
         &self,
         datacenters: &Datacenters,
         deadline: Instant,
         mut attempt: impl FnMut(&UpstreamResults) -> Result<Option<T>, LookupMiss> + Send,
-    ) -> Result<T, EdeCode> {
+    ) -> Result<T, ResolveError> {
+        let no_answer = ResolveError::Failed(EdeCode::NoReachableAuthority);
         let mut results = match self {
             Self::Absent => UpstreamResults::without_upstream(),
             Self::Leader(..) | Self::Servers(..) => UpstreamResults::default(),
@@ -246,7 +265,7 @@ impl Upstream {
         let wan_deadline = deadline + WAN_EXTRA_TIME;
         for _ in 0..MAX_LOOKUPS {
             match attempt(&results) {
-                Ok(answer) => return answer.ok_or(EdeCode::NoReachableAuthority),
+                Ok(answer) => return answer.ok_or(no_answer),
                 Err(LookupMiss::Freshness) => results.leader = self.catch_up(deadline).await,
                 Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TTL, deadline).await => {
                     results.has_datacenters = true;
@@ -254,7 +273,12 @@ impl Upstream {
                 // The list of datacenters is unavailable. A name that comes from a resolver's
                 // search list can still be answered, using the last known list of datacenters.
                 Err(LookupMiss::Datacenters) => {
-                    return attempt(&results).ok().flatten().ok_or(EdeCode::NotReady);
+                    let error = if clock::now() < deadline {
+                        ResolveError::Failed(EdeCode::NotReady)
+                    } else {
+                        ResolveError::Timeout(EdeCode::NotReady)
+                    };
+                    return attempt(&results).ok().flatten().ok_or(error);
                 }
                 Err(LookupMiss::Remote(name)) => {
                     results.fetch_remote(datacenters, name, wan_deadline).await;
@@ -288,16 +312,16 @@ impl Upstream {
                         }
                         // The spelling with `_` in place of `-` may be in memory, in which case no
                         // server is needed.
-                        Err(code) if with_underscores(&key).is_some() => {
+                        Err(error) if with_underscores(&key).is_some() => {
                             results.names.push((key, Presence::Missing));
-                            return attempt(&results).ok().flatten().ok_or(code);
+                            return attempt(&results).ok().flatten().ok_or(error);
                         }
-                        Err(code) => return Err(code),
+                        Err(error) => return Err(error),
                     }
                 }
             }
         }
-        Err(EdeCode::NoReachableAuthority)
+        Err(no_answer)
     }
 
     /// Executes a prepared query on a server. Returns `None` if there is no such query.
@@ -305,10 +329,11 @@ impl Upstream {
         &self,
         call: &PreparedQueryCall,
         deadline: Instant,
-    ) -> Result<Option<QueryInstances>, EdeCode> {
+    ) -> Result<Option<QueryInstances>, ResolveError> {
+        let not_ready = ResolveError::Failed(EdeCode::NotReady);
         let (api, limiter) = match self {
             Self::Absent => return Ok(None),
-            Self::Leader(api, limiter) => (api.get().ok_or(EdeCode::NotReady)?, limiter),
+            Self::Leader(api, limiter) => (api.get().ok_or(not_ready)?, limiter),
             Self::Servers(_, api, limiter) => (&**api, limiter),
         };
         let (permits, failure) = if call.datacenter == *api.datacenter() {
@@ -317,7 +342,9 @@ impl Upstream {
             (&limiter.remote_permits, EdeCode::NoReachableAuthority)
         };
         // Fail instead of waiting, because a waiting query would hold its slow path permit.
-        let _permit = permits.try_acquire().map_err(|_| failure)?;
+        let Ok(_permit) = permits.try_acquire() else {
+            return Err(ResolveError::Busy(failure));
+        };
         let context = RequestContext {
             datacenter: Some(call.datacenter.clone()),
             consistency: if call.fresh {
@@ -347,7 +374,8 @@ impl Upstream {
             Ok(Ok(instances)) => Ok(Some(instances)),
             // The query does not exist, which means NXDOMAIN and not SERVFAIL.
             Ok(Err(MethodError::Query(_))) => Ok(None),
-            Ok(Err(_)) | Err(_) => Err(failure),
+            Ok(Err(_)) => Err(ResolveError::Failed(failure)),
+            Err(_) => Err(ResolveError::Timeout(failure)),
         }
     }
 
@@ -367,17 +395,21 @@ impl Upstream {
         key: ViewKey,
         fresh: bool,
         deadline: Instant,
-    ) -> Result<Presence, EdeCode> {
+    ) -> Result<Presence, ResolveError> {
         // A server's catalog is complete, so only a client agent fetches names.
         let Self::Servers(views, ..) = self else {
-            return Err(EdeCode::NoReachableAuthority);
+            return Err(ResolveError::Failed(EdeCode::NoReachableAuthority));
         };
         match timeout_at(deadline, datacenters.read(views, key, fresh)).await {
             Ok(Ok(presence)) => Ok(presence),
-            Ok(Err(ViewError::Busy | ViewError::Stopping)) => Err(EdeCode::NoReachableAuthority),
-            Ok(Err(ViewError::Read(_) | ViewError::InvalidResponse(_))) | Err(_) => {
-                Err(EdeCode::NotReady)
-            }
+            Ok(Err(error)) => Err(match error {
+                ViewError::Busy => ResolveError::Busy(EdeCode::NoReachableAuthority),
+                ViewError::Stopping => ResolveError::Failed(EdeCode::NoReachableAuthority),
+                ViewError::Read(_) | ViewError::InvalidResponse(_) => {
+                    ResolveError::Failed(EdeCode::NotReady)
+                }
+            }),
+            Err(_) => Err(ResolveError::Timeout(EdeCode::NotReady)),
         }
     }
 }
