@@ -80,9 +80,9 @@ impl Change {
                 definition,
                 replace_checks,
             } => core.register_service(now, *definition, replace_checks)?,
-            Self::DeregisterService(id) => core.deregister_service(&id)?,
+            Self::DeregisterService(id) => core.deregister_service(now, &id)?,
             Self::RegisterCheck(definition) => core.register_check(now, *definition)?,
-            Self::DeregisterCheck(id) => core.deregister_check(&id)?,
+            Self::DeregisterCheck(id) => core.deregister_check(now, &id)?,
             Self::NodeMaintenance { reason } => core.set_node_maintenance(now, reason.as_deref()),
             Self::ServiceMaintenance { id, kind, reason } => {
                 core.set_service_maintenance(now, &id, kind, reason.as_deref())?;

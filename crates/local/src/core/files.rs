@@ -309,13 +309,13 @@ impl Core {
         for id in before.services.keys() {
             if !plan.services.contains_key(id) {
                 // An error means that it has already been deregistered over HTTP.
-                drop(self.deregister_service(id));
+                drop(self.deregister_service(now, id));
             }
         }
         for id in before.nested_checks.iter().chain(&before.standalone_checks) {
             if !defined.contains(id) {
                 // An error means that it was already removed, with its service or over HTTP.
-                drop(self.deregister_check(id));
+                drop(self.deregister_check(now, id));
             }
         }
         for (id, (service, mut checks)) in plan.services {

@@ -112,14 +112,14 @@ impl Core {
             }
             // Enabling it again keeps the first reason.
             (Some(_), true) => self.restart_drain_hold(now, &id),
-            (None, true) => self.end_maintenance(id),
+            (None, true) => self.end_maintenance(now, id),
             (None, false) => {}
         }
     }
 
-    pub(super) fn end_maintenance(&mut self, id: CheckId) {
+    pub(super) fn end_maintenance(&mut self, now: Instant, id: CheckId) {
         tracing::info!(check = %id, "maintenance disabled");
-        self.remove_check(&id);
+        self.remove_check(now, &id);
         self.mark_check_dirty(id);
     }
 

@@ -132,7 +132,7 @@ impl Core {
                 self.expiring_drains.insert(existing.clone());
                 self.unsaved.mark_check(&existing);
             } else if is_removed_by_registration(&existing, &checks, replace_checks) {
-                self.remove_check(&existing);
+                self.remove_check(now, &existing);
             }
             // Sync retained checks too: the catalog may have lost the service, and its checks with
             // it.
@@ -146,16 +146,21 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn deregister_service(&mut self, id: &ServiceId) -> Result<(), UnknownService> {
+    pub(super) fn deregister_service(
+        &mut self,
+        now: Instant,
+        id: &ServiceId,
+    ) -> Result<(), UnknownService> {
         let Some(service) = self.state.services.remove(id) else {
             return Err(UnknownService { id: id.to_string() });
         };
         for check in self.state.checks_of(id) {
-            self.remove_check(&check);
+            self.remove_check(now, &check);
             self.mark_check_dirty(check);
         }
         tracing::info!(service = %service.id, name = %service.name, "service deregistered");
         self.unsaved.mark_service(&service.id);
+        self.wake_aliases(now, Some(&service.id));
         self.mark_service_dirty(service.id.clone());
         Ok(())
     }
@@ -190,13 +195,17 @@ impl Core {
         Ok((checks, service.cloned()))
     }
 
-    pub(super) fn deregister_check(&mut self, id: &CheckId) -> Result<(), UnknownCheck> {
+    pub(super) fn deregister_check(
+        &mut self,
+        now: Instant,
+        id: &CheckId,
+    ) -> Result<(), UnknownCheck> {
         let Some(local) = self.state.check(id) else {
             return Err(UnknownCheck { id: id.to_string() });
         };
         // IDs compare case-insensitively, so use the stored spelling.
         let id = local.check.id.clone();
-        self.remove_check(&id);
+        self.remove_check(now, &id);
         self.mark_check_dirty(id);
         Ok(())
     }
@@ -231,7 +240,7 @@ impl Core {
                 Timer::Output(id) => self.mark_check_dirty(id),
                 Timer::Machine(id) => self.tick_check(now, &id),
                 Timer::DrainHold(id) if self.expiring_drains.contains(&id) => {
-                    self.end_maintenance(id);
+                    self.end_maintenance(now, id);
                 }
                 // The service did not register again during the hold time, so the drain lasts until
                 // it does.
@@ -267,7 +276,7 @@ impl Core {
         if let Some(service) = expired.and_then(|local| local.check.service_id.clone()) {
             tracing::info!(%service, check = %id, "critical for too long, deregistering the service");
             // This cannot fail: a check is removed with its service, so the service still exists.
-            drop(self.deregister_service(&service));
+            drop(self.deregister_service(now, &service));
             return;
         }
         if let Some(due) = actions.run {
@@ -336,7 +345,7 @@ impl Core {
         let owner = self.state.check(&id).map(|before| &before.check.service_id);
         if owner.is_some_and(|owner| owner.is_some() && *owner != definition.service_id) {
             // The status of another service's check does not apply to this one.
-            self.remove_check(&id);
+            self.remove_check(now, &id);
         }
         let before = self.state.check(&id);
         let previous_kind = before.map(|before| &before.definition.kind);
@@ -420,7 +429,9 @@ impl Core {
         }
     }
 
-    fn remove_check(&mut self, id: &CheckId) {
+    fn remove_check(&mut self, now: Instant, id: &CheckId) {
+        // This needs the check, so it comes first. The aliases run only after the removal.
+        self.wake_aliases_of_check(now, id);
         if let Some(local) = self.state.check(id) {
             self.aliases.remove(id, &local.definition.kind);
         }

@@ -355,7 +355,22 @@ async fn overridden_tags_are_adopted() {
 
 #[tokio::test]
 async fn rejected_entry_does_not_block_others() {
-    // Another live node has this node's name, with a different ID.
+    let agent = start(NEVER, Vec::new()).await;
+    agent.api.capacity().catalog.set_max_bytes(1);
+    // Both changes are made before the sync task runs, so they share a batch. The full catalog
+    // rejects the new service, which comes first.
+    let id = "first".parse().unwrap();
+    let ((), removed) = tokio::join!(
+        agent.register("added", &[]),
+        agent.local.deregister_service(&id)
+    );
+    removed.unwrap();
+    assert!(agent.instance("added").is_none());
+    assert!(agent.instance("first").is_none());
+}
+
+#[tokio::test]
+async fn agent_without_an_id_syncs_to_a_node_that_has_one() {
     let mut taken = node("n1");
     taken.id = Some(herald_types::NodeId::random());
     let before = Operation::Register(Box::new(Registration {
@@ -605,7 +620,8 @@ fn checks_are_removed_after_their_service_is_changed_or_removed() {
 
     core.register_service(clock::now(), definition("changed", Vec::new()), true)
         .unwrap();
-    core.deregister_service(&"gone".parse().unwrap()).unwrap();
+    core.deregister_service(clock::now(), &"gone".parse().unwrap())
+        .unwrap();
 
     let pending = core.pending().take();
     let operations = plan::operations(&node("n1"), core.state(), &pending);

@@ -129,9 +129,9 @@ impl Core {
         };
         // Take the state machine first, or `remove_check` would drop it with its TTL and counters.
         let machine = self.machines.remove(from);
-        self.remove_check(from);
+        self.remove_check(now, from);
         self.mark_check_dirty(from.clone());
-        self.remove_check(to);
+        self.remove_check(now, to);
         self.files.move_check(from, to);
         let definition = Arc::new(moved_definition(&before, from, to));
         // No requested ID means that the check is getting its own ID back, which needs no warning.

@@ -151,7 +151,7 @@ fn file_check_is_renamed_when_an_http_registration_takes_its_id() {
     // Once the ID is free, the check gets it back and keeps its status.
     fixture
         .core
-        .deregister_service(&"b".parse().unwrap())
+        .deregister_service(fixture.now, &"b".parse().unwrap())
         .unwrap();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), ["api of a: passing"]);

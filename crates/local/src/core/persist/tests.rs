@@ -235,7 +235,7 @@ fn planned_records_match_applied_state() {
     assert!(core.take_registrations().is_empty());
     let web = "web".parse().unwrap();
     let plan = core.plan_deregister_service(&web).unwrap();
-    core.deregister_service(&web).unwrap();
+    core.deregister_service(now, &web).unwrap();
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
     let (states, _) = core.take_states(now, WALL);

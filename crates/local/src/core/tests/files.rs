@@ -177,7 +177,7 @@ fn reload_restores_service_deregistered_over_http() {
     fixture.load(&definitions).unwrap();
     fixture
         .core
-        .deregister_service(&"a".parse().unwrap())
+        .deregister_service(fixture.now, &"a".parse().unwrap())
         .unwrap();
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["a"]);
@@ -396,7 +396,7 @@ mod arbitrary {
                     }
                     Event::Deregister(number) => {
                         let id = format!("s{number}").parse().unwrap();
-                        let known = fixture.core.deregister_service(&id).is_ok();
+                        let known = fixture.core.deregister_service(fixture.now, &id).is_ok();
                         prop_assert_eq!(known, present.remove(&number));
                     }
                 }

@@ -443,9 +443,9 @@ fn removed_check_leaves_no_timer() {
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "one").unwrap();
     agent.report("a", Status::Passing, "two").unwrap();
-    agent.core.deregister_check(&check("a")).unwrap();
+    agent.core.deregister_check(agent.now, &check("a")).unwrap();
     assert_eq!(agent.core.next_deadline(), None);
-    assert!(agent.core.deregister_check(&check("a")).is_err());
+    assert!(agent.core.deregister_check(agent.now, &check("a")).is_err());
 }
 
 #[test]
@@ -457,7 +457,7 @@ fn check_id_taken_by_second_service_survives_removal_of_first_service() {
         .unwrap();
     agent
         .core
-        .deregister_service(&"w1".parse().unwrap())
+        .deregister_service(agent.now, &"w1".parse().unwrap())
         .unwrap();
     assert_eq!(agent.checks(), ["a critical"]);
 }

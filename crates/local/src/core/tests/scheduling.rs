@@ -237,7 +237,7 @@ fn removed_check_is_neither_started_nor_reported() {
     let start = agent.core.take_run(RunClass::Light).unwrap();
     agent
         .core
-        .deregister_service(&"w1".parse().unwrap())
+        .deregister_service(agent.now, &"w1".parse().unwrap())
         .unwrap();
     assert!(start.run.stop.is_cancelled());
     assert_eq!(agent.take_runs(), []);
@@ -298,6 +298,34 @@ fn alias_runs_immediately_and_on_every_change_of_its_target() {
 }
 
 #[test]
+fn alias_runs_when_a_check_or_its_service_is_removed() {
+    let mut agent = Fixture::new();
+    agent.register("web", &[ttl("up", 1_000)]);
+    // Time stands still, so no run is due to the alias's interval.
+    let now = agent.now;
+    let count_runs = |agent: &mut Fixture| {
+        agent.core.tick(now);
+        let started = agent.take_runs();
+        for (id, number) in &started {
+            agent.finish(id, *number, Status::Passing);
+        }
+        started.len()
+    };
+    let follows = alias("follows", "w1");
+    agent.core.register_check(now, follows).unwrap();
+    agent.core.set_node_maintenance(now, Some(""));
+    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(count_runs(&mut agent), 0);
+    agent.core.set_node_maintenance(now, None);
+    assert_eq!(count_runs(&mut agent), 1);
+    agent.core.deregister_check(now, &check("up")).unwrap();
+    assert_eq!(count_runs(&mut agent), 1);
+    let id = "w1".parse().unwrap();
+    agent.core.deregister_service(now, &id).unwrap();
+    assert_eq!(count_runs(&mut agent), 1);
+}
+
+#[test]
 fn critical_service_is_deregistered_exactly_on_time() {
     let mut agent = Fixture::new();
     let mut reaping = tcp("a", "127.0.0.1:1", 10);
@@ -330,7 +358,7 @@ fn checks_are_counted_by_status() {
             .map(|status| agent.core.state().count(status))
     };
     assert_eq!(counts(&agent), [1, 1, 1]);
-    agent.core.deregister_check(&check("b")).unwrap();
+    agent.core.deregister_check(agent.now, &check("b")).unwrap();
     agent.advance_secs(10);
     assert_eq!(counts(&agent), [0, 0, 2]);
 }
