@@ -6,11 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use hickory_proto::op::{Message, Query};
+use hickory_proto::rr::RecordType;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::{Value, json};
 
 use herald_dns::explain::{Explanation, InstanceReport, Question};
-use herald_dns::{Explainer, Freshness, Options, Settings, Sources, StaticZones};
+use herald_dns::{
+    Explainer, Freshness, Handler, Options, ReceivedQuery, Responder, Settings, Sources,
+    StaticZones, Transport,
+};
 use herald_store::catalog::{Operation, Registration};
 use herald_store::{Command, Writer, open_server};
 use herald_testkit::Directory;
@@ -541,11 +546,28 @@ www.example A | static zone | SERVFAIL | zone example.
 
     #[tokio::test]
     async fn explain_does_not_update_metrics() {
-        let mut fixture = Fixture::new();
+        let zone = format!("{}.consul", "d".repeat(60));
+        let mut fixture = Fixture::with_options(|options| options.domain.clone_from(&zone));
+        // With `.node.dc1.<zone>` appended, this name is too long for the target of an SRV record.
         let long = format!("{0}.{0}.{0}", "x".repeat(59));
         fixture.register(node(&long, "10.0.0.1"), web("web", &[], ""), Vec::new());
-        fixture.explain("web.service.consul SRV").await;
+        let name = format!("web.service.{zone}.");
+        let explanation = fixture.explain(&format!("{name} SRV")).await;
+        let note = "records that cannot be encoded were omitted".to_owned();
+        assert!(explanation.notes.contains(&note), "{:?}", explanation.notes);
         assert_eq!(fixture.sources.unencodable.get(), 0);
+        // The same question is counted when it arrives as a query.
+        let mut query = Message::query();
+        query.add_query(Query::query(name.parse().unwrap(), RecordType::SRV));
+        let mut buffer = query.to_vec().unwrap();
+        let received = ReceivedQuery {
+            length: buffer.len(),
+            transport: Transport::Tcp,
+            source: ([127, 0, 0, 1], 5353).into(),
+        };
+        buffer.resize(65_535, 0);
+        Responder::new(fixture.sources.clone()).handle(&received, &mut buffer);
+        assert_eq!(fixture.sources.unencodable.get(), 1);
     }
 }
 

@@ -863,13 +863,23 @@ mod rfc8914 {
     #[test]
     fn error_text_is_omitted_if_it_does_not_fit() {
         let mut fixture = single_instance();
-        // A very long zone name and no compression leave little space for the error text.
-        let zone = [&"z".repeat(63)[..], &"y".repeat(63), "x"].join(".");
+        // Without compression, this zone name makes the answer 501 bytes long with the error code,
+        // and 523 with its text too.
+        let zone = format!("{}.{}", "z".repeat(63), "y".repeat(35));
         fixture.reload(|options| {
             options.domain.clone_from(&zone);
             options.disable_compression = true;
         });
         fixture.check("n1", "c", None, Status::Critical);
+        let query = new_query(&format!("web.service.{zone}"), "A");
+        let text = "1 instance: 1 critical".to_owned();
+        assert_eq!(fixture.send(&query).errors(), [(0, text)]);
+        let answer = fixture.send(&query.with_edns_size(512));
+        assert!(answer.bytes.len() <= 512 && answer.is_nodata());
+        assert_eq!(answer.errors(), [(0, String::new())]);
+        // The error is also reported if the zone name is so long that the SOA does not fit.
+        let zone = [&"z".repeat(63)[..], &"y".repeat(63), "x"].join(".");
+        fixture.reload(|options| options.domain.clone_from(&zone));
         let answer =
             fixture.send(&new_query(&format!("web.service.{zone}"), "A").with_edns_size(512));
         assert!(answer.bytes.len() <= 512);

@@ -1,6 +1,7 @@
 //! Tests of the connection pool over real sockets. Tests of timeouts pause the clock once they are
 //! connected.
 
+use futures_util::FutureExt;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{pause, resume};
@@ -318,8 +319,11 @@ async fn callers_share_one_new_connection() {
 async fn calls_over_the_limit_wait_for_a_permit() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     client.park(server.address);
-    client.park(server.address);
-    server.wait_for(|stats| stats.calls.len() == 2).await;
+    let mut parked = Box::pin(client.call(server.address, "Test.Park"));
+    tokio::select! {
+        outcome = &mut parked => panic!("the parked call ended: {outcome:?}"),
+        _ = server.wait_for(|stats| stats.calls.len() == 2) => {}
+    }
     pause();
     let deadline = clock::now() + Duration::from_secs(3);
     let outcome = client
@@ -329,6 +333,14 @@ async fn calls_over_the_limit_wait_for_a_permit() {
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     assert_clock_at(deadline);
     resume();
+    // A call that is already waiting proceeds once a permit is freed.
+    let mut waiting = Box::pin(client.call(server.address, "Test.Echo"));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    drop(parked);
+    assert_eq!(waiting.await.unwrap(), EMPTY_REQUEST);
+    assert_eq!(server.stats().count("Test.Echo"), 1);
+    client.park(server.address);
+    server.wait_for(|stats| stats.count("Test.Park") == 3).await;
     let next = client.call(server.address, "Test.Echo");
     // The parked calls end with their tasks, which frees both permits.
     client.tasks.stopping().cancel();
@@ -418,11 +430,15 @@ async fn evicting_a_server_fails_its_calls_immediately() {
 async fn eviction_while_dialling_is_a_connect_error() {
     let (listener, address, client) = silent_server().await;
     let evict = async {
-        drop(listener.accept().await.unwrap());
+        let (socket, _) = listener.accept().await.unwrap();
         client.pool.evict(address);
+        // The socket stays open, so that only the eviction can end the dial.
+        socket
     };
-    let (error, ()) = tokio::join!(client.call(address, "Test.Echo"), evict);
+    let (error, _socket) = tokio::join!(client.call(address, "Test.Echo"), evict);
     let error = error.unwrap_err();
+    let text = "rpc error getting client: failed to get conn: the server has failed";
+    assert_eq!(error.to_string(), text);
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
 }
 

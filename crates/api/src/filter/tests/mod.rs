@@ -757,6 +757,30 @@ mod properties {
         })
     }
 
+    /// Generates valid filters for health rows, of which some match and some do not.
+    fn valid_filter() -> impl Strategy<Value = String> {
+        let conditions = proptest::sample::select(vec![
+            "Node.Node == n1",
+            "Node.Node == n2",
+            "Service.Port != 8080",
+            "v1 in Service.Tags",
+            "Service.Tags is empty",
+            "Node.Meta.room != 1",
+            "Node.Meta.room matches `.*`",
+            "Checks.Status != passing",
+            "Checks.Status == critical",
+        ]);
+        let leaf = conditions.prop_map(str::to_owned);
+        leaf.prop_recursive(3, 8, 2, |inner| {
+            let pair = || (inner.clone(), inner.clone());
+            prop_oneof![
+                pair().prop_map(|(left, right)| format!("{left} and {right}")),
+                pair().prop_map(|(left, right)| format!("{left} or {right}")),
+                inner.clone().prop_map(|part| format!("not ({part})")),
+            ]
+        })
+    }
+
     proptest! {
         #[test]
         fn printed_expression_round_trips(expression in expression()) {
@@ -775,8 +799,9 @@ mod properties {
         }
 
         #[test]
-        fn not_inverts_the_result(expression in token_sequence()) {
-            if Filter::parse(&expression, RowKind::Health).is_ok() {
+        fn not_inverts_the_result(valid in valid_filter(), tokens in token_sequence()) {
+            let parsable = Filter::parse(&tokens, RowKind::Health).is_ok().then_some(tokens);
+            for expression in std::iter::once(valid).chain(parsable) {
                 let plain = filter_matches(&[Status::Warning], &expression);
                 let negated = format!("not ({expression})");
                 prop_assert_eq!(filter_matches(&[Status::Warning], &negated), !plain);

@@ -127,7 +127,7 @@ async fn failed_write_closes_the_log_without_loss() {
     assert!(text.contains("eopened "), "{text}");
     let after_failure = text.split_once("failed ").unwrap().1;
     assert_eq!(
-        parse_acknowledged(after_failure),
+        after_failure.lines().find_map(parse_acknowledged),
         None,
         "nothing is acknowledged after the failure"
     );
