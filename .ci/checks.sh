@@ -1,4 +1,5 @@
-# Steps that .ci/run runs with the debug binary, and .ci/full again with the shipped one: $HERALD.
+# Steps shared by .ci/run and .ci/full. They test the binary in $HERALD, which is the debug build
+# in .ci/run and the release build in .ci/full.
 
 step_console() { tests/e2e/console; }
 step_consumers() { tests/e2e/consumers; }

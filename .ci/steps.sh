@@ -1,8 +1,9 @@
 # The step runner of .ci/run and .ci/full.
 #
-# A gate declares `step NAME SLOTS [NEEDED…]`, defines a function `step_NAME`, and ends with
+# A CI script declares `step NAME SLOTS [NEEDED…]`, defines a function `step_NAME`, and ends with
 # `run_steps "$@"`. Steps start in the order of their declaration, once their dependencies have
-# finished and enough slots are free. A failed step does not stop the others. Logs are kept in target/ci/.
+# finished and enough slots are free. Slots limit concurrency: there are four, and a step occupies its
+# declared number of them while it runs. A failed step does not stop the others. Logs are kept in target/ci/.
 
 SLOTS=4
 steps=()
@@ -34,10 +35,10 @@ run_steps() {
     [[ ${1-} != --list ]] || { printf '%s\n' "${steps[@]}"; return; }
     for name in "${@:-${steps[@]}}"; do want "$name"; done
     mkdir -p "$logs"
-    # Steps report their end through a pipe: `wait -n` misses a job that ended before it was called.
+    # Steps report completion through a pipe, because `wait -n` misses jobs that have already exited.
     exec {ended}<> <(:)
 
-    # Job control gives each step a process group, which an interrupted gate can kill as a whole.
+    # Job control gives each step a process group, so an interrupt can kill all of the step's processes.
     set -m
     trap 'kill -- "${running[@]/#/-}"; exit 130' INT TERM HUP
     while ((${#result[@]} < ${#wanted[@]})); do
@@ -60,7 +61,7 @@ run_steps() {
         cat "$logs/$name.log"
     done
 
-    # The end of the output is what people read, and often all that a CI service shows.
+    # Repeat the failures last. People read the end of the output, and CI services often show nothing else.
     for name in "${steps[@]}"; do
         [[ ${result[$name]-} == FAILED ]] || continue
         printf '\n=== the end of %s\n' "$logs/$name.log"

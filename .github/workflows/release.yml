@@ -34,7 +34,7 @@ jobs:
           path: target/packages
           if-no-files-found: error
 
-  # A separate job, so that no build script sees a token that can write.
+  # A separate job, so that no build script sees a token with write permission.
   publish:
     needs: build
     runs-on: ubuntu-24.04

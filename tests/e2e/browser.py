@@ -40,7 +40,7 @@ NAVIGATE = """(route) => {
 
 
 def fetch(*packages):
-    """Installs the browser and its drivers, before the network is isolated."""
+    """Installs the browser and its drivers. Call this before the network is isolated."""
     install("chromium", "fish", "fonts-dejavu-core", "nginx-light", *packages)
     if not (LIBRARIES / "axe_playwright_python").exists():
         run(sys.executable, "-m", "pip", "install", "--quiet", "--root-user-action=ignore", "--target", LIBRARIES, *PINNED)
@@ -77,9 +77,9 @@ class Browser:
 
 @contextmanager
 def tabs(work, url, count):
-    """Opens tabs in one window. Each is a function that brings it to the front and returns its text.
+    """Opens tabs in one window. Each tab is a function that focuses the tab and returns its text.
 
-    This speaks the DevTools protocol itself: playwright makes every tab believe that it is in front.
+    Uses the DevTools protocol directly, because under Playwright every tab reports that it is in the foreground.
     """
     (their_input, to_browser), (from_browser, their_output) = os.pipe(), os.pipe()
     start = f'exec chromium "$@" 3<&{their_input} 4>&{their_output} 2>/dev/null'
@@ -94,7 +94,7 @@ def tabs(work, url, count):
         while True:
             answer = json.loads(bytes(iter(lambda: answers.read(1)[0], 0)))
             if answer.get("id") == request["id"]:
-                # An evaluation fails while its tab navigates; `eventually` repeats after an assertion.
+                # An evaluation fails while its tab navigates. `eventually` retries when this assertion fails.
                 assert "result" in answer, answer
                 return answer["result"]
 
@@ -118,7 +118,7 @@ def visit(page, route, text):
     """Navigates the open console to a route, and waits until it has fully loaded and contains `text`."""
     from playwright.sync_api import expect
 
-    # The previous page may contain `text` too. The console focuses the title once it has drawn the new one.
+    # The previous page may contain `text` too. The console focuses the title once it has rendered the new page.
     if page.evaluate(NAVIGATE, f"#/dc1/{route}"):
         expect(page.locator("h1")).to_be_focused()
     expect(page.locator("main")).to_contain_text(text)

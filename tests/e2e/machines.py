@@ -1,4 +1,4 @@
-"""A clean Debian to boot, and a Docker engine. Both live in the namespaces of `support.isolate`."""
+"""Boots a clean Debian system and starts a Docker engine. Both run in the namespaces of `support.isolate`."""
 
 import fcntl
 import os
@@ -44,7 +44,10 @@ def scratch():
 
 
 def boot(work, release):
-    """Boots a copy of that Debian on this program's network. Returns a shell in a copy of `release`."""
+    """Boots a copy of the minimal Debian system on this program's network.
+
+    Returns a shell on that system. Its working directory is a copy of the directory `release`.
+    """
     root = work / "machine"
     run("cp", "-a", debian(), root)
     run("cp", "-r", release, root / "srv/release")
@@ -58,7 +61,7 @@ def boot(work, release):
 
 
 def start_docker(work, *flags):
-    """Starts an engine that has one image: that Debian, under the name of the Dockerfile's base."""
+    """Starts a Docker engine whose only image is the minimal Debian system, tagged as the Dockerfile's base image."""
     # Debian's client has BuildKit built in; a newer one elsewhere on the PATH may lack the plugin.
     os.environ.update(PATH="/usr/bin:" + os.environ["PATH"], DOCKER_BUILDKIT="1", DOCKER_HOST="unix:///run/docker.sock")
     log = open(work / "dockerd.log", "w")

@@ -3,7 +3,7 @@
 A block is run if a comment such as `<!-- run by tests/e2e/documents -->` is on the line above it.
 Lines that begin with `$ ` are commands. The lines below a command are its whole output, in which `…`
 stands for any text; without such lines, only the exit status counts. A reader waits for an agent to start,
-so a command is repeated until it succeeds, for `PATIENCE` seconds.
+so a command is retried until it succeeds, for up to `PATIENCE` seconds.
 """
 
 import os
@@ -44,7 +44,7 @@ def blocks(path, marker):
 
 
 def matches(shown, output):
-    """Compares word by word: the width of a table's columns depends on the machine."""
+    """Compares word by word, because the width of a table's columns depends on the machine."""
     pattern = ".*".join(re.escape(part.strip()) for part in " ".join(shown.split()).split("…"))
     return re.fullmatch(pattern, " ".join(output.split())) is not None
 
@@ -73,7 +73,7 @@ class Shell:
         return int(done[1]), output[: done.start()].decode(errors="replace")
 
     def run(self, block, errors=False):
-        """Runs a block. With `errors`, a command may fail if the page shows what it prints."""
+        """Runs a block. If `errors` is true, a command may exit non-zero, provided that the page shows its output."""
         for command, shown in block.commands():
             deadline = time.monotonic() + PATIENCE
             while True:

@@ -37,7 +37,7 @@ class Agent:
     def __init__(self, binary, work, name, address, *flags):
         self.name, self.url = name, f"http://{address}:8500"
         own = f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={work / name}"
-        # An election shows on every page, so a debug binary on a busy machine gets longer timeouts.
+        # An unplanned election would show on every console page, so a debug binary gets longer Raft timeouts.
         quick = f"-hcl=performance {{ raft_multiplier = {1 if TIME_SCALE == 1 else 3} }}", "-retry-interval=1s"
         with open(work / f"{name}.log", "w") as log:
             self.process = subprocess.Popen([binary, "agent", "-ui", *own, *quick, *flags], stdout=log, stderr=log)

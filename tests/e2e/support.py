@@ -1,8 +1,8 @@
-"""Helpers of the programs in this folder, which test a built herald from outside. They need root.
+"""Helpers for the programs in this folder, which test a built herald from outside. They need root.
 
   HERALD             the binary under test; default: target/debug/herald
   HERALD_TIME_SCALE  multiplies the time limits that are set for an optimised binary; default: 1
-  --install          as an argument, makes a program that takes parts install its dependencies and exit
+  --install          installs the program's dependencies and exits; for programs that accept PART arguments
 """
 
 import os
@@ -30,7 +30,7 @@ def install(*packages):
 
 
 def chosen_parts(known, usage):
-    """Returns the parts that the command line names. Exits with `usage` if one is not `known`."""
+    """Returns the parts that the command line names. Exits with `usage` if a part is not in `known`."""
     parts = [argument for argument in sys.argv[1:] if argument != "--install"]
     return sys.exit(usage) if set(parts) - set(known) else parts
 
@@ -57,7 +57,7 @@ def isolate(before=lambda: None):
     """Runs this program again in network, mount and process namespaces of its own, with loopback up.
 
     The kernel kills all processes that the program has started when it exits. `before` runs once, while the
-    network is still there.
+    host's network is still reachable.
     """
     if os.getpid() != 1:
         before()

@@ -1,7 +1,7 @@
 """Datacenters in network namespaces of their own, and clients for their agents. Needs `support.isolate`.
 
-Datacenter N owns 10.N.0.0/24. A veth pair joins it to this program, without delay and also during a cut. Packets for
-other datacenters leave by a TUN device, and a relay delays or drops them: that needs no netem in the kernel.
+Datacenter N owns 10.N.0.0/24. A veth pair connects it to this program; that link is never delayed or cut. Packets for
+other datacenters leave by a TUN device, and a relay delays or drops them, so the kernel does not need netem.
 """
 
 import fcntl
@@ -65,7 +65,7 @@ def read_name(message, at):
 
 
 def read_value(message, kind, at, end):
-    """Returns the data of a record as text. Of an OPT record it returns the extended error."""
+    """Returns the data of a record as text. For an OPT record, returns the extended DNS error."""
     if kind in ("A", "AAAA"):
         return socket.inet_ntop(socket.AF_INET if kind == "A" else socket.AF_INET6, message[at:end])
     if kind == "SRV":
@@ -165,7 +165,7 @@ class Agent:
                 return Answer("timeout")
 
     def command(self, *arguments, code=0):
-        """Runs a command of the agent's own program against it, and returns all of its output."""
+        """Runs a CLI command against the agent, using the agent's own binary. Returns all of the command's output."""
         options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "timeout": 60}
         environment = {**os.environ, "CONSUL_HTTP_ADDR": f"{self.address}:8500"}
         done = subprocess.run([self.binary, *arguments], env=environment, **options)

@@ -1,6 +1,6 @@
-"""Cross-datacenter requests. Each function makes `agent` query `far`, and asserts the result.
+"""Cross-datacenter requests. Each function makes `agent` query the remote datacenter `far`, and asserts the result.
 
-herald and Consul pass all of `COMMON`, in either role. Only herald passes `BETTER`.
+herald and Consul both pass all of `COMMON`, as the local or the remote side. Only herald passes `BETTER`.
 """
 
 import base64
@@ -96,7 +96,7 @@ def reads(agent, far):
         coordinate/nodes? status/leader? status/peers? operator/raft/configuration? query? session/list?"""
 
     def essence(value):
-        """Omits empty fields: the two programs differ in which of them they show."""
+        """Omits empty fields: herald and Consul differ in which empty fields they include."""
         if isinstance(value, dict):
             return {key: kept for key, item in value.items() if (kept := essence(item))}
         return sorted(map(essence, value), key=str) if isinstance(value, list) else value

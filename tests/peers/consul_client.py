@@ -32,7 +32,7 @@ uncalled = set()
 
 
 def track(part, prefix=""):
-    """Puts each public call below `part` into `uncalled`, until it is called."""
+    """Adds each public method under `part` to `uncalled`, and wraps it so that calling it removes it again."""
     def tracked(name, call):
         uncalled.add(name)
         return lambda *arguments, **named: uncalled.discard(name) or call(*arguments, **named)
@@ -125,7 +125,7 @@ def ttl():
     assert instances("web", passing=True) == ["web-1"]
     assert instances("web", passing=True, tag="v1") == ["web-1"]
     assert instances("web", tag="green") == []
-    # 404 is False to these clients, other errors raise.
+    # These clients return False for a 404, and raise an exception for other errors.
     assert c.agent.check.ttl_pass("service:nobody") is False
     raises(consul.ConsulException, c.health.service, "web", index="-1")
 
@@ -294,7 +294,7 @@ def queries():
 
     for tag in "primary", "replica":
         assert c.catalog.register("away", "10.9.9.9", service={"Service": "db", "ID": tag, "Tags": [tag]})
-    # These clients make a template of each query.
+    # These clients create every prepared query as a template.
     query = c.query.create("db", name="db-", tags=["${name.suffix}"], ttl="5s")["ID"]
     [stored] = c.query.get(query)
     assert (stored["Name"], stored["DNS"]["TTL"]) == ("db-", "5s"), stored

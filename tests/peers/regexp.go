@@ -1,7 +1,7 @@
 // Matches expressions against strings with Go's regexp, for tests/interop/patterns.rs.
 //
-// Reads the JSON file {"Expressions": […], "Texts": […]} that its argument names. Prints for each
-// expression null if it is invalid, and else for each text the first match with its groups.
+// Reads the JSON file {"Expressions": […], "Texts": […]} that its argument names. For each
+// invalid expression, prints null. For each valid one, prints the first match and its groups in each text.
 package main
 
 import (

@@ -1,7 +1,8 @@
 """Holds sockets and runs a program with them, as systemd does (sd_listen_fds(3)).
 
 `socket_parent.py HOST LOG PROGRAM` prints the ports of DNS and HTTP. Each line of its input is a JSON
-list of arguments: it runs the program with them, prints its process id, and `ended` once it has ended.
+list of arguments. For each line, this script runs PROGRAM with those arguments and prints the process ID.
+It prints `ended` when that process exits.
 """
 
 import ctypes
@@ -28,7 +29,7 @@ def bind(kind, port=0):
 def execute(arguments):
     # A test that fails must not leave the program behind.
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    # Moves the descriptors clear of the numbers that they will be assigned.
+    # Duplicate the descriptors to high numbers first, so that renumbering one cannot overwrite another.
     away = [fcntl.fcntl(one, fcntl.F_DUPFD_CLOEXEC, 100) for one in SOCKETS]
     for number, descriptor in enumerate(away, FIRST):
         os.dup2(descriptor, number)

@@ -1,4 +1,5 @@
-// Node: addresses by dns.lookup, which http and net use (the system's libc), the rest by dns.resolve.
+// Node. Resolves addresses with dns.lookup, which calls the system's libc and is what http and net use.
+// Resolves all other record types with dns.resolve.
 const dns = require('node:dns').promises;
 
 async function ask(kind, name) {

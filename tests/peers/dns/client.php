@@ -1,5 +1,5 @@
 <?php
-// PHP: addresses by gethostbynamel, which knows IPv4 only, the rest by dns_get_record.
+// PHP. Resolves addresses with gethostbynamel (IPv4 only), and all other record types with dns_get_record.
 function ask(string $kind, string $name): array|false
 {
     switch ($kind) {

@@ -1,4 +1,4 @@
-"""dnspython, the library that Python programs use for more than addresses."""
+"""dnspython, the library that Python programs use for lookups other than plain addresses."""
 import sys
 
 import dns.resolver

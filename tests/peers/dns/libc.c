@@ -1,4 +1,4 @@
-/* The C library: addresses and names by getaddrinfo and getnameinfo, the rest by res_query. */
+/* The C library. Uses getaddrinfo for addresses, getnameinfo for reverse lookups, and res_query for the rest. */
 #include <arpa/nameser.h>
 #include <netdb.h>
 #include <netinet/in.h>

@@ -39,7 +39,7 @@ func expect(holds bool, format string, arguments ...any) {
 }
 
 func newSession(behavior string) string {
-	// The library omits a delay of 0, and gets the default of 15 s.
+	// The library omits a LockDelay of 0 from the request, so the server would use its default of 15 s.
 	entry := api.SessionEntry{TTL: "60s", Behavior: behavior, LockDelay: time.Millisecond}
 	id, _, err := client.Session().Create(&entry, nil)
 	return must(id, err)
@@ -57,7 +57,8 @@ func newSemaphore(prefix string) guard {
 	return guard{session, semaphore.Acquire, semaphore.Release, semaphore.Destroy}
 }
 
-// contend runs `work` under the guard, in turns. It returns the peak number of concurrent holders.
+// contend has several goroutines repeatedly run `work` while holding a guard.
+// It returns the peak number of concurrent holders.
 func contend(newGuard func() guard, work func()) (most int32) {
 	var holders atomic.Int32
 	var all sync.WaitGroup
@@ -82,7 +83,7 @@ func contend(newGuard func() guard, work func()) (most int32) {
 	return most
 }
 
-// count reads a number. A read that is not stale sees each earlier write.
+// count reads the number stored at `key`, or 0 if the key is missing. A read that is not stale sees each earlier write.
 func count(key string) int {
 	pair, _, err := client.KV().Get(key, nil)
 	if must(pair, err) == nil {
