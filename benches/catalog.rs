@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use support::{XorShift, filled_catalog, size};
+use support::{XorShift, filled_catalog, full_or_smoke};
 
 use herald_base::clock;
 use herald_store::catalog::index::{ServiceView, Slot};
@@ -42,9 +42,10 @@ fn main() {
 fn memory() {
     let requested = std::env::var("HERALD_BENCH_INSTANCES").ok();
     let requested = requested.and_then(|text| text.parse().ok());
-    let instances = requested.unwrap_or(size(1_000_000, 2_000));
+    let instances = requested.unwrap_or(full_or_smoke(1_000_000, 2_000));
     let hundredth = instances / 100;
     let (before, start) = (support::resident_bytes(), clock::monotonic());
+    // The arguments are the number of nodes, of services, and of instances per service.
     let (writer, reader) = filled_catalog(hundredth, hundredth, 100);
     let elapsed = start.elapsed();
     let bytes = support::resident_bytes().saturating_sub(before);
@@ -78,6 +79,7 @@ fn snapshot(state: &State, instances: usize) {
         "catalog/snapshot: {} bytes per instance at {instances} instances; written in \
          {written:.2?}, read in {read:.2?}, installed in {installed:.2?}; digest in {:.2?}",
         bytes.len() / instances,
+        // Two digests were computed.
         start.elapsed() / 2,
     );
 }
@@ -87,11 +89,13 @@ fn snapshot(state: &State, instances: usize) {
 /// small one.
 fn check_change(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("catalog/apply/check_change");
-    let nodes = size(10_000, 1_000);
+    let nodes = full_or_smoke(10_000, 1_000);
     let (mut writer, _reader) = filled_catalog(nodes, 1, nodes);
+    // Service 1 is the small one. Its instance numbers follow those of the large service.
     let small = (0..10).map(|node| support::register(node, 1, nodes + node, Status::Passing));
     support::apply(&mut writer, small);
     for instances in [10, nodes] {
+        // The number of the service's first instance.
         let first = if instances == nodes { 0 } else { nodes };
         let (mut rng, mut failing) = (XorShift::new(), vec![false; instances]);
         let mut next = || {
@@ -119,7 +123,7 @@ fn status(failing: bool) -> Status {
 
 /// Times registering new instances, each with a check, in a catalog of 100,000.
 fn register(criterion: &mut Criterion) {
-    let services = size(1_000, 10);
+    let services = full_or_smoke(1_000, 10);
     let (mut writer, _reader) = filled_catalog(services, services, 100);
     let mut number = services * 100;
     let mut next = || {
@@ -132,6 +136,7 @@ fn register(criterion: &mut Criterion) {
         )
     };
     let mut group = criterion.benchmark_group("catalog/apply/register");
+    // Apply the registrations one at a time, and in batches of 64.
     for batch in [1_usize, 64] {
         group.throughput(Throughput::Elements(batch as u64));
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
@@ -166,8 +171,9 @@ fn node_fails(criterion: &mut Criterion) {
     });
 }
 
-/// Does what a DNS worker does for a cached name: loads the service's view and picks the instance
-/// at `index`. Returns the port of that instance, or 0 if there is none.
+/// Does what a DNS worker does for a cached name: loads the service's view (its current instances,
+/// prepared for DNS) from `slot`, and picks the instance at `index`. Returns the port of that
+/// instance, or 0 if there is none.
 fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
     let view = slot.load();
     let instances = view
@@ -193,6 +199,7 @@ fn lookup_hot(criterion: &mut Criterion) {
         while !stopped.load(Ordering::Relaxed) {
             let due = start.elapsed().as_secs_f64() * f64::from(WRITES_PER_SECOND);
             while f64::from(written) < due {
+                // Toggle the check of instance 3, which is on node 3.
                 let operation = support::set_status(3, 3, status(written % 2 == 0));
                 support::apply(&mut writer, [operation]);
                 written += 1;
@@ -209,10 +216,11 @@ fn lookup_hot(criterion: &mut Criterion) {
     println!("catalog/lookup/hot/writer: {rate:.0} concurrent writes/s");
 }
 
-/// Times lookups of random services and instances in catalogs of increasing size. In the `met` case
-/// the service's slot is already cached. In the `new` case it is looked up by name each time.
+/// Times lookups of random services and instances in catalogs of increasing size. In the `cached`
+/// case the service's slot, which holds its view, is already known. In the `by_name` case the slot
+/// is looked up by name each time.
 fn lookup_uniform(criterion: &mut Criterion) {
-    let sizes: &[usize] = size(&[1_000, 10_000, 100_000, 1_000_000], &[1_000]);
+    let sizes: &[usize] = full_or_smoke(&[1_000, 10_000, 100_000, 1_000_000], &[1_000]);
     let mut group = criterion.benchmark_group("catalog/lookup/uniform");
     for &instances in sizes {
         let services = instances / 100;
@@ -223,10 +231,10 @@ fn lookup_uniform(criterion: &mut Criterion) {
         let slot = |name: &[u8]| reader.dns().service(name).expect("was filled");
         let slots: Vec<_> = names.iter().map(|name| slot(name)).collect();
         let mut rng = XorShift::new();
-        group.bench_function(BenchmarkId::new("met", instances), |bencher| {
+        group.bench_function(BenchmarkId::new("cached", instances), |bencher| {
             bencher.iter(|| load(&slots[rng.below(services)], rng.below(100)));
         });
-        group.bench_function(BenchmarkId::new("new", instances), |bencher| {
+        group.bench_function(BenchmarkId::new("by_name", instances), |bencher| {
             bencher.iter(|| load(&slot(&names[rng.below(services)]), rng.below(100)));
         });
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use support::{XorShift, filled_catalog, size};
+use support::{XorShift, filled_catalog, full_or_smoke};
 
 use herald_base::clock;
 use herald_dns::{Action, Handler, Options, ReceivedQuery, Responder, Transport};
@@ -70,6 +70,7 @@ impl BenchResponder {
     /// Returns the number of answer records for a query.
     fn answer_count(&mut self, query: &Query) -> usize {
         self.respond(query);
+        // Bytes 6 and 7 of the header are ANCOUNT.
         usize::from(u16::from_be_bytes([self.buffer[6], self.buffer[7]]))
     }
 }
@@ -84,15 +85,18 @@ struct Query {
 impl Query {
     /// Encodes a query. `edns` is the UDP payload size to advertise, or `None` to omit EDNS.
     fn new(name: &str, qtype: u8, edns: Option<u16>) -> Self {
+        // The header: ID 0x1234, recursion desired, one question.
         let mut bytes = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         for label in name.split('.') {
             bytes.push(u8::try_from(label.len()).expect("labels are short"));
             bytes.extend(label.as_bytes());
         }
+        // The root label, the type, and the class IN.
         bytes.extend([0, 0, qtype, 0, 1]);
-        if let Some(size) = edns {
+        if let Some(payload_size) = edns {
+            // Set ARCOUNT to 1, and append an OPT record (type 41).
             bytes[11] = 1;
-            let [high, low] = size.to_be_bytes();
+            let [high, low] = payload_size.to_be_bytes();
             bytes.extend([0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
         }
         let length = bytes.len();
@@ -151,6 +155,8 @@ fn single(criterion: &mut Criterion) {
     let mut single_instance_txt = LazyResponder::new((1, 1, 1), |_| {});
     let mut many = LazyResponder::new((100, 1, 1000), |_| {});
     let service = "service-0.service.consul";
+    // Each case: benchmark ID, responder, name, type, EDNS payload size, and the range in which the
+    // number of answer records must be.
     for (id, lazy, name, qtype, edns, answers) in [
         (
             "srv/1",
@@ -220,7 +226,7 @@ fn growth(criterion: &mut Criterion) {
 /// while another thread writes.
 fn whole_catalog(criterion: &mut Criterion) {
     let sizes = [("1k", 1000), ("100k", 100_000), ("1M", 1_000_000)];
-    for (label, instances) in &sizes[..size(3, 1)] {
+    for (label, instances) in &sizes[..full_or_smoke(3, 1)] {
         let (services, nodes) = (instances / INSTANCES, instances / 100);
         let query = |service| Query::new(&format!("service-{service}.service.consul"), A, None);
         let hot = query(services / 2);
@@ -232,6 +238,7 @@ fn whole_catalog(criterion: &mut Criterion) {
                 group.throughput(Throughput::Elements(1));
                 let mut next = 0;
                 group.bench_function(*label, |bencher| {
+                    // Fill the catalog if that has not happened yet.
                     lazy.responder(&hot, 3..4);
                     let (writer, responder) = lazy.filled.take().expect("filled just now");
                     stop.store(false, Ordering::Relaxed);
@@ -249,7 +256,7 @@ fn whole_catalog(criterion: &mut Criterion) {
             };
             bench("hot", &[hot]);
             let mut rng = XorShift::new();
-            let names = (0..size(QUERIES, 100)).map(|_| query(rng.below(services)));
+            let names = (0..full_or_smoke(QUERIES, 100)).map(|_| query(rng.below(services)));
             bench("uniform", &names.collect::<Vec<_>>());
         });
     }

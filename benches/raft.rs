@@ -63,9 +63,10 @@ fn appends(criterion: &mut Criterion, runtime: &Runtime, scratch: &Scratch) {
     for (name, on_disk) in [("disk", true), ("memory", false)] {
         let mut group = criterion.benchmark_group(format!("raft/append/{name}"));
         group.sample_size(10);
+        // Each case is the number of appends in flight and the number of entries to append.
         for (in_flight, entries) in [(1, 100), (64, 5_000), (512, 20_000)] {
             let load = Load {
-                entries: support::size(entries, entries / 10),
+                entries: support::full_or_smoke(entries, entries / 10),
                 in_flight,
                 retained: u64::MAX,
             };
@@ -90,7 +91,7 @@ fn appends(criterion: &mut Criterion, runtime: &Runtime, scratch: &Scratch) {
 /// Measures the size of the log file after continuous appending and purging. Then measures the time
 /// to open the file after a clean shutdown and after a simulated kill.
 async fn growth(scratch: &Scratch) -> Result<()> {
-    let entries = support::size(1_000_000, 5_000);
+    let entries = support::full_or_smoke(1_000_000, 5_000);
     let retained = entries / 10;
     let load = Load {
         entries,
@@ -147,6 +148,7 @@ async fn append(
         {
             oldest.await??;
         }
+        // Purge once every 1,000 entries.
         if let Some(purged) = index.checked_sub(load.retained)
             && purged % 1_000 == 0
         {

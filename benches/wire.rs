@@ -117,6 +117,7 @@ fn keyring() -> Arc<Keyring> {
 /// Times sealing (encoding for the network, with optional compression and encryption) and opening
 /// (decoding) one packet. Throughput is in payload bytes.
 fn packets(criterion: &mut Criterion) {
+    // Each case: name, payload, whether to compress, and whether to encrypt.
     for (name, payload, compress, encrypt) in [
         ("ping", encode(&ping()), true, false),
         ("ping/encrypted", encode(&ping()), true, true),
@@ -131,6 +132,7 @@ fn packets(criterion: &mut Criterion) {
         let mut group = criterion.benchmark_group("wire/seal");
         group.throughput(bytes.clone());
         group.bench_function(name, |bencher| {
+            // `true` adds a checksum.
             bencher.iter(|| codec.seal(black_box(&payload), true, &mut datagram));
         });
         group.finish();
@@ -158,6 +160,7 @@ fn push_pulls(criterion: &mut Criterion) {
         address: ([10, 0, 0, last], 8301).into(),
         meta: META,
         incarnation: 1,
+        // 0 means alive.
         state: 0,
         versions: Versions::OWN,
     });

@@ -58,6 +58,7 @@ fn query(name: &str, record_type: u8) -> Vec<u8> {
         query.push(u8::try_from(label.len()).unwrap());
         query.extend_from_slice(label.as_bytes());
     }
+    // The root label that ends the name, then the record type and the class IN.
     query.extend_from_slice(&[0, 0, record_type, 0, 1]);
     query
 }
@@ -121,6 +122,8 @@ fn send_queries(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usi
         }
         for _ in 0..BURST {
             let length = client.recv(&mut buffer).unwrap();
+            // The response has a complete header with the QR bit set. The low half of byte 3 is the
+            // RCODE, and byte 7 is the low byte of the answer count.
             assert!(length >= 12 && buffer[2] & 0x80 != 0);
             assert_eq!((buffer[3] & 0x0f, buffer[7]), (0, answers));
         }
@@ -165,6 +168,7 @@ fn count_allocations<H: Handler>(
         .unwrap()
     };
     let mut target = handle.addresses()[0];
+    // A wildcard listener accepts queries for any loopback address.
     if target.ip().is_unspecified() {
         target.set_ip([127, 0, 0, 5].into());
     }
@@ -219,13 +223,16 @@ fn filtering_a_row_does_not_allocate() {
     assert_eq!(change.allocations + change.reallocations, 0, "filtering");
 }
 
+/// Covers the UDP server alone, with the `Echo` handler, and then with the real `Responder`.
 fn udp_query_does_not_allocate() {
+    // The record types are given as numbers: 1 is A, 12 is PTR and 33 is SRV.
     let queries = [query("web.service.consul", 33)];
     for addresses in [
         &["127.0.0.1"][..],
         &["0.0.0.0"],
         &["127.0.0.1", "127.0.0.2"],
     ] {
+        // `true` turns batching on. An echoed query has 0 answer records.
         let allocations = count_allocations(addresses, true, || Echo, &queries, 0);
         assert_eq!(allocations, 0, "batched on {addresses:?}");
     }
@@ -241,6 +248,7 @@ fn udp_query_does_not_allocate() {
         ("RFC 2782 SRV", "_web._tcp.service.consul", 33),
     ] {
         let queries = [query(name, record_type)];
+        // Without EDNS, a UDP response has only 3 of the 10 instances.
         let allocations = count_allocations(&["127.0.0.1"], true, responder.clone(), &queries, 3);
         assert_eq!(allocations, 0, "{case}");
     }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
 
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::daemon::Daemon;
 use crate::http::Connection;
 use crate::time::{CONVERGENCE, is_scaled, retry, scaled};
@@ -210,7 +210,7 @@ pub(crate) fn total_cpu(agents: &[Agent]) -> Result<Duration> {
 
 /// Waits until the agents have finished their deferred work, and returns their total CPU time.
 pub(crate) async fn wait_until_idle(agents: &[Agent]) -> Result<Duration> {
-    let window = Duration::from_millis(size(500, 200));
+    let window = Duration::from_millis(full_or_smoke(500, 200));
     let limit = scaled(window.mul_f64(IDLE_SHARE * agents.len() as f64));
     let is_idle = async || {
         let before = total_cpu(agents)?;

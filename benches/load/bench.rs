@@ -25,8 +25,8 @@ pub(crate) struct Options {
     /// A Consul binary to compare with [default: $CONSUL]
     #[arg(long, global = true, value_name = "PATH")]
     consul: Option<String>,
-    /// Use small defaults, to check quickly that the measurement works; Consul and the other
-    /// programs used for comparison are then required
+    /// Do a smoke run: use small defaults, to check quickly that the measurement works; Consul and
+    /// the other programs used for comparison are then required
     #[arg(long, global = true)]
     smoke: bool,
     /// Where servers store their data; must be on a disk [default: below the target directory]
@@ -42,7 +42,7 @@ pub(crate) struct Options {
 
 /// Returns `smoke` if `--smoke` was given, and `full` otherwise. This function inspects the command
 /// line itself, because clap needs the default values before it parses the arguments.
-pub(crate) fn size<T>(full: T, smoke: T) -> T {
+pub(crate) fn full_or_smoke<T>(full: T, smoke: T) -> T {
     if env::args_os().any(|argument| argument == "--smoke") {
         smoke
     } else {
@@ -61,6 +61,7 @@ pub(crate) struct Program {
 
 /// The environment of one run.
 pub(crate) struct Bench {
+    /// An earlier build of herald to compare with.
     pub(crate) herald: Program,
     pub(crate) before: Option<Program>,
     consul: Option<Program>,

@@ -18,7 +18,7 @@ use herald_base::clock::monotonic;
 use herald_base::task::Tasks;
 
 use crate::agent::{Agent, Launch};
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::rounds::interleave;
 use crate::stats::{Latencies, micros_each, per_second, percent_of_core};
 use crate::table::Table;
@@ -34,16 +34,16 @@ const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: cl
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds, each with a new agent
-    #[arg(long, default_value_t = size(3, 1))]
+    #[arg(long, default_value_t = full_or_smoke(3, 1))]
     rounds: usize,
     /// Seconds measured in each round
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("60", "2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("60", "2"))]
     time: Duration,
     /// Number of checks
-    #[arg(long, default_value_t = size(10_000, 100))]
+    #[arg(long, default_value_t = full_or_smoke(10_000, 100))]
     checks: usize,
     /// Seconds between two runs of a check
-    #[arg(long, value_parser = seconds, default_value = size("10", "1"))]
+    #[arg(long, value_parser = seconds, default_value = full_or_smoke("10", "1"))]
     interval: Duration,
 }
 
@@ -51,6 +51,7 @@ struct Sample {
     delays: Latencies,
     cpu: Duration,
     elapsed: Duration,
+    /// The time that it took to register all checks.
     registration: Duration,
     /// The agent's resident memory before the checks are registered.
     empty_bytes: u64,
@@ -90,11 +91,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     table.median("RSS without checks, MB", &results, |it| {
         it.empty_bytes as f64 / 1e6
     });
-    table.median("RSS with them, MB", &results, |it| {
+    table.median("RSS with checks, MB", &results, |it| {
         it.loaded_bytes as f64 / 1e6
     });
     table.latencies("start delay", &results, |it| &it.delays);
-    table.median("registration of all, s", &results, |it| {
+    table.median("time to register all checks, s", &results, |it| {
         it.registration.as_secs_f64()
     });
     table.print();

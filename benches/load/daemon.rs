@@ -33,6 +33,7 @@ impl Daemon {
         &self,
         mut attempt: impl AsyncFnMut() -> Result<T>,
     ) -> Result<T> {
+        // An inner error ends the retries, whereas an outer error causes another attempt.
         let finished = eventually(async || match attempt().await {
             Err(error) if self.process.is_running() => Err(error),
             result => Ok(result.context("the process has exited")),

@@ -51,6 +51,7 @@ impl<T> Samples<T> {
         values.sort_by(f64::total_cmp);
         match values.len() {
             0 => f64::NAN,
+            // The two indexes are equal if the count is odd.
             count => values[(count - 1) / 2].midpoint(values[count / 2]),
         }
     }

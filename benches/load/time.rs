@@ -26,6 +26,7 @@ pub(crate) fn scaled(limit: Duration) -> Duration {
     limit.mul_f64(*SCALE)
 }
 
+/// Returns whether `HERALD_TIME_SCALE` lengthens the timeouts.
 pub(crate) fn is_scaled() -> bool {
     *SCALE > 1.0
 }

@@ -21,14 +21,14 @@ use herald_types::{
 /// Commands per batch while filling.
 const BATCH: usize = 512;
 
-/// Returns `full` in a real benchmark run. Returns `test` if criterion runs each bench only once,
+/// Returns `full` in a real benchmark run. Returns `smoke` if criterion runs each bench only once,
 /// as it does under `cargo test` and with `--test`.
-pub(crate) fn size<T>(full: T, test: T) -> T {
+pub(crate) fn full_or_smoke<T>(full: T, smoke: T) -> T {
     let has_flag = |flag| std::env::args_os().any(|argument| argument == flag);
     if has_flag("--bench") && !has_flag("--test") {
         full
     } else {
-        test
+        smoke
     }
 }
 

@@ -14,6 +14,8 @@ use herald_dns::{
     Transport, UpstreamResults,
 };
 
+/// The responder's sources with two sets of options: the defaults, and one that enables the
+/// optional features.
 static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
     let defaults = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
     let mut other = defaults.clone();
@@ -42,6 +44,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((mode, query)) = input.split_first() else {
         return;
     };
+    // Bit 0 of `mode` selects the options, and the other bits select the client. A client outside
+    // the local networks gets at most 1,232 bytes over UDP.
     let (transport, client, max_bytes) = match (mode >> 1) % 3 {
         0 => (Transport::Udp, [127, 0, 0, 1], udp_size(query)),
         1 => (Transport::Udp, [192, 0, 2, 9], udp_size(query).min(1232)),
@@ -57,10 +61,12 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 
     let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
     let mut reply = responder.handle(&received, &mut buffer);
+    // The slow path handles queries that need data from elsewhere. Here it has none to offer.
     if reply == Action::SlowPath {
         reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamResults::default());
     }
 
+    // A query has a complete 12-byte header in which the response bit is clear.
     let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
     assert_eq!(reply != Action::Drop, is_query);
     let length = match reply {

@@ -51,6 +51,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         local_node,
         Arc::new(AdmitAll),
         &saved,
+        // The random seed, then the current time.
         1,
         Duration::ZERO,
     )
@@ -73,6 +74,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         drop(tags::Server::from_member(&member));
     }
     let mut state = Vec::new();
+    // Not a join (`false`), and with the full state (`true`).
     pool.write_push_pull(false, true, &mut state);
     StreamMessage::decode(&state).expect("a peer accepts the pool's state");
     for (_, _, payload) in actions.packets() {
@@ -81,6 +83,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
+/// Returns the wire settings, with the label `blue` if `labelled` is true.
 fn settings(labelled: bool) -> WireSettings {
     WireSettings {
         label: if labelled { "blue" } else { "" }.as_bytes().into(),
@@ -91,6 +94,7 @@ fn settings(labelled: bool) -> WireSettings {
     }
 }
 
+/// Decodes `input` as a packet, checks that each message survives re-encoding, and delivers it.
 fn packet(input: &[u8], codec: &mut PacketCodec, deliver: &mut dyn FnMut(Input<'_>)) {
     let mut last = Vec::new();
     let _ = codec.open(input, &mut |message| {
@@ -110,8 +114,11 @@ fn packet(input: &[u8], codec: &mut PacketCodec, deliver: &mut dyn FnMut(Input<'
     }
 }
 
+/// Decodes `input` as a stream, checks that the message survives re-encoding, and delivers it if it
+/// is a push/pull.
 fn stream(input: &[u8], settings: &WireSettings, deliver: &mut dyn FnMut(Input<'_>)) {
     let content = assemble([input], settings);
+    // The result must not depend on how the stream is split into reads.
     assert_eq!(assemble(input.chunks(3), settings), content);
     let Some(Ok(message)) = content.as_deref().map(StreamMessage::decode) else {
         return;

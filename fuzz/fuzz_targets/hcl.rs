@@ -37,6 +37,7 @@ fn print(value: &Value) -> String {
     }
 }
 
+/// Quotes a string for HCL. `$` is escaped too, so that it cannot start an interpolation.
 fn quote(text: &str) -> String {
     let mut quoted = String::from('"');
     for character in text.chars() {

@@ -10,6 +10,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // The scanner finds the message boundaries and the reader then decodes each message, so they
     // must agree on where a value ends.
     let length = Reader::new(input).raw().ok().map(<[u8]>::len);
+    // Scan for one value, and feed the input one more byte at a time.
     let mut scanner = Scanner::new(1, input.len());
     let mut steps = (0..=input.len()).map(|end| scanner.advance(&input[..end]));
     let scanned = steps.find_map(Result::transpose);

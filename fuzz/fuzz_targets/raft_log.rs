@@ -18,6 +18,8 @@ static STATE: LazyLock<State> = LazyLock::new(|| {
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let mut bytes = input.to_vec();
+    // The magic number tells a snapshot header (`hrldsnap`) from a snapshot (`herald\x1aS`). Any
+    // other input is tried both as a log entry and as a command.
     if input.starts_with(b"hrldsnap") {
         repair(&mut bytes, 10);
         assert_stable(reencode_header, &bytes);
@@ -40,6 +42,7 @@ fn repair(frame: &mut [u8], length_at: usize) {
     }
 }
 
+/// Decodes `bytes` as a command, checks that it survives re-encoding, and applies it to `STATE`.
 fn apply(bytes: &[u8]) {
     let Ok(command) = stored::decode(bytes) else {
         return;
@@ -52,12 +55,14 @@ fn apply(bytes: &[u8]) {
     assert_survives_restart(&writer.state());
 }
 
+/// Repairs the checksums of a snapshot, and restores a state from it if it is valid.
 fn restore(bytes: &mut [u8]) {
     // Skip the magic number and the format version, which precede the chunks.
     let mut rest = bytes.get_mut(10..).unwrap_or_default();
     while let Some(length) = rest.get(4..8) {
         let length = u32::from_le_bytes(length.try_into().unwrap()) as usize;
         let chunk;
+        // Besides its body, a chunk has 4 bytes before the length, the length, and the checksum.
         (chunk, rest) = rest.split_at_mut(rest.len().min(length + 12));
         repair(chunk, 4);
     }

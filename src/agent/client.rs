@@ -1,7 +1,9 @@
 //! How a client agent reaches the replicated state. It tracks the servers of its datacenter through
-//! gossip, and caches views of the names that are queried over DNS.
+//! gossip. For each name that is queried over DNS it keeps a view: a local copy of the catalog data
+//! for that name.
 //!
-//! A server tracks the other servers in the same way, so that it can ask them to confirm a drain.
+//! A server tracks the other servers in the same way, so that it can ask them to confirm that they
+//! have applied a drain (the removal of an instance from lookups).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,7 +40,8 @@ pub(super) fn open_api(
     let (writer, reader) = open_client();
     let api = Api::for_client(config.api.clone(), servers.clone());
     let freshness = Arc::clone(freshness);
-    // Once any server has responded, DNS may answer that a name does not exist.
+    // `ago` is the time since the last contact. Once any server has responded, DNS may answer that
+    // a name does not exist.
     let on_contact = move |ago| {
         freshness.set_last_contact(ago);
         freshness.set_loaded();
@@ -176,6 +179,7 @@ mod tests {
 
     use super::*;
 
+    /// Builds a member with the tags of a server whose RPC port is `port`.
     fn member(port: &str, datacenter: &str, status: MemberStatus) -> Member {
         let tags = [
             ("role", "consul"),
@@ -208,6 +212,7 @@ mod tests {
             member("8306", "dc2", MemberStatus::Failed),
             member("8304", "dc1", MemberStatus::Left),
             member("8305", "dc2", MemberStatus::Alive),
+            // A server without a valid RPC port is ignored.
             member("", "dc1", MemberStatus::Alive),
             client,
         ];

@@ -143,7 +143,8 @@ impl AgentControl {
         ])
     }
 
-    /// Returns the UDP query counts. Every query is answered, shed or dropped.
+    /// Returns the UDP query counts. Every query is answered, shed (discarded because it waited too
+    /// long) or dropped.
     fn dns_stats(&self) -> StatsGroup {
         let Some(dns) = &self.dns else {
             return StatsGroup::new();
@@ -182,6 +183,8 @@ impl AgentControl {
         ])
     }
 
+    /// Returns the WAN pool if `wan` is true, and otherwise the LAN pool. A client agent has no WAN
+    /// pool.
     fn pool(&self, wan: bool) -> Option<&Pool> {
         let Membership { lan, wan: wan_pool } = &self.membership;
         if wan { wan_pool.as_ref() } else { Some(lan) }

@@ -49,6 +49,7 @@ pub(super) fn apportion(
     checks.max_runs = checks.max_runs.min(eighth.max(1));
     if let Some(dns) = dns {
         dns.tcp.max_connections = dns.tcp.max_connections.min(eighth);
+        // Queries to recursors get an eighth of an eighth.
         dns.slow.max_forwarded = dns.slow.max_forwarded.min((eighth / 8).max(1));
     }
 }
@@ -124,8 +125,10 @@ mod tests {
             tls: None,
             tls_only: false,
         };
+        // A high descriptor limit leaves the configured value unchanged.
         apportion(1_048_576, &mut http, None, Some(&mut rpc), &mut checks);
         assert_eq!(rpc.max_connections, 16_384);
+        // Of 1,024 descriptors, HTTP gets three eighths and RPC a quarter.
         apportion(1_024, &mut http, None, Some(&mut rpc), &mut checks);
         assert_eq!((http.max_connections, rpc.max_connections), (384, 256));
     }

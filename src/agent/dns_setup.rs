@@ -27,7 +27,8 @@ pub(super) struct ActiveDnsSettings {
     recursors: dns::Recursors,
 }
 
-/// Validated settings that are not active yet.
+/// Validated settings that are not active yet, and the zone that the leader will publish for
+/// transfers under them.
 pub(super) struct PendingDnsSettings(dns::Settings, Option<leader::ZoneConfig>);
 
 impl PendingDnsSettings {
@@ -111,6 +112,8 @@ pub(super) async fn start(
         let (addresses, reloaded) = (listen.addresses.clone(), active.zone.subscribe());
         primary.start_notifying(addresses, Arc::clone(&settings), reloaded, tasks);
     }
+    // The slow path handles the queries that a worker cannot answer at once from the in-memory
+    // catalog.
     let slow_path_sources = dns::SlowPathSources {
         zones,
         recursors,

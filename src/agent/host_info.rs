@@ -77,6 +77,7 @@ const MEMORY_FIELDS: [(&str, &str); 26] = [
     ("vmallocUsed", "VmallocUsed"),
 ];
 
+/// Converts the text of `/proc/meminfo` to Consul's memory statistics, in bytes.
 fn memory(text: &str) -> Value {
     let bytes = |name: &str| number(text, name).saturating_mul(KIB);
     let mut memory: Map<String, Value> = MEMORY_FIELDS
@@ -120,6 +121,7 @@ fn processor(block: &str) -> Value {
     })
 }
 
+/// Describes the operating system and how long it has been running.
 fn system(read_errors: &mut ReadErrors) -> Value {
     // A container may not have this file, so its absence is not an error.
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
@@ -230,6 +232,7 @@ mod tests {
 
     #[test]
     fn each_processor_is_listed() {
+        // Two processors, followed by a block that describes the machine and must be skipped.
         let text = "processor\t: 0\nvendor_id\t: A\nmodel\t\t: 85\nmodel name\t: B C\n\
                     cpu MHz\t\t: 2600.5\ncache size\t: 512 KB\nflags\t\t: fpu vme\n\n\
                     processor\t: 1\n\nHardware : x\n";
@@ -251,6 +254,7 @@ mod tests {
         let mut read_errors = ReadErrors::default();
         assert_eq!(read_errors.read("/proc/none"), "");
         assert!(read_errors.0[0].starts_with("cannot read /proc/none: No such file"));
+        // A missing directory is no error: its nearest existing ancestor is described instead.
         let shown = describe(Some(Path::new("/nowhere/at/all")));
         assert_eq!(shown["Disk"]["path"], "/");
         assert_eq!(shown["Errors"], Value::Null);

@@ -17,8 +17,8 @@ use herald_types::{Datacenter, Member, MemberStatus};
 use super::leave::{ExitReason, ExitSignal};
 use crate::config::{Config, Join};
 
-/// Interval between searches for servers missing from the WAN pool. A member change also triggers
-/// one.
+/// Interval between searches for servers that are missing from the WAN pool (see
+/// `spawn_flood_join`). A member change also triggers a search.
 const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum interval between two searches.
@@ -55,6 +55,7 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
         if join.start.is_empty() {
             continue;
         }
+        // `true`: ignore the user events from before the join.
         let JoinOutcome { reached, failed } = pool.join(&join.start, true).await;
         if reached == 0 {
             return Err(JoinError { pool: name, failed });
@@ -104,7 +105,7 @@ pub(super) fn spawn_retry_join(
 /// pool stops.
 async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     let mut changed = pool.members_changed();
-    let mut due = clock::now();
+    let mut next_attempt = clock::now();
     let mut logged = false;
     loop {
         // Mark as seen before reading, so that a change in between wakes the wait below.
@@ -112,9 +113,9 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
         let is_isolated = !knows_server(&pool.members(), pool.name());
         // Log once per outage: the flag resets when a server is known again.
         logged &= is_isolated;
-        if is_isolated && due <= clock::now() {
+        if is_isolated && next_attempt <= clock::now() {
             let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
-            due = clock::now() + join.interval;
+            next_attempt = clock::now() + join.interval;
             if reached == 0 && !logged {
                 logged = true;
                 let (interval, reasons) = (join.interval, format_join_failures(&failed));
@@ -128,7 +129,7 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
             continue;
         }
         tokio::select! {
-            () = tokio::time::sleep_until(due), if is_isolated => {}
+            () = tokio::time::sleep_until(next_attempt), if is_isolated => {}
             more = changed.changed() => if more.is_err() {
                 return;
             }
@@ -199,6 +200,7 @@ mod tests {
     use herald_gossip::tags::{AgentTags, ServerTags};
     use herald_types::NodeId;
 
+    /// Builds an alive server whose tags advertise `wan_join_port` as its WAN gossip port.
     fn server(node: &str, datacenter: &str, wan_join_port: Option<u16>) -> Member {
         let agent = AgentTags {
             node: node.parse().unwrap(),
@@ -227,6 +229,7 @@ mod tests {
     #[test]
     fn lan_servers_missing_from_wan_are_joined() {
         let datacenter: Datacenter = "dc1".parse().unwrap();
+        // Each member has a different WAN port, which identifies it in the resulting targets.
         let mut failed = server("failed", "dc1", Some(3));
         failed.status = MemberStatus::Failed;
         let mut client = server("client", "dc1", Some(6));
@@ -245,8 +248,10 @@ mod tests {
         let mut known = server("known.dc1", "dc1", None);
         let mut gone = server("gone.dc1", "dc1", None);
         gone.status = MemberStatus::Failed;
+        // The targets are `gone`, which has failed in the WAN pool, and `v6`, which is not in it.
         let targets = missing_from_wan(&datacenter, &lan, &[known.clone(), gone]);
         assert_eq!(targets, ["127.0.0.1:2", "[::1]:7"]);
+        // A WAN member of another datacenter does not match, so `known` becomes a target too.
         known.name = "known.dc2".to_owned();
         assert_eq!(missing_from_wan(&datacenter, &lan, &[known]).len(), 3);
     }

@@ -106,6 +106,7 @@ mod tests {
         }
     }
 
+    /// Returns a 16-byte key that repeats `byte`.
     fn key(byte: u8) -> Key {
         Key::new(&[byte; 16]).unwrap()
     }
@@ -121,6 +122,7 @@ mod tests {
         let permissions = fs::metadata(&file).unwrap().permissions();
         assert_eq!(permissions.mode() & 0o777, 0o600);
         let list: Vec<String> = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        // `key(1)` in base64.
         assert_eq!(list, ["AQEBAQEBAQEBAQEBAQEBAQ=="]);
         // From now on the file takes precedence over the configured key.
         assert_eq!(open(Some(&file), None).unwrap(), created);

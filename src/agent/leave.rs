@@ -206,7 +206,9 @@ impl RaftMembership {
             self.drain_timeout
         };
         let mut status = self.raft.subscribe_status();
-        // The server votes on its own removal, but may never learn that it was committed.
+        // The server votes on its own removal, but may never learn that it was committed. So first
+        // wait until the removal is proposed, which shows as joint consensus, and then for at most
+        // `drain_timeout` until it is complete.
         let proposed =
             status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
         let proposed = timeout(limit, proposed).await.is_ok();
@@ -238,11 +240,11 @@ mod tests {
     #[tokio::test]
     async fn first_exit_reason_wins() {
         let exit = ExitSignal::default();
-        let (waiting, current) = (exit.clone(), exit.clone());
+        let (waiting, triggering) = (exit.clone(), exit.clone());
         let ((), reason) = tokio::join!(
             async move {
-                current.trigger(ExitReason::Failed("x".to_owned()));
-                current.trigger(ExitReason::Left);
+                triggering.trigger(ExitReason::Failed("x".to_owned()));
+                triggering.trigger(ExitReason::Left);
             },
             waiting.wait()
         );

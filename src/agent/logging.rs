@@ -188,6 +188,7 @@ fn subscriber(
     (subscriber, LevelHandle(handle))
 }
 
+/// Returns the filter that sets the log level of herald, of openraft and of all other libraries.
 fn targets(level: Level) -> Targets {
     let level = match level {
         Level::Error => LevelFilter::ERROR,
@@ -208,6 +209,7 @@ fn targets(level: Level) -> Targets {
         .with_default(level.min(LevelFilter::from_level(MAX_LIBRARY_LEVEL)))
 }
 
+/// Formats each event as one log line, in plain text or JSON.
 struct LineFormatter {
     format: Format,
 }
@@ -299,7 +301,8 @@ fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
-        // The root and base crates hold several components, so use the module name there.
+        // The root and base crates hold several components, so use the module name there. An
+        // `events` module also counts as a component of its own.
         (Some("herald" | "herald_base"), Some(part)) | (_, Some(part @ "events")) => part,
         (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
         (None, _) => target,

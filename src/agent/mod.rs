@@ -16,7 +16,8 @@
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
 //!    the WAN port. Each rejoins the members it knew.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
-//!    duties. On a client agent it starts forwarding, the views and DNS instead.
+//!    duties. On a client agent it instead starts request forwarding, the views (local copies of
+//!    catalog data, kept current from the servers) and DNS.
 //! 5. Local services and checks start, then HTTP. Before it serves HTTP, a restarted client agent
 //!    waits up to a second to learn of a server. Then the RPC server accepts connections, and
 //!    systemd is notified.
@@ -98,7 +99,8 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
     None => "",
 };
 
-/// How long requests and queries in flight may take to finish when the agent stops.
+/// How long the front layer (see `Layers`) may take to finish its requests and queries in flight
+/// when the agent stops.
 const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// Timeout for transferring leadership to another server.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -305,8 +307,8 @@ async fn start_components(
     // Open storage before joining the pools: the directory may be in use, or the log corrupt.
     let registrations = open_directory(config).await?;
     let server = state::open_server(config, &metrics, layers).await?;
-    // The WAN pool gets a clone of these admission rules. They are completed below, once Raft is
-    // running.
+    // The admission rules decide which servers may be members of the WAN pool. The pool gets a
+    // clone of them. They are completed below, once Raft is running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::default();
@@ -320,22 +322,27 @@ async fn start_components(
         layers.back.clone(),
     );
     let (lan, middle) = (&membership.lan, &layers.middle);
+    // Start the API's background tasks, which handle network coordinates and sessions.
     methods::start(&api, &config.identity.node, lan, &metrics, middle);
     let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
         datacenters::reject_name_conflicts(&wan_rules, lan, raft);
         servers::announce_stop(&membership, raft, middle);
-        // This marks the state as loaded, so it must follow the start of the local services.
-        // Otherwise DNS would answer that they do not exist.
+        // This marks the state as loaded, which lets DNS answer. It must follow the start of the
+        // local services, or DNS would answer that they do not exist.
         servers::track_freshness(config.raft.id, raft, &opened.freshness, middle);
     }
-    let started = opened.dns;
-    let dns = started.as_ref().map(|started| started.handle.clone());
-    let explainer = started.as_ref().map(|started| started.explainer.clone());
+    let dns_handles = opened.dns;
+    let dns = dns_handles
+        .as_ref()
+        .map(|dns_handles| dns_handles.handle.clone());
+    let explainer = dns_handles
+        .as_ref()
+        .map(|dns_handles| dns_handles.explainer.clone());
     let reload_targets = reload::ReloadTargets {
         local: local.clone(),
-        dns_settings: started.map(|started| started.settings),
+        dns_settings: dns_handles.map(|dns_handles| dns_handles.settings),
         capacity: Arc::clone(api.capacity()),
         max_rpc_connections_per_client: listener.as_ref().map(rpc::Listener::max_conns_per_client),
         log_level: log.level,
@@ -380,8 +387,9 @@ async fn start_components(
     reloader.set_started(http.clone(), watches);
     if let Some(listener) = listener {
         if let Some(raft) = raft.clone() {
-            // Marks a node as unreachable when its agent vanishes and its connections close.
-            // Subscribe to disconnects before serving, so that none is missed.
+            // When an agent vanishes and its connections close, the leader marks its node as
+            // unreachable, so that DNS prefers instances on other nodes. Subscribe to disconnects
+            // before serving, so that none is missed.
             let closed = listener.subscribe_disconnects();
             let (settings, reader) = (config.leader.clone(), opened.reader);
             leader::start_reachability(settings, lan.clone(), reader, raft, closed, middle);

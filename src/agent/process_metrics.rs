@@ -48,10 +48,12 @@ pub(super) fn register(metrics: &Metrics) {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "only used for display")]
+/// Converts a reading to a metric value, which is NaN if the reading failed.
 fn sample(value: ProcResult<u64>) -> f64 {
     value.map_or(f64::NAN, |value| value as f64)
 }
 
+/// Reads one value from this process's `/proc/self/stat`.
 fn from_stat(read: fn(Stat) -> u64) -> f64 {
     let stat = Process::myself().and_then(|process| process.stat());
     sample(stat.map(read))
@@ -96,10 +98,12 @@ mod tests {
                 assert!(sample.value >= 0.0, "{} {}", family.name, sample.value);
             }
         }
+        // The build information and seven process metrics.
         assert_eq!(metrics.families().len(), 8);
         assert!(from_stat(|stat| stat.rss_bytes().get()) > 100_000.0);
         let now = herald_base::clock::since_epoch().as_secs_f64();
         let age = now - start_seconds();
+        // The boot time is in whole seconds, so the computed age may be slightly negative.
         assert!((-2.0..3_600.0).contains(&age), "{age}");
     }
 }

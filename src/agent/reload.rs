@@ -51,8 +51,11 @@ pub(super) struct Reloader {
     front: OnceLock<(http::Handle, Watches)>,
     /// The configured values at startup.
     initial_values: RestartKeys,
+    /// The configuration that is currently in effect.
     running: Mutex<Config>,
+    /// The configuration in effect as JSON, for `/v1/agent/self`.
     debug_config: ArcSwap<Value>,
+    /// One permit for each reload that may be running or queued.
     permits: Arc<Semaphore>,
 }
 

@@ -32,10 +32,10 @@ impl AddressHints for GossipPeers {
     fn address(&self, id: ServerId) -> Option<SocketAddr> {
         let members = self.0.members();
         let servers = members.iter().filter_map(tags::Server::from_member);
-        let mut same = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
+        let mut matching = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
         // A renamed machine has two members with the same ID; prefer the alive one.
         let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
-        let server = same.clone().find(is_alive).or_else(|| same.next());
+        let server = matching.clone().find(is_alive).or_else(|| matching.next());
         server.map(|server| server.address)
     }
 }
@@ -76,8 +76,8 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
     }
 }
 
-/// Restricts writes to the kinds of operation that every server of the datacenter can apply, as
-/// advertised in gossip.
+/// Restricts writes to the kinds of Raft log operation that every server of the datacenter can
+/// apply. Kinds are numbered, and each server advertises the newest one that it knows in gossip.
 pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
     let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
@@ -163,6 +163,8 @@ mod tests {
     use herald_raft::{Peer, Server};
     use herald_types::Index;
 
+    /// Builds the Raft status of server 1, the only server in its configuration. `applied` is its
+    /// last applied log index.
     fn status(role: Role, voter: bool, applied: u64) -> Status {
         Status {
             role,
@@ -181,20 +183,21 @@ mod tests {
 
     #[test]
     fn new_server_has_state_once_caught_up() {
-        let has = |status: &Status| status.has_state(ServerId(1));
+        let has_state = |status: &Status| status.has_state(ServerId(1));
+        // A learner that has applied the log up to index 7.
         let learner = |log_incomplete, committed| Status {
             log_incomplete,
             committed: Index(committed),
             ..status(Role::Learner, false, 7)
         };
-        assert!(!has(&Status::default()));
-        assert!(!has(&learner(true, 7)));
-        assert!(!has(&learner(false, 8)));
-        // It need not be a voter: a fourth server waits for a fifth.
-        assert!(has(&learner(false, 7)));
-        assert!(!has(&status(Role::Follower, true, 0)));
-        assert!(has(&status(Role::Follower, true, 1)));
-        assert!(has(&status(Role::Leader, true, 0)));
+        assert!(!has_state(&Status::default()));
+        assert!(!has_state(&learner(true, 7)));
+        assert!(!has_state(&learner(false, 8)));
+        // The server need not be a voter: a fourth server stays a learner until a fifth arrives.
+        assert!(has_state(&learner(false, 7)));
+        assert!(!has_state(&status(Role::Follower, true, 0)));
+        assert!(has_state(&status(Role::Follower, true, 1)));
+        assert!(has_state(&status(Role::Leader, true, 0)));
     }
 
     #[tokio::test(start_paused = true)]

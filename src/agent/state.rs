@@ -81,7 +81,8 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
-    // A client agent has no storage, and starts DNS only now because its views need the pool.
+    // A client agent has no storage. It starts DNS only now, because DNS answers from views (local
+    // copies of catalog data) that are fetched from the servers in the pool.
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
     };
@@ -95,7 +96,8 @@ pub(super) async fn open(
         .with_gossip(Some(membership.clone()))
         .with_peers(others)
         .with_wan(&config.rpc_pool, metrics, tasks);
-    // This is needed even without DNS, because cached reads use the views of other datacenters.
+    // This is needed even without DNS, because cached reads also use the local copies of other
+    // datacenters' data.
     if let Some(wan) = &membership.wan {
         let remote = &server.datacenters;
         remote.attach(&api, reader.clone(), metrics, tasks);

@@ -73,6 +73,7 @@ mod tests {
             port: 8301,
             tags: std::sync::Arc::new(tags.collect()),
             status: MemberStatus::Alive,
+            // The protocol versions of memberlist and serf, which do not matter here.
             versions: [1, 5, 2, 2, 5, 4],
         }
     }

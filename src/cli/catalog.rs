@@ -189,6 +189,7 @@ fn services(options: &ServicesOptions) -> Result<()> {
     Ok(())
 }
 
+/// Groups the instances of a node by service name, and merges their tags.
 fn tags_by_service(found: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
     for (_, instance) in found.into_iter().flat_map(|node| node.services) {

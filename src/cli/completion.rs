@@ -65,14 +65,14 @@ mod tests {
 
     #[test]
     fn flags_have_one_dash_in_every_shell() {
-        let two = Regex::new("--[a-z]").unwrap();
+        let double_dash_flag = Regex::new("--[a-z]").unwrap();
         for (script, expected) in [
             (bash(&generate(Shell::Bash)), " -http-addr "),
             (zsh(&generate(Shell::Zsh)), "\n'-http-addr=["),
             (fish(&generate(Shell::Fish)), " -o http-addr "),
         ] {
             assert!(script.contains(expected), "{expected}");
-            assert_eq!(two.find(&script), None);
+            assert_eq!(double_dash_flag.find(&script), None);
         }
         let fish = fish(&generate(Shell::Fish));
         let mut declared = fish.lines().filter(|line| line.starts_with("complete "));

@@ -97,7 +97,8 @@ impl ConnectionFlags {
                 None => default_address()?,
             },
         };
-        // The variable can only turn TLS on. It never downgrades an `https://` address.
+        // `HERALD_HTTP_SSL` or `CONSUL_HTTP_SSL` can only turn TLS on. It never downgrades an
+        // `https://` address.
         Ok(if switch("HTTP_SSL")? == Some(true) {
             address.with_tls()
         } else {
@@ -105,7 +106,9 @@ impl ConnectionFlags {
         })
     }
 
+    /// Returns the TLS settings. Each comes from its flag, or else from its environment variable.
     fn tls(&self) -> Result<TlsSettings> {
+        // `value` and `switch` read the variable `HERALD_<name>` or `CONSUL_<name>`.
         let path =
             |flag: &Option<PathBuf>, name| flag.clone().or_else(|| value(name).map(PathBuf::from));
         // Either flag replaces both variables, so that the two sources of CAs are never mixed.

@@ -85,6 +85,7 @@ async fn supervise(name: &str, args: &[String]) -> Result<u8> {
         WaitOutcome::Exited(status) => status,
         WaitOutcome::Interrupted | WaitOutcome::NeedsTerminal => program.terminate().await.status,
     };
+    // A shell reports death by a signal as 128 plus the signal's number.
     let signalled = || 128 + status.signal().unwrap_or(0);
     Ok(status.code().unwrap_or_else(signalled).try_into()?)
 }

@@ -42,7 +42,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 async fn demonstrate(stay: bool) -> Result<()> {
     // Port 0 everywhere, so that the demo can run next to a real agent.
-    let free = |flag, key| Setting {
+    let any_port = |flag, key| Setting {
         flag,
         key,
         value: SettingValue::Number(0),
@@ -50,11 +50,11 @@ async fn demonstrate(stay: bool) -> Result<()> {
     let config = Config::load(&Flags {
         development: true,
         settings: vec![
-            free("dns-port", "ports.dns"),
-            free("http-port", "ports.http"),
-            free("serf-lan-port", "ports.serf_lan"),
-            free("serf-wan-port", "ports.serf_wan"),
-            free("server-port", "ports.server"),
+            any_port("dns-port", "ports.dns"),
+            any_port("http-port", "ports.http"),
+            any_port("serf-lan-port", "ports.serf_lan"),
+            any_port("serf-wan-port", "ports.serf_wan"),
+            any_port("server-port", "ports.server"),
         ],
         ..Flags::default()
     })?;
@@ -66,6 +66,7 @@ async fn demonstrate(stay: bool) -> Result<()> {
     result
 }
 
+/// Runs the steps of the demo against `agent`. With `stay`, then waits for an interrupt.
 async fn show(agent: &Agent, stay: bool) -> Result<()> {
     let dns = *agent.dns_addresses().first().context("DNS is disabled")?;
     let http = *agent.http_addresses().first().context("HTTP is disabled")?;

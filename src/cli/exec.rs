@@ -83,6 +83,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 }
 
 impl Options {
+    /// Builds the job from the command line, or from the script on standard input.
     fn job(&self) -> Result<Job> {
         let mut job = Job {
             wait: self.wait.as_nanos().try_into()?,
@@ -159,6 +160,8 @@ impl Options {
         Ok(sessions.create_from(&body, SESSION_TTL).await?)
     }
 
+    /// Stores the job, announces it with an event, and prints the replies. Returns whether the job
+    /// succeeded on every agent that acknowledged it.
     async fn submit_and_collect(
         &self,
         client: &HttpClient,
@@ -169,6 +172,7 @@ impl Options {
         let (key, value) = (location.job_key(), serde_json::to_vec(job)?);
         // Lock the key with the session, so that the job is deleted if this command dies.
         let acquire = Condition::Acquire(&location.session);
+        // 0 is the entry's `Flags` value.
         let stored = keys.put(&key, &value, 0, acquire).await;
         let stored = stored.context("Failed to create job file")?;
         ensure!(stored, "Failed to create job file: {key} is locked");
@@ -205,6 +209,7 @@ impl Options {
         loop {
             let wait = deadline.saturating_duration_since(clock::now());
             let blocking = Some(BlockingQuery { index, wait });
+            // An empty separator lists the keys at every depth.
             let listed = keys.keys(&directory, "", blocking).await?;
             index = listed.index;
             // The list always has every key, so skip those that were already printed.
@@ -255,10 +260,12 @@ struct Progress {
 #[derive(Default)]
 struct Output {
     stream: StreamEscaper,
+    /// The start of a line that has not been printed, because its end has not arrived yet.
     line: String,
 }
 
 impl Progress {
+    /// Records one reply of `node`, and prints the output or exit code in `value`.
     fn show(&mut self, node: &str, reply: Reply, value: &[u8]) {
         let output = self.outputs.entry(node.to_owned()).or_default();
         match reply {

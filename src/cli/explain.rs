@@ -46,6 +46,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Returns the API path that explains `question`: a name, optionally followed by a record type.
 fn path(question: &[String]) -> Result<String> {
     let path = |name: &str| format!("/v1/dns/explain?name={}", encode(name));
     let count = question.len();
@@ -106,6 +107,7 @@ fn show_instances(instances: &Instances) {
     }
 }
 
+/// Prints a table of the responses that different kinds of DNS client would get.
 fn show_answers(answers: &[ClientAnswer]) {
     let head = row!["Client", "Status", "Records", "Bytes", "TC", "Left out"];
     let mut rows = vec![head];

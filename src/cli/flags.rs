@@ -56,7 +56,7 @@ fn normalise(
     let (mut normalised, mut operands) = (vec![command.get_name().to_owned()], Vec::new());
     let positionals = || command.get_positionals();
     let runs_program = positionals().any(Arg::is_trailing_var_arg_set);
-    let takes_value = positionals().any(Arg::is_allow_hyphen_values_set);
+    let allows_dashed_operand = positionals().any(Arg::is_allow_hyphen_values_set);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         if argument == "--" {
@@ -79,7 +79,9 @@ fn normalise(
                 "h" | "help" => return Ok(None),
                 // In `kv put`, the argument after the key is data even if it starts with a dash,
                 // such as -5 or a PEM block.
-                _ if takes_value && operands.len() == 1 => operands.push(argument.clone()),
+                _ if allows_dashed_operand && operands.len() == 1 => {
+                    operands.push(argument.clone());
+                }
                 _ => return Err(unknown_flag(name, command, flag)),
             }
             continue;
@@ -137,6 +139,7 @@ pub(super) fn is_boolean(argument: &Arg) -> bool {
     value_count.is_some_and(|range| range.min_values() == 0)
 }
 
+/// Parses the value of a boolean flag. A flag without a value is true.
 fn boolean(flag: &str, value: Option<&str>) -> Result<bool, String> {
     let Some(value) = value else {
         return Ok(true);
@@ -284,6 +287,8 @@ mod tests {
         files: Vec<String>,
     }
 
+    /// Parses a command line as a `Sample`. A request for help is returned as an error that starts
+    /// with `Help`.
     fn read(line: &str) -> Result<Sample, String> {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         parse("sample", &arguments).map_err(|exit| match exit {

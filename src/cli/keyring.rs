@@ -58,6 +58,7 @@ enum Action<'a> {
     Use(&'a str),
 }
 
+/// The keys of one gossip pool, each with the number of members that have it.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Pool {
@@ -80,7 +81,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let action = options.action()?;
     let path = options.path(action)?;
     let client = options.connection.client()?;
-    let show = |which: &str, keys: fn(&Pool) -> &BTreeMap<String, usize>| {
+    let list_keys = |which: &str, keys: fn(&Pool) -> &BTreeMap<String, usize>| {
         print(&format!("==> Gathering {which} encryption keys...\n"));
         let pools: Vec<Pool> = block_on(client.get(&path))?.context("error")?;
         for pool in &pools {
@@ -89,8 +90,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
         Ok(())
     };
     let (verb, method, key) = match action {
-        Action::List => return show("installed", |pool| &pool.keys),
-        Action::ListPrimary => return show("installed primary", |pool| &pool.primary_keys),
+        Action::List => return list_keys("installed", |pool| &pool.keys),
+        Action::ListPrimary => return list_keys("installed primary", |pool| &pool.primary_keys),
         Action::Install(key) => ("Installing new", Method::POST, key),
         Action::Use(key) => ("Changing primary", Method::PUT, key),
         Action::Remove(key) => ("Removing", Method::DELETE, key),
@@ -106,13 +107,16 @@ impl Options {
     /// Returns the requested action. Exactly one must be given.
     fn action(&self) -> Result<Action<'_>> {
         // An empty value is the same as an absent flag.
-        let key = |key: &str| !key.is_empty();
+        let is_given = |key: &str| !key.is_empty();
         let actions = [
-            (key(&self.install), Action::Install(&self.install)),
+            (is_given(&self.install), Action::Install(&self.install)),
             (self.list, Action::List),
             (self.list_primary, Action::ListPrimary),
-            (key(&self.remove), Action::Remove(&self.remove)),
-            (key(&self.make_primary), Action::Use(&self.make_primary)),
+            (is_given(&self.remove), Action::Remove(&self.remove)),
+            (
+                is_given(&self.make_primary),
+                Action::Use(&self.make_primary),
+            ),
         ];
         let mut selected = actions.iter().filter(|(selected, _)| *selected);
         match (selected.next(), selected.next()) {
@@ -124,6 +128,7 @@ impl Options {
         }
     }
 
+    /// Validates `-relay-factor` and `-local-only`, and returns the API path with their parameters.
     fn path(&self, action: Action<'_>) -> Result<String> {
         let mut parameters = Vec::new();
         match self.relay_factor {

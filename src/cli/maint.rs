@@ -93,6 +93,7 @@ impl Options {
     }
 }
 
+/// Prints the node and the services that are in maintenance, each with its reason.
 fn show(client: &HttpClient) -> Result<()> {
     let checks: BTreeMap<String, Check> =
         block_on(client.get("/v1/agent/checks"))?.context("Error getting checks")?;

@@ -9,8 +9,8 @@ use clap_mangen::roff::{Roff, bold, italic, roman};
 use super::tree::tree;
 use super::{VERSION, print};
 
-/// `clap_mangen` writes this definition of the apostrophe before each section; once is
-/// enough.
+/// The roff definition of the apostrophe. `clap_mangen` writes it before each section, but once per
+/// page is enough.
 const APOSTROPHE: &str = ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n";
 
 /// Writes one manual page per command into a directory, with names such as herald-members.1.
@@ -62,6 +62,7 @@ fn render(command: &clap::Command, page: &Man) -> Result<String> {
         page.render_subcommands_section(&mut text)?;
     }
     let text = String::from_utf8(text)?.replace(APOSTROPHE, "");
+    // In roff, `\fB` starts bold text and `\-` is a dash.
     Ok(APOSTROPHE.to_owned() + &text.replace(r"\fB\-\-", r"\fB\-"))
 }
 

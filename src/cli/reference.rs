@@ -39,6 +39,7 @@ fn cli_reference_is_current() {
         ("variables", variables(&leaves)),
     ];
     parts.extend(common.map(|(name, rows)| (name, table(["flag", "meaning"], rows))));
+    // Compares the generated sections with the page, and returns the text of the page.
     let page = assert_sections("cli.md", &parts);
 
     // Environment variables that have no flag are documented by hand. Check that the page mentions

@@ -39,6 +39,7 @@ struct RawCoordinate {
     height: f64,
 }
 
+/// The coordinates of one datacenter's servers in one network area, such as the WAN pool.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Area {

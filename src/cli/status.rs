@@ -48,8 +48,10 @@ struct Overview {
     services: HealthCounts,
     instances: HealthCounts,
     nodes: HealthCounts,
+    /// The total number of causes, of which `causes` may list only some.
     cause_count: usize,
     causes: Vec<Cause>,
+    /// The services that are down or degraded.
     troubled: Vec<Service>,
     #[serde(default)]
     failing_over: Vec<Failover>,
@@ -80,12 +82,14 @@ struct Server {
 }
 
 #[derive(Deserialize)]
+/// One reason why instances are down.
 #[serde(rename_all = "PascalCase")]
 struct Cause {
     text: String,
     instances: usize,
     since: Option<String>,
     services: Vec<Service>,
+    /// The number of affected services that are not listed in `services`.
     more: usize,
 }
 
@@ -186,15 +190,18 @@ impl Overview {
     fn summary(&self) -> String {
         let (services, instances, nodes) = (&self.services, &self.instances, &self.nodes);
         // Without a leader, health in the catalog is frozen. Node liveness still comes from gossip.
-        let (instances, age) = if self.leader.is_empty() {
+        let (instances, staleness_note) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
-            let age = " (as of the last leader)";
-            (format!("{down} down, {} total{age}", instances.all), age)
+            let staleness_note = " (as of the last leader)";
+            (
+                format!("{down} down, {} total{staleness_note}", instances.all),
+                staleness_note,
+            )
         } else {
             (format!("{} of {} up", instances.up, instances.all), "")
         };
         let (down, degraded, all) = (services.down, services.degraded, services.all);
-        let services = format!("{down} down, {degraded} degraded, {all} total{age}");
+        let services = format!("{down} down, {degraded} degraded, {all} total{staleness_note}");
         let nodes_up = nodes.all.saturating_sub(nodes.down);
         let mut rows = vec![
             row!["Servers:", self.quorum()],
@@ -210,16 +217,17 @@ impl Overview {
         format!("{}\n\n{}", escape(&self.headline), table(&rows))
     }
 
+    /// Describes how many servers are alive, the size of the quorum, and the leader.
     fn quorum(&self) -> String {
         let not_alive = self.servers.iter().filter(|server| !server.alive);
         let not_alive = not_alive.map(|server| &server.name).collect_vec();
-        let (all, needed) = (self.servers.len(), self.servers.len() / 2 + 1);
+        let (total, needed) = (self.servers.len(), self.servers.len() / 2 + 1);
         let leader = match self.leader.as_str() {
             "" => "no leader".to_owned(),
             leader => format!("leader is {leader}"),
         };
-        let alive = all - not_alive.len();
-        let text = format!("{alive} of {all} alive, quorum is {needed}, {leader}");
+        let alive = total - not_alive.len();
+        let text = format!("{alive} of {total} alive, quorum is {needed}, {leader}");
         if not_alive.is_empty() {
             return text;
         }

@@ -135,8 +135,11 @@ mod tests {
     #[test]
     fn invalid_utf8_is_replaced() {
         let mut stream = StreamEscaper::default();
+        // `\xff` is invalid. `\xe2\x82` starts a three-byte character, so it is held back.
         assert_eq!(stream.escape_lines(b"a\xffb\xe2\x82"), "a\u{fffd}b");
+        // The next chunk does not complete that character.
         assert_eq!(stream.escape_lines(b"c\n"), "\u{fffd}c\n");
+        // A raw control byte is not valid UTF-8 either.
         assert_eq!(stream.escape_lines(b"\x9b2J"), "\u{fffd}2J");
     }
 }

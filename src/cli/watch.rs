@@ -17,6 +17,7 @@ use super::text::escape;
 use super::{block_on, flags, print};
 use crate::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
+/// Any signal that would terminate a process interrupts the watch.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: is_fatal,
     may_suspend: true,
@@ -93,17 +94,18 @@ impl Options {
             datacenter: self.read.datacenter.clone(),
             stale: self.read.stale,
         };
+        // `-` is the prefix of option names in error messages.
         selection.validate("-").map_err(anyhow::Error::msg)
     }
 }
 
 /// Runs the program with the current data and again on every change, until the program fails or
 /// the watch is interrupted.
-async fn run_on_changes(mut view: Watcher, options: &Options) -> Result<()> {
+async fn run_on_changes(mut watcher: Watcher, options: &Options) -> Result<()> {
     let mut signals = Signals::listen()?;
     // The first read is not retried: its failure most likely means the command is wrong.
     let mut change = tokio::select! {
-        first = view.poll_once() => first.context("Error querying agent")?,
+        first = watcher.poll_once() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
     };
     let report_error = |error: &ReadError, delay: Duration| {
@@ -114,7 +116,7 @@ async fn run_on_changes(mut view: Watcher, options: &Options) -> Result<()> {
         && options.run_program(&input, &mut signals).await?
     {
         change = tokio::select! {
-            next = view.next_change(report_error) => Some(next),
+            next = watcher.next_change(report_error) => Some(next),
             () = signals.interrupted() => None,
         };
     }
@@ -168,6 +170,7 @@ impl Options {
 mod tests {
     use super::*;
 
+    /// Parses a command line, and returns the API path that the watch would read.
     fn path(line: &str) -> Result<String, String> {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let options: Options = flags::parse("watch", &arguments).unwrap();

@@ -79,6 +79,8 @@ pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
     }
 }
 
+/// Expands the address templates in `text`, possibly to an empty string. The result is borrowed
+/// exactly if `text` has no template.
 fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
     if text.contains("{{") {
         let expanded = template::expand(text, &interfaces::all())?;

@@ -41,6 +41,7 @@ fn reject_wildcard(key: &str, address: Option<IpAddr>) -> Result<Option<IpAddr>,
     Ok(address)
 }
 
+/// Returns the only private address among `candidates`. Fails if there is none or more than one.
 fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
     let mut private: Vec<&Candidate> = candidates
         .iter()
@@ -75,6 +76,7 @@ fn list<'a>(candidates: impl Iterator<Item = &'a Candidate>) -> String {
 /// Returns whether `address` is in the shared address space (RFC 6598), which counts as private.
 fn is_shared(address: Ipv4Addr) -> bool {
     let [first, second, ..] = address.octets();
+    // 100.64.0.0/10.
     first == 100 && (64..128).contains(&second)
 }
 

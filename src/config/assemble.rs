@@ -14,10 +14,12 @@ use super::warnings::warnings;
 use super::{Config, Flags, recursors, unsupported};
 
 /// The validated values of all settings, in the order in which their defaults depend on each other.
+/// Each `Setter` is a function that overwrites the defaults in a struct with the configured values.
 pub(super) struct Values {
     host: Setter<HostSettings>,
     identity: Setter<Identity>,
     components: Setter<Config>,
+    /// The names of the settings that a reload can change.
     reloadable: Vec<&'static str>,
 }
 
@@ -25,7 +27,8 @@ pub(super) struct Values {
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     let read = document::read(tree.clone(), Dialect::File, |fields| {
         unsupported::consume(fields);
-        // `load` renames these settings to their legacy names before merging files.
+        // `load` renames these settings to their legacy names before merging files. Read them here
+        // only to check their types, and so that they do not count as unknown.
         fields.section("ui_config").get::<bool>("enabled");
         fields.section("ui_config").get::<String>("content_path");
         let mut source = Source {

@@ -27,6 +27,8 @@ pub(super) fn rename(mut file: Node, warnings: &mut Vec<Problem>) -> Node {
     file
 }
 
+/// Replaces the old names in `node` and its nested objects. `block` is the dotted path of `node`,
+/// which is empty at the top level.
 fn rename_below(block: &str, node: &mut Node, warnings: &mut Vec<Problem>) {
     let Value::Object(entries) = &mut node.value else {
         return;

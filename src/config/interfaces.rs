@@ -51,7 +51,7 @@ pub(super) fn all() -> Vec<Interface> {
 
 /// Returns the networks of this machine's interfaces, sorted and deduplicated.
 pub(super) fn networks() -> Vec<types::Network> {
-    // Without a netmask only the address itself is known.
+    // A prefix of 0 means that there is no netmask, so only the address itself is known.
     let network = |found: Interface| match found.prefix {
         0 => IpNet::from(found.address),
         _ => found.network(),

@@ -174,6 +174,7 @@ fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.duplicate_key_warnings());
     warnings.extend(unsupported::ignored_warnings(&node));
     // Rename each alias before merging, so that the last file wins whichever name it uses.
+    // `ui_config.enabled` becomes `ui`, and `ui_config.content_path` becomes `ui_content_path`.
     node.rename_to_alias("ui_config", "enabled", "ui");
     node.rename_to_alias("ui_config", "content_path", "ui_content_path");
     node

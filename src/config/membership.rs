@@ -1,4 +1,7 @@
 //! Settings of the LAN and WAN gossip pools.
+//!
+//! In a setting name such as `retry_join|retry_join_wan`, the first name is for the LAN pool and
+//! the second for the WAN pool. In a name for `/v1/agent/self`, `*` stands for `LAN` or `WAN`.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -126,7 +129,8 @@ fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
     key
 }
 
-/// Returns the path of a pool's file, in the same location as Consul.
+/// Returns the path of a pool's file, in the same location as Consul. `stem` is `local` for the LAN
+/// pool and `remote` for the WAN pool, and `kind` is the file's extension.
 fn file(host: &HostSettings, stem: &str, kind: &str) -> Option<PathBuf> {
     Some(host.data_dir.as_ref()?.join(format!("serf/{stem}.{kind}")))
 }

@@ -49,6 +49,8 @@ mod tests {
 
     #[test]
     fn limit_files_include_ancestor_cgroups() {
+        // `groups` is the content of `/proc/self/cgroup`, with lines of the form
+        // `ID:controllers:path`.
         let files = |groups: &str| -> Vec<String> {
             let groups = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
             let files = groups.0.iter().flat_map(limit_files);

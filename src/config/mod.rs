@@ -197,6 +197,7 @@ keys! {
 
 /// Declares the log file settings, which take effect only if a path is set.
 fn log_file() -> keys::Key<Option<FileConfig>> {
+    // The name is empty, because `FileConfig` declares the individual settings.
     keys::Key::new("", |source| {
         let mut file = FileConfig::default();
         FileConfig::read(source)(&mut file);
@@ -274,6 +275,7 @@ impl Config {
             json["RPCBindAddr"] =
                 keys::as_tcp_url(&SocketAddr::new(rpc.bind.ip(), advertised.port()));
         }
+        // Add the fields that settings declare with `shown` or `shown_as`.
         self.show(&mut json);
         json
     }

@@ -27,6 +27,8 @@ impl RestartKeys {
         changed.map(String::as_str).collect()
     }
 
+    /// Records the settings in `object` and its nested objects. `prefix` is the dotted path of
+    /// `object`, including the final dot.
     fn collect(&mut self, prefix: &str, object: &Node, reloadable: &[&str]) {
         for entry in object.entries() {
             let path = format!("{prefix}{}", entry.key.to_ascii_lowercase());

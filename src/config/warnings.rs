@@ -168,5 +168,6 @@ fn is_world_readable(path: &Path) -> bool {
         return false;
     };
     let mut directories = path.ancestors().skip(1);
+    // 0o004 lets other users read a file, and 0o001 lets them traverse a directory.
     allows(&path, 0o004) && directories.all(|directory| allows(directory, 0o001))
 }

@@ -91,20 +91,22 @@ mod tests {
 
     #[test]
     fn reply_keys_match_consul() {
-        let address = JobLocation {
+        let location = JobLocation {
             prefix: "/_rexec/".to_owned(),
             session: "s".to_owned(),
         };
+        // The node is named `out`, like the output folder, to test that the two are not confused.
         for (reply, key) in [
             (Reply::Ack, "_rexec/s/out/ack"),
             (Reply::Output(26), "_rexec/s/out/out/0001a"),
             (Reply::Exit, "_rexec/s/out/exit"),
         ] {
-            assert_eq!(address.reply_key("out", reply), key);
-            assert_eq!(address.parse_reply_key(key), Some(("out", reply)));
+            assert_eq!(location.reply_key("out", reply), key);
+            assert_eq!(location.parse_reply_key(key), Some(("out", reply)));
         }
-        for key in [&address.job_key(), "_rexec/t/n/ack", "_rexec/s/n/00001"] {
-            assert_eq!(address.parse_reply_key(key), None, "{key}");
+        // The job's own key, a key of another session, and an output key without its folder.
+        for key in [&location.job_key(), "_rexec/t/n/ack", "_rexec/s/n/00001"] {
+            assert_eq!(location.parse_reply_key(key), None, "{key}");
         }
     }
 }

@@ -125,6 +125,7 @@ impl Worker {
         self.metrics.jobs.with([outcome]).inc();
     }
 
+    /// Runs the job that an event payload names, and returns its exit code.
     async fn run(&self, payload: &[u8]) -> Result<i32, JobError> {
         let location: JobLocation = serde_json::from_slice(payload)?;
         let entry = self.kv.get(&location.job_key(), None).await?.content;
@@ -201,6 +202,7 @@ impl Worker {
         Err(JobError::TooManyChunks)
     }
 
+    /// Stores one reply of this node in the KV store.
     async fn reply(
         &self,
         location: &JobLocation,

@@ -54,6 +54,7 @@ impl WatchDefinition {
         let (options, handler) =
             field.object(|it| (read_watch_options(it), RawHandler::read(it)))?;
         // Validate both before returning, so that both errors are reported.
+        // The empty string is the prefix of option names in error messages; flags would have `-`.
         let subject = field.ok_or_reject(options.validate(""));
         let handler = field.ok_or_reject(handler.validate());
         Some(Self {

@@ -1,4 +1,4 @@
-//! Watches: each observes keys, a catalog view or events, and runs a handler on every change.
+//! Watches: each observes keys, catalog data or events, and runs a handler on every change.
 //!
 //! `subject` describes what a watch reads, and `view` has the polling loop. The `herald watch`
 //! command also uses both. `definition` reads the watches in an agent's configuration files, and
@@ -49,9 +49,11 @@ pub struct Watches {
     tasks: Tasks,
 }
 
+/// What all watches of an agent share.
 #[derive(Debug)]
 struct Shared {
     client: HttpClient,
+    /// Sends the requests of HTTP handlers, in the same way as those of HTTP checks.
     runner: CheckRunner,
     metrics: WatchMetrics,
 }

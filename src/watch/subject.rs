@@ -40,7 +40,7 @@ pub(crate) struct Subject {
 enum Resource {
     Key(String),
     Prefix(String),
-    /// A view of the catalog, by its path.
+    /// A catalog or health endpoint, by its API path.
     Catalog(String),
     Events,
 }
@@ -104,6 +104,7 @@ impl WatchOptions {
 
     /// Rejects filters that the type does not support, rather than silently ignoring them.
     fn reject_unused_filters(&self, kind: &str, dash: &str) -> Result<(), String> {
+        // Each filter's name, whether it is set, and the watch types that support it.
         let conditions = [
             ("key", self.key.is_some(), &["key"][..]),
             ("name", self.name.is_some(), &["event"]),

@@ -25,6 +25,7 @@ pub(crate) struct Watcher {
     subject: Subject,
     /// Index of the last response. 0 before the first one, and after the index went backwards.
     index: u64,
+    /// The content of the last change, as compact JSON.
     last: Option<String>,
 }
 
@@ -119,6 +120,7 @@ fn backoff(failures: u32) -> Duration {
 /// Strips the whitespace between JSON tokens. Handlers read by line, and a dev-mode agent
 /// pretty-prints its responses.
 fn compact_json(json: &str) -> String {
+    // `quoted` is true inside a string, and `escaped` directly after a backslash.
     let (mut quoted, mut escaped) = (false, false);
     json.chars()
         .filter(|ch| {

@@ -102,6 +102,7 @@ fn assert_found(answer: &[u8]) {
 #[ignore = "needs python3"]
 async fn requests_sent_between_agents_are_served_by_the_next_agent() {
     let mut parent = Parent::start().await;
+    // Run two agents, one after the other, on the same sockets.
     for _ in 0..2 {
         // No agent is running, so these three requests wait in the sockets' queues.
         let datagram = UdpSocket::bind((HOST, 0)).await.unwrap();
@@ -120,6 +121,7 @@ async fn requests_sent_between_agents_are_served_by_the_next_agent() {
         let read = timeout(PROCESS_TIMEOUT, datagram.recv(&mut answer)).await;
         assert_found(&answer[..read.expect("UDP is answered").unwrap()]);
         let read = timeout(PROCESS_TIMEOUT, stream.read(&mut answer)).await;
+        // Skip the two bytes of the TCP length prefix.
         assert_found(&answer[2..read.expect("TCP is answered").unwrap()]);
         let mut text = String::new();
         let read = timeout(PROCESS_TIMEOUT, http.read_to_string(&mut text)).await;
@@ -129,6 +131,8 @@ async fn requests_sent_between_agents_are_served_by_the_next_agent() {
         signal(agent, "TERM");
         assert_eq!(parent.line().await, "ended");
     }
+    // The parent also passes a socket named `stray`, which matches no listener. Each of the two
+    // agents must close it and log that.
     let log = std::fs::read_to_string(parent.directory.0.join("log")).unwrap();
     let closed = "closed an inherited socket because nothing is configured to listen on it: ";
     let lines = log.lines().filter(|line| line.contains(closed));

@@ -125,6 +125,7 @@ mod http {
         assert_eq!(members[0]["Tags"]["role"], "node");
         let agent_self = get(address, "/v1/agent/self").await.json();
         assert_eq!(agent_self["Config"]["Server"], false);
+        // 1.5 is the error of a new network coordinate.
         assert_eq!(agent_self["Coord"]["Error"], 1.5);
         let stats = &agent_self["Stats"];
         let expected = json!({"acl": "disabled", "known_servers": "0", "server": "false"});
@@ -180,6 +181,7 @@ mod dns {
             "1.0.0.127.in-addr.arpa PTR",
         ] {
             let answer = agent.query(question).await;
+            // Extended DNS Error 14 is "Not Ready".
             let expected = ("SERVFAIL".to_owned(), 0, vec![14]);
             assert_eq!(summary(&answer), expected, "{question}");
             // The agent waits before it fails the query, because a server may appear in the
@@ -205,10 +207,13 @@ mod dns {
             agent.query("mail.corp.example A").await.data(),
             ["192.0.2.25"]
         );
+        // `0a000001` is 10.0.0.1 in hexadecimal.
         assert_eq!(
             agent.query("0a000001.addr.consul A").await.data(),
             ["10.0.0.1"]
         );
+        // These names exist but have no such records, so the response has only an SOA record in its
+        // authority section.
         for question in ["consul A", "consul NS", "service.consul A"] {
             let answer = agent.query(question).await;
             assert_eq!(summary(&answer), ("NOERROR".to_owned(), 1, Vec::new()));
@@ -233,6 +238,7 @@ mod dns {
                 .unwrap()
                 .starts_with("not known")
         );
+        // The third entry of `Answers` is the answer over TCP.
         assert_eq!(explanation["Answers"][2]["Status"], "SERVFAIL");
         let note = explanation["Notes"][0].as_str().unwrap();
         assert!(note.contains("until a server has been reached"), "{note}");

@@ -81,6 +81,7 @@ impl Pair {
         ] {
             self.server.register_in_catalog(body).await;
         }
+        // Give the nodes network coordinates, so that `?near` has distances to sort by.
         for (node, position) in [("web1", 0.4), ("web2", 0.2), ("n1", 0.0)] {
             let coordinate = json!({"Vec": [position, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
             let body = json!({"Node": node, "Coord": coordinate});
@@ -258,6 +259,8 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
     let text = "No path to datacenter";
     assert_eq!((rejected.status, rejected.text().as_str()), (400, text));
 
+    // Deregister the node check, then the service, which takes its check with it. `remaining` is
+    // the number of checks left on the node.
     for (body, remaining) in [
         (json!({"Node": "x", "CheckID": "one"}), 1),
         (json!({"Node": "x", "ServiceID": "db"}), 0),
@@ -285,6 +288,7 @@ async fn client_registrations_sync_to_the_servers_catalog() {
     pair.client.register(service).await;
     eventually(async || {
         let rows = pair.get_from_server("health/service/web").await.json();
+        // The two checks are the node's `serfHealth` and the service's TTL check.
         rows[0]["Node"]["Node"] == "c1" && rows[0]["Checks"].as_array().unwrap().len() == 2
     })
     .await;
@@ -314,6 +318,7 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
         let index = pair.get_from_client(path).await.index();
         let separator = if path.contains('?') { '&' } else { '?' };
         let blocking = format!("{path}{separator}index={index}&wait=60s");
+        // Derive a name from the path, so that each iteration registers a new node and instance.
         let name = path.replace(['/', '?', '=', ':'], "-");
         let mut waiting = std::pin::pin!(pair.get_from_client(&blocking));
         let early = tokio::time::timeout(Duration::from_millis(300), waiting.as_mut()).await;
@@ -365,6 +370,7 @@ async fn client_reports_why_its_server_is_unreachable() {
     let pair = Pair::start().await;
     let port = pair.server.rpc().port();
     pair.server.stop().await;
+    // The error depends on whether the client has already noticed that the server is gone.
     eventually(async || {
         let reply = get(pair.client.http_address(), "/v1/catalog/nodes").await;
         assert_ne!(reply.status, 200, "{}", reply.text());
@@ -398,6 +404,8 @@ async fn cache_control_decides_whether_a_cached_query_runs_again() {
     let query = json!({"Name": "q", "Service": {"Service": "consul"}}).to_string();
     request(pair.server.http_address(), "POST", "/v1/query", &[], &query).await;
     let client = pair.client.http_address();
+    // Executes the prepared query with `control` as its `Cache-Control` header, and returns the
+    // status code and the `X-Cache` header.
     let execute = async |control: &str| {
         let headers = [("Cache-Control", control)];
         let reply = request(client, "GET", "/v1/query/q/execute?cached", &headers, "").await;
@@ -415,6 +423,7 @@ async fn cache_control_decides_whether_a_cached_query_runs_again() {
     ] {
         assert_eq!(execute(control).await, expected, "{control}");
     }
+    // Without a server, `stale-if-error` allows the cached result and `must-revalidate` does not.
     pair.server.stop().await;
     assert_eq!(execute("max-age=0, stale-if-error=600").await, "200 HIT");
     assert_eq!(execute("must-revalidate").await, "500 -");

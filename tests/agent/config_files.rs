@@ -172,6 +172,7 @@ async fn reload_adds_removes_and_preserves_services() {
         names == ["api", "consul", "kept", "new"]
     })
     .await;
+    // The fragment is the port in the SRV record.
     wait_for_answer(&agent, "new.service.consul SRV", " 3 ").await;
     // A service that is modified in place keeps its check's status and output.
     directory.write("kept.json", &service("kept", 4));
@@ -189,6 +190,7 @@ async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
     let directory = Directory::new();
     directory.write("web.json", &service("web", 80));
     let agent = TestAgent::with_config_dir(&directory).await;
+    // These two valid changes must not take effect as long as `z.json` is invalid.
     std::fs::remove_file(directory.0.join("web.json")).unwrap();
     directory.write("a.json", &service("new", 1));
     for (text, expected_error) in [
@@ -250,6 +252,7 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
         node["Node"]["Meta"]["rack"] == "7"
     })
     .await;
+    // The fragment is the record's TTL.
     wait_for_answer(&agent, "web.service.consul A", "\t42\t").await;
     // With `check_update_interval` at 0, a change of only the check's output reaches the catalog
     // immediately.
@@ -315,6 +318,7 @@ async fn reload_changes_the_http_connection_limit_per_client() {
         reload(&agent).await;
     };
     set_limit(2).await;
+    // These two connections use up the limit, so the next request is rejected.
     let (first, second) = (
         Connection::open(agent.http_address()).await,
         Connection::open(agent.http_address()).await,
@@ -336,6 +340,7 @@ async fn reload_changes_the_catalog_memory_limit() {
         let text = json!({"limits": {"catalog_max_bytes": bytes}}).to_string();
         directory.write("limits.json", &text);
     };
+    // With a limit of 1 byte, the catalog is always full.
     set_limit(1);
     let agent = TestAgent::with_config_dir(&directory).await;
     // The servers' own writes are exempt from the limit.
@@ -348,6 +353,7 @@ async fn reload_changes_the_catalog_memory_limit() {
     assert_eq!(rejected.status, 429);
     let text = rejected.text();
     assert!(text.contains("limits.catalog_max_bytes"), "{text}");
+    // 0 disables the limit.
     set_limit(0);
     reload(&agent).await;
     assert_eq!(register("10.0.0.1").await.status, 200);
@@ -372,10 +378,12 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
     // connection is over the limit.
     let is_closed = async || {
         let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
+        // The first byte selects the protocol. 0 selects RPC calls.
         stream.write_all(&[0]).await.unwrap();
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_u8());
         read.await.is_ok()
     };
+    // This connection uses up the limit of 1.
     let _open_connection = TcpStream::connect(agent.rpc()).await.unwrap();
     set_limit(1).await;
     assert!(is_closed().await);
@@ -383,6 +391,7 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
     set_limit(0).await;
     assert!(!is_closed().await);
     let agent_self = get_json(&agent, "/v1/agent/self").await;
+    // The reported limit is now the limit on all RPC connections together.
     assert_eq!(agent_self["DebugConfig"]["RPCMaxConnsPerClient"], 16_384);
     agent.stop().await;
 }
@@ -391,6 +400,7 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
 async fn low_file_limit_caps_connections_per_client() {
     let limits = "-hcl=limits { http_max_conns_per_client = 0 rpc_max_conns_per_client = 0 }";
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limits]);
+    // Start the server through a shell that limits it to 1,024 file descriptors.
     let argv = ["sh", "-c", "ulimit -n 1024 && exec \"$0\" \"$@\""];
     server.wrapper = argv.map(str::to_owned).to_vec();
     server.start();
@@ -403,6 +413,7 @@ async fn low_file_limit_caps_connections_per_client() {
         ];
         Some(effective_limits.map(Value::as_u64))
     };
+    // One client may use three quarters of the 384 HTTP and 256 RPC connections.
     let expected = Some([Some(288), Some(192)]);
     eventually(async || effective_limits().await == expected).await;
     // Wait for the log line: it is printed after the banner, and HTTP already responds before the
@@ -432,6 +443,7 @@ async fn concurrent_reloads_are_serialised() {
     let directory = Directory::new();
     let agent = TestAgent::with_config_dir(&directory).await;
     for round in 1..=5 {
+        // The round number is also the service's port.
         directory.write("web.json", &service("web", round));
         tokio::join!(reload(&agent), reload(&agent), reload(&agent));
         wait_for_answer(&agent, "web.service.consul SRV", &format!(" {round} ")).await;
@@ -460,7 +472,8 @@ async fn local_script_checks_run_while_remote_ones_are_rejected() {
     agent.stop().await;
 }
 
-/// Returns a service file whose HTTP check targets `address`.
+/// Returns a service file whose HTTP check targets `address`, runs every second and starts as
+/// critical.
 fn service_file_checking(address: std::net::SocketAddr) -> String {
     TUTORIAL
         .replace(

@@ -21,6 +21,7 @@ fn user_event(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
         writer.string(key);
         writer.string(value);
     }
+    // `v` is the version of the event format.
     writer.string("v");
     writer.unsigned(1_u8);
     UserEvent {
@@ -31,6 +32,8 @@ fn user_event(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
     }
 }
 
+/// Returns the UUID of event `number`. An event's index is derived from its ID, and for this ID it
+/// is `number`.
 fn id(number: u8) -> String {
     format!("00000000-0000-0000-0000-0000000000{number:02x}")
 }
@@ -68,6 +71,7 @@ async fn events_are_listed_with_the_index_of_the_newest() {
     assert_eq!(node.events_until("drain").await, ["deploy", "drain"]);
     let both = node.get("/v1/event/list").await;
     assert_eq!(both.index(), 6);
+    // "bm93" is "now" in base64.
     assert_eq!(
         both.json(),
         json!([
@@ -77,6 +81,7 @@ async fn events_are_listed_with_the_index_of_the_newest() {
              "ServiceFilter": "", "TagFilter": "", "Version": 1, "LTime": 6},
         ])
     );
+    // The name filter is case-sensitive.
     let filtered = node.get("/v1/event/list?name=deploy").await;
     assert_eq!(
         (filtered.json()[0]["LTime"].clone(), filtered.index()),
@@ -91,6 +96,8 @@ async fn only_events_matching_this_agent_are_retained() {
     let node = Node::start().await;
     node.register(json!({"Name": "web", "ID": "w1", "Tags": ["v1"]}))
         .await;
+    // Three invalid events: one has a truncated payload, one lacks the `consul:event:` prefix, and
+    // one has an empty msgpack map (0x80) as its payload.
     let mut broken = user_event(20, "broken", &[]);
     broken.payload.truncate(9);
     let mut unprefixed = user_event(21, "foreign", &[]);
@@ -104,7 +111,8 @@ async fn only_events_matching_this_agent_are_retained() {
         user_event(4, "other-service", &[("sf", "db")]),
         user_event(5, "tag", &[("sf", "w"), ("tf", "v[0-9]")]),
         user_event(6, "other-tag", &[("sf", "w"), ("tf", "v2")]),
-        user_event(7, "unclear", &[("nf", "[")]),
+        user_event(7, "invalid-regex", &[("nf", "[")]),
+        // Remote execution uses this name internally.
         user_event(8, "_rexec", &[]),
         broken,
         unprefixed,
@@ -230,6 +238,7 @@ async fn agent_resyncs_its_services_after_an_election() {
         rows.json().as_array().unwrap().len()
     };
     eventually(async || instances().await == 1).await;
+    // Simulate a catalog that has lost the service.
     let lost = json!({"Node": "n1", "ServiceID": "web"});
     agent.put("/v1/catalog/deregister", lost).await;
     assert_eq!(instances().await, 0);

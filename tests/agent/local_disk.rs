@@ -30,7 +30,7 @@ async fn kill(mut running: AgentProcess) {
 }
 
 /// Returns the IDs of the agent's local services.
-async fn names(http: SocketAddr) -> Vec<String> {
+async fn service_ids(http: SocketAddr) -> Vec<String> {
     let services = get(http, "/v1/agent/services").await.json();
     let services = services.as_object().unwrap();
     services.keys().cloned().collect()
@@ -56,6 +56,7 @@ async fn services_and_check_results_survive_a_restart() {
         assert_eq!(put(http, &path, &body).await.status, 200, "{path}");
     }
     let before = get(http, "/v1/agent/service/web-1").await.json();
+    // Wait until the check result is on disk.
     let checks_file = directory.0.join("data/local/checks");
     eventually(async || {
         std::fs::read_to_string(&checks_file)
@@ -66,7 +67,7 @@ async fn services_and_check_results_survive_a_restart() {
     kill(agent).await;
 
     let (agent, http) = start(program(), &directory).await;
-    assert_eq!(names(http).await, ["web-1"]);
+    assert_eq!(service_ids(http).await, ["web-1"]);
     assert_eq!(get(http, "/v1/agent/service/web-1").await.json(), before);
     let checks = get(http, "/v1/agent/checks").await.json();
     assert_eq!(checks["alive"]["Status"], "passing");
@@ -132,6 +133,8 @@ async fn acknowledged_registrations_survive_a_kill() {
     const CLIENTS: usize = 16;
     let directory = Directory::new();
     let (agent, http) = start(program(), &directory).await;
+    // Each client registers services until the agent dies, and returns the IDs that were
+    // acknowledged.
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         clients.spawn(async move {
@@ -149,13 +152,13 @@ async fn acknowledged_registrations_survive_a_kill() {
             acknowledged
         });
     }
-    eventually(async || names(http).await.len() > 10 * CLIENTS).await;
+    eventually(async || service_ids(http).await.len() > 10 * CLIENTS).await;
     kill(agent).await;
     let acknowledged: Vec<String> = clients.join_all().await.into_iter().flatten().collect();
     assert!(acknowledged.len() > CLIENTS);
 
     let (agent, http) = start(program(), &directory).await;
-    let restored = names(http).await;
+    let restored = service_ids(http).await;
     let lost: Vec<_> = acknowledged
         .iter()
         .filter(|id| !restored.contains(id))
@@ -193,6 +196,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     let limited = directory.write("limited", &script);
     std::fs::set_permissions(&limited, std::fs::Permissions::from_mode(0o755)).unwrap();
     let (agent, http) = start(&limited, &directory).await;
+    // Fill the file with large registrations until one is rejected.
     let tag = "x".repeat(8_000);
     let (mut accepted, mut rejected) = (Vec::new(), None);
     for number in 0..40 {
@@ -213,7 +217,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
         "{text}"
     );
     assert!(accepted.len() > 2);
-    assert_eq!(names(http).await, accepted);
+    assert_eq!(service_ids(http).await, accepted);
     // A registration that fits still succeeds, and so does a deregistration.
     let small = put(http, "/v1/agent/service/register", r#"{"Name": "z"}"#).await;
     assert_eq!(small.status, 200, "{}", small.text());
@@ -221,10 +225,11 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     assert_eq!(put(http, &path, "").await.status, 200);
     kill(agent).await;
 
+    // Restart without the file size limit. The rejected registration now succeeds.
     let (agent, http) = start(program(), &directory).await;
     let mut expected = accepted.split_off(1);
     expected.push("z".to_owned());
-    assert_eq!(names(http).await, expected);
+    assert_eq!(service_ids(http).await, expected);
     let body = json!({"ID": id, "Name": "web", "Tags": [tag]});
     let response = put(http, "/v1/agent/service/register", &body.to_string()).await;
     assert_eq!(response.status, 200);
@@ -245,10 +250,12 @@ async fn corrupt_journal_entry_does_not_prevent_startup() {
     kill(agent).await;
     let path = directory.0.join("data/local/registrations");
     let text = std::fs::read_to_string(&path).unwrap();
+    // Corrupt the second entry of the journal, the file in which the agent stores its
+    // registrations.
     std::fs::write(&path, text.replace("two", "tw0")).unwrap();
 
     let (agent, http) = start(program(), &directory).await;
-    assert_eq!(names(http).await, ["one", "three"]);
+    assert_eq!(service_ids(http).await, ["one", "three"]);
     // The unreadable entry is preserved for inspection.
     let damaged = directory.0.join("data/local/registrations.damaged");
     let damaged = std::fs::read_to_string(damaged).unwrap();
@@ -277,7 +284,7 @@ async fn a_second_agent_on_the_same_directory_does_not_start() {
         second.code == 1 && output.contains("is in use by another agent"),
         "{output}"
     );
-    assert!(names(http).await.is_empty());
+    assert!(service_ids(http).await.is_empty());
     kill(agent).await;
 }
 
@@ -290,6 +297,7 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
         "-serf-lan-port={}",
         occupied_port.local_addr().unwrap().port()
     );
+    // Test a client agent, then a server.
     for role_flags in [&[][..], &["-server", "-bootstrap"]] {
         let directory = Directory::new();
         let data_dir = format!("-data-dir={}", directory.0.join("data").display());
@@ -310,9 +318,10 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
         let output = failed_start_output().await;
         assert!(output.contains("is in use by another"), "{output}");
         kill(agent).await;
+        // Only a server has a Raft log that can be damaged.
         if !role_flags.is_empty() {
             let log = directory.0.join("data/raft/log.redb");
-            std::fs::write(&log, "nothing of the kind").unwrap();
+            std::fs::write(&log, "not a redb database").unwrap();
             let output = failed_start_output().await;
             assert!(
                 output.contains("log.redb") && output.contains("damaged"),

@@ -34,7 +34,8 @@ async fn lan(agent: &TestAgent) -> Vec<String> {
     members(agent, "/v1/agent/members").await
 }
 
-/// Starts a client agent process that joins `agent` with `-retry-join`.
+/// Starts a client agent process `c1` that joins `agent` with `-retry-join`. `data` is its data
+/// directory, and `extra` holds additional flags.
 async fn client(agent: &TestAgent, data: &Path, extra: &[&str]) -> AgentProcess {
     let join = format!("-retry-join={}", agent.lan());
     let arguments = [
@@ -122,6 +123,8 @@ async fn agent_exits_after_retry_max_failed_joins() {
 #[tokio::test]
 async fn client_rejoins_after_all_known_servers_are_replaced() {
     let (first, directory) = (TestAgent::start().await, Directory::new());
+    // Find a free port for the replacement server, so that the client can be configured with its
+    // address before it starts.
     let replacement_address = std::net::TcpListener::bind("127.0.0.1:0");
     let replacement_address = replacement_address.unwrap().local_addr().unwrap();
     // Short probe timers, so that the client quickly notices that the first server is gone.
@@ -134,6 +137,7 @@ async fn client_rejoins_after_all_known_servers_are_replaced() {
     first.stop().await;
     let port = format!("-serf-lan-port={}", replacement_address.port());
     let mut second = AgentProcess::start(program(), &["-dev", "-node=n2", &port]).await;
+    // `ports().0` is the HTTP port.
     let address = ([127, 0, 0, 1], second.ports().0).into();
     eventually(async || {
         let members = get(address, "/v1/agent/members").await.json();
@@ -222,6 +226,7 @@ async fn a_restart_keeps_id_keys_and_members() {
         line.trim().to_owned()
     };
     let encrypt = format!("-encrypt={}", KEYS[0]);
+    // Without a graceful leave, the server sees the stopped client as failed.
     let no_leave = "-hcl=leave_on_terminate = false";
     let process = client(&agent, &directory.0, &[&encrypt, no_leave]).await;
     let encrypted = |line: &String| line.contains("Encrypt: Gossip: true, ");
@@ -251,6 +256,7 @@ async fn a_restart_keeps_id_keys_and_members() {
 #[tokio::test]
 async fn join_fails_without_the_encryption_key() {
     let agent = TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await;
+    // Try without a key, then with the wrong key (`KEYS[1]`).
     for keys in ["", r#""encrypt": "ZmVkY2JhOTg3NjU0MzIxMA==", "#] {
         let text = format!(r#"{{{keys}"start_join": ["{}"]}}"#, agent.lan());
         let error = TestAgent::try_named("n2", &text).await.err().unwrap();
@@ -290,6 +296,8 @@ async fn ui_shows_ipv6_member_addresses_in_brackets() {
 #[tokio::test]
 async fn server_warns_about_agents_that_use_the_streaming_backend() {
     let mut server = AgentProcess::start(program(), &["-dev"]).await;
+    // `newer` is a bare gossip member on 127.0.21.70, whose tags imitate a Consul 1.14 client
+    // agent.
     let mut newer = setup("newer", 70);
     newer.config.own.tags = tags(&[
         ("role", "node"),

@@ -41,6 +41,7 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
     ] {
         assert_eq!(register(growing).await, 429);
     }
+    // Replacing a tag with one of the same length does not grow the catalog.
     assert_eq!(
         register(json!({"Service": {"Service": "web", "Tags": ["cd"]}})).await,
         200
@@ -53,6 +54,7 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
         json!(["critical", "xxxx"])
     );
 
+    // Maintenance mode can still be enabled, but its notes are cut to 256 bytes.
     let maintenance = json!({"CheckID": "_node_maintenance", "Name": "m", "Notes": long});
     assert_eq!(register(json!({"Check": maintenance})).await, 200);
     let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
@@ -73,6 +75,7 @@ async fn check_status_syncs_to_a_full_catalog_while_its_service_update_is_reject
     agent.register(service("short")).await;
     eventually(async || stored().await["Status"] == "passing").await;
 
+    // The catalog has no room for this tag, so the service update cannot be synced.
     agent.register(service(&long)).await;
     agent
         .put("/v1/agent/check/fail/service:web", Value::Null)
@@ -93,18 +96,22 @@ async fn unread_responses_use_bounded_memory() {
     for key in 0..16 {
         put(api.address, &format!("/v1/kv/{key}"), &value).await;
     }
+    // Request all keys and never read the response, so that it uses up `max_response_bytes`.
     let mut idle = Connection::open(api.address).await;
     idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await;
     // Encoding 8 MiB takes an unoptimised build many seconds on a busy machine.
     crate::support::cluster::wait_until(async || idle.has_response()).await;
 
+    // Another large response is rejected, but a small one is still served.
     let rejected = get(api.address, "/v1/kv/0?raw").await;
     assert_eq!(
         (rejected.status, rejected.header("Retry-After")),
         (503, Some("1"))
     );
     assert_eq!(get(api.address, "/v1/kv/?keys").await.status, 200);
+    // A transaction whose results do not fit fails with an error that says that it did run. The
+    // wording depends on whether it contains a write.
     for (verb, outcome) in [("get", "has succeeded"), ("delete", "was applied")] {
         let operations =
             json!([{"KV": {"Verb": "get", "Key": "0"}}, {"KV": {"Verb": verb, "Key": "1"}}]);

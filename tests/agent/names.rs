@@ -52,6 +52,7 @@ async fn killed_agent_that_returns_at_a_new_address_resolves_immediately() {
 #[tokio::test]
 async fn replacement_for_a_dead_node_resolves_immediately() {
     let server = TestAgent::start().await;
+    // A new data directory gives the replacement a different node ID.
     let (old, new) = (Directory::new(), Directory::new());
     let mut first = client(&server, "127.0.0.2", &old, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
@@ -92,6 +93,7 @@ async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
     assert_eq!(services().await, ["web"]);
     let members = get(server.http_address(), "/v1/agent/members").await;
     assert_eq!(members.json()[0]["Name"], "c1");
+    // Status 1 is alive.
     assert_eq!(members.json()[0]["Status"], 1);
     wait_for_web_at(&server, "127.0.0.2").await;
     first.child.kill().await.unwrap();

@@ -26,6 +26,7 @@ async fn metrics_page_is_current() {
         };
         let agent = Agent::start(&Config::load(&flags).unwrap()).await.unwrap();
         for (name, kind, help) in agent.metrics().descriptions() {
+            // Use the names and types that the Prometheus text format shows.
             let (suffix, kind) = match kind.as_str() {
                 "counter" => ("_total", "counter"),
                 "info" => ("_info", "gauge"),
@@ -37,6 +38,7 @@ async fn metrics_page_is_current() {
                 role.to_owned(),
                 help,
             ];
+            // If both roles register the metric, set its "on" column to "all".
             let entry = metrics.entry(name);
             entry
                 .and_modify(|row: &mut [String; 4]| "all".clone_into(&mut row[2]))
@@ -45,6 +47,7 @@ async fn metrics_page_is_current() {
         agent.stop().await;
     }
     let headings = ["metric", "type", "on", "description"];
+    // Compare the table with the generated section of the page.
     assert_sections(
         "metrics.md",
         &[("metrics", table(headings, metrics.into_values()))],

@@ -21,7 +21,8 @@ const CALLS: u8 = 0x00;
 /// The first byte that selects TLS.
 const TLS: u8 = 0x03;
 
-/// A call of `Status.Ping`: `{"ServiceMethod": "Status.Ping", "Seq": 7}` and an empty request.
+/// A call of `Status.Ping` in msgpack: `{"ServiceMethod": "Status.Ping", "Seq": 7}` and an empty
+/// request.
 const PING: &[u8] = b"\x82\xadServiceMethod\xabStatus.Ping\xa3Seq\x07\x80";
 /// The response to [`PING`].
 const PONG: &[u8] = b"\x83\xa5Error\xa0\xa3Seq\x07\xadServiceMethod\xabStatus.Ping\x80";
@@ -76,6 +77,7 @@ async fn ping_over_tls(
 
 /// Starts a server with a certificate from `authority` and extra settings.
 async fn server(authority: &TestCa, extra: Value) -> TestAgent {
+    // This writes the certificate and key files that are named below.
     authority.sign("server.dc1.consul");
     let mut content = json!({
         "cert_file": authority.path("server.dc1.consul.pem"),

@@ -138,6 +138,7 @@ mod metrics {
                 &format!("{group},method=\"GET\",status=\"200\"}} 2"),
                 &format!("{group},method=\"GET\",status=\"400\"}} 1"),
                 &format!("{group},method=\"other\",status=\"405\"}} 1"),
+                // The `waits` label marks requests that have an `index` parameter.
                 "herald_http_request_seconds_count{group=\"catalog\",waits=\"No\"} 3",
                 "herald_http_request_seconds_count{group=\"catalog\",waits=\"Yes\"} 1",
             ])
@@ -212,9 +213,10 @@ mod metrics {
     fn check_format(text: &str) {
         let (mut families, mut series) = (BTreeSet::new(), BTreeSet::new());
         let (mut family, mut kind) = ("", "");
-        // State of the current histogram. `count` is its total count. `bucket` holds the count of
-        // the last bucket seen, and whether that was the `+Inf` bucket.
-        let (mut count, mut bucket) = (0.0, (0.0, true));
+        // State of the current histogram: its total count, the count of the last bucket seen, and
+        // whether that was the `+Inf` bucket. A histogram is printed as `_sum`, `_count`, then its
+        // buckets, so `_sum` checks that the previous histogram ended with `+Inf`.
+        let (mut count, mut last_bucket_count, mut histogram_complete) = (0.0, 0.0, true);
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
                 (family, kind) = rest.split_once(' ').unwrap();
@@ -233,13 +235,17 @@ mod metrics {
                 .unwrap_or_else(|| panic!("{line}"));
             let suffix = suffix.split('{').next().unwrap();
             match (kind, suffix) {
-                ("histogram", "_sum") => assert!(bucket.1, "no +Inf bucket before {line}"),
-                ("histogram", "_count") => (count, bucket) = (value, (0.0, false)),
+                ("histogram", "_sum") => {
+                    assert!(histogram_complete, "no +Inf bucket before {line}");
+                }
+                ("histogram", "_count") => {
+                    (count, last_bucket_count, histogram_complete) = (value, 0.0, false);
+                }
                 ("histogram", "_bucket") => {
-                    assert!(value >= bucket.0, "{line}");
-                    bucket = (value, name.contains("le=\"+Inf\""));
+                    assert!(value >= last_bucket_count, "{line}");
+                    (last_bucket_count, histogram_complete) = (value, name.contains("le=\"+Inf\""));
                     assert!(
-                        !bucket.1 || (value - count).abs() < 0.5,
+                        !histogram_complete || (value - count).abs() < 0.5,
                         "{line} of {count}"
                     );
                 }
@@ -247,7 +253,7 @@ mod metrics {
                 _ => panic!("{line} is not a valid {kind} sample"),
             }
         }
-        assert!(bucket.1 && families.len() > 30);
+        assert!(histogram_complete && families.len() > 30);
     }
 
     #[tokio::test]
@@ -415,6 +421,7 @@ mod monitor {
         }
         let dropped_notice = "lines were dropped: lines=";
         slow.read_until(dropped_notice).await;
+        // Read to the end of the notice, which gives the number of dropped lines.
         let lost = loop {
             let (_, rest) = slow.text.split_once(dropped_notice).unwrap();
             if let Some((lost, _)) = rest.split_once('\n') {
@@ -436,6 +443,7 @@ mod monitor {
         stream.read_until("\r\n\r\n").await;
         assert!(api.tasks.stop(READ_TIMEOUT).await);
         let rest = stream.read_rest().await;
+        // The response ends cleanly, with the last chunk of the chunked encoding.
         assert!(rest.ends_with("\r\n0\r\n\r\n"), "{rest}");
     }
 

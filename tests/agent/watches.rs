@@ -60,6 +60,7 @@ async fn key_handlers_run_at_startup_and_on_each_change() {
     write(&agent, "app/a b", "x").await;
     let index = &wait_for_runs(&directory, "index", 2).await[1];
     wait_for_runs(&directory, "key", 2).await;
+    // "eA==" is "x" in base64.
     let entry = format!(
         r#"{{"Key":"app/a b","CreateIndex":{index},"ModifyIndex":{index},"LockIndex":0,"Flags":0,"Value":"eA==","Session":""}}"#
     );
@@ -67,6 +68,7 @@ async fn key_handlers_run_at_startup_and_on_each_change() {
     wait_for_runs(&directory, "prefix", 2).await;
     write(&agent, "app/other", "").await;
     assert_eq!(
+        // The input of the third run lists both keys, and the new key is the second.
         wait_for_runs(&directory, "prefix", 3).await[2][1]["Key"],
         "app/other"
     );
@@ -79,6 +81,7 @@ async fn key_handlers_run_at_startup_and_on_each_change() {
 #[tokio::test]
 async fn catalog_watches_do_not_count_against_the_http_connection_limit() {
     let directory = Directory::new();
+    // Each watch is paired with a text that its handler must receive after the registration below.
     let watches = [
         (json!({"type": "services"}), r#""web":["v1"]"#),
         (json!({"type": "nodes", "stale": true}), r#""Node":"far""#),
@@ -137,13 +140,16 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
         wait_for_runs(&directory, "changed", count).await;
     }
 
+    // A watch without a handler is invalid. The reload fails, and both watches keep running.
     define("b.json", json!({"type": "event"}));
     let error = reload().await.unwrap_err().to_string();
     assert!(error.contains("b.json:1: watches"), "{error}");
     wait_for_metric(&agent, "herald_watches 2").await;
+    // The changed watch starts again, with an empty list of events.
     define("b.json", event("restart", "changed"));
     reload().await.unwrap();
     assert_eq!(wait_for_runs(&directory, "changed", 3).await[2], json!([]));
+    // The unchanged watch receives only the new event.
     fire("deploy").await;
     let kept = wait_for_runs(&directory, "kept", 3).await;
     assert_eq!(kept[2].as_array().unwrap().len(), 1);
@@ -153,6 +159,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
         wait_for_runs(&directory, "changed", 4).await[3][0]["Name"],
         "restart"
     );
+    // `kept` has run 3 times and `changed` 4 times.
     wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"success\"} 7",
@@ -166,6 +173,8 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let identity = Identity::new("nobody.example", b"http/1.1");
+    // The handler's server accepts the first run, in which the key is missing (`null`), and fails
+    // the later runs.
     let peer = Peer::http(Some(&identity), move |request| {
         seen.lock().unwrap().push(request.to_owned());
         http_response(
@@ -197,6 +206,7 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     let request = requests.lock().unwrap()[1].clone();
     let (head, body) = request.split_once("\r\n\r\n").unwrap();
     let entry: Value = body.parse().unwrap();
+    // "eA==" is "x" in base64.
     assert_eq!(entry["Value"], "eA==");
     let index = format!("x-consul-index: {}", entry["ModifyIndex"]);
     for line in [
@@ -212,6 +222,7 @@ async fn an_http_handler_gets_the_change_as_a_request() {
 
 #[tokio::test]
 async fn hanging_handler_is_killed_and_the_watch_continues() {
+    // `yes` never exits.
     let agent = start(json!({"type": "key", "key": "k", "args": ["yes"], "timeout": "50ms"})).await;
     wait_for_metric(
         &agent,

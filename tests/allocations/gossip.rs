@@ -68,6 +68,7 @@ pub(super) fn acking_a_ping_does_not_allocate() {
         incarnation: 1,
         node: "node-2",
         address: address(2),
+        // 0xff marks the metadata as tags, and 0x80 is an empty msgpack map.
         meta: &[0xff, 0x80],
         versions: Versions::OWN,
     });
@@ -129,6 +130,7 @@ pub(super) fn probe_does_not_allocate() {
                 for message in [ping, ack, alive].iter().cycle().take(3 * count) {
                     payload.clear();
                     message.encode(&mut payload);
+                    // `true` adds a checksum.
                     codec.seal(&payload, true, &mut datagram);
                     let mut opened = 0;
                     let check = &mut |other: Message<'_>| {
@@ -180,6 +182,7 @@ pub(super) fn hostile_input_allocates_little() {
                 PacketCodec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)));
             measure(|| assert!(codec.open(&bytes, &mut |_| {}).is_err(), "{id}"))
         };
+        // Allow twice the length of the input, plus 64 KiB.
         let limit = 2 * bytes.len() + (64 << 10);
         let allocated = change.bytes_allocated;
         assert!(allocated <= limit, "{id}: {allocated} of {limit} bytes");
@@ -190,6 +193,8 @@ pub(super) fn hostile_input_allocates_little() {
 /// A header that announces a large length must not reserve memory: buffers grow only with the data
 /// received.
 pub(super) fn push_pull_header_does_not_preallocate() {
+    // A push/pull message (type 6) whose msgpack header announces 1,000 nodes and 65,535 bytes of
+    // user state. Only three empty maps follow the header.
     let mut header = vec![6, 0x83, 0xa5];
     header.extend_from_slice(b"Nodes\xcd\x03\xe8\xacUserStateLen\xcd\xff\xff");
     header.extend_from_slice(b"\xa4Join\xc3\x80\x80\x80");
@@ -205,6 +210,7 @@ pub(super) fn push_pull_header_does_not_preallocate() {
 pub(super) fn compound_does_not_allocate() {
     let mut nack = Vec::new();
     Message::Nack { sequence: 1 }.encode(&mut nack);
+    // A compound message holds at most 255 parts.
     let parts: Vec<&[u8]> = vec![&nack; 255];
     let mut codec = PacketCodec::new(settings(""), Arc::default());
     let (mut payload, mut datagram) = (Vec::new(), Vec::new());
@@ -217,6 +223,7 @@ pub(super) fn compound_does_not_allocate() {
             codec.open(&datagram, &mut |_| opened += 1).unwrap();
             assert_eq!(opened, 255);
         }
+        // The packet was compressed.
         assert!(datagram.len() < payload.len() / 2);
     };
     round(WARM_UP);

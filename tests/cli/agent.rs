@@ -50,6 +50,7 @@ async fn validate_rejects_a_dangling_symlink() {
     let directory = Directory::new();
     directory.write("a.json", r#"{"data_dir": "/tmp"}"#);
     std::os::unix::fs::symlink("/nowhere/b.json", directory.0.join("b.json")).unwrap();
+    // This link is ignored, because its name is not that of a configuration file.
     std::os::unix::fs::symlink("/nowhere/readme", directory.0.join("README")).unwrap();
     let path = directory.0.to_str().unwrap();
     let text = format!(
@@ -150,6 +151,7 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
         ),
     ] {
         let text = json!({"data_dir": data, "bind_addr": "127.0.0.1", "node_name": "n"});
+        // Insert the definitions after the opening brace of the JSON object.
         let text = text
             .to_string()
             .replacen('{', &format!("{{{definitions}, "), 1);
@@ -197,6 +199,7 @@ async fn startup_failures_report_their_cause() {
             .err
             .starts_with("==> config: cannot read /nowhere/x.json: no such file")
     );
+    // Each listener fails to start if a running agent already uses its port.
     let agent = TestAgent::start().await;
     let (dns, http) = (
         agent.dns().port().to_string(),
@@ -254,6 +257,7 @@ pub(crate) struct AgentProcess {
 }
 
 impl AgentProcess {
+    /// Starts `program agent` as node `n1` on free ports, and waits for the end of its banner.
     pub(crate) async fn start(program: &Path, arguments: &[&str]) -> Self {
         Self::start_with_env(program, arguments, &[]).await
     }
@@ -487,6 +491,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
     assert_banner_has(&agent, "Cluster Addr: 127.0.0.1 ");
     agent.stop_with("TERM").await;
+    // An interface that does not exist is an error, which names the variable.
     let mut command = command(program(), &["agent", "-dev"]);
     command.env("CONSUL_CLIENT_INTERFACE", "none0");
     let finished = finish(command).await;
@@ -654,6 +659,8 @@ async fn the_log_is_written_to_a_file_too() {
     let agent = AgentProcess::start(program(), &arguments).await;
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
+    // The agent has created exactly one log file. It has the same lines as stdout, but without
+    // their indentation.
     let mut files = std::fs::read_dir(&directory.0).unwrap();
     let file = files.next().unwrap().unwrap().path();
     assert!(files.next().is_none());
@@ -661,6 +668,7 @@ async fn the_log_is_written_to_a_file_too() {
     let last = lines.last().unwrap().trim_start();
     assert_eq!(written.lines().last(), Some(last));
     assert!(written.lines().all(|line| !line.starts_with(' ')));
+    // A log file in a directory that does not exist prevents the start.
     let missing = format!("{}/none/agent.log", directory.0.display());
     let finished = herald(&["agent", "-dev", "-log-file", &missing]).await;
     assert!(
@@ -683,6 +691,7 @@ async fn flags_that_disable_unsupported_features_are_accepted() {
         .await
         .stop_with("TERM")
         .await;
+    // A flag that enables an unsupported feature is rejected.
     let finished = herald(&["agent", "-dev", "-primary-gateway=192.0.2.1"]).await;
     finished.assert_output(
         1,

@@ -201,6 +201,8 @@ async fn child_inherits_ignored_sighup_and_no_blocked_signals() {
         let output = Shell::start(&agent, &line, "").finish().await;
         let masks = output
             .lines()
+            // Each line is an 8-character label, such as `SigBlk:` and a tab, and then a
+            // hexadecimal mask.
             .map(|line| u64::from_str_radix(&line[8..], 16).unwrap());
         let masks: Vec<u64> = masks.collect();
         // The masks are the blocked and the ignored signals. SIGHUP (bit 0) must stay ignored.
@@ -213,7 +215,10 @@ async fn child_inherits_ignored_sighup_and_no_blocked_signals() {
 #[tokio::test]
 async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
     let agent = TestAgent::start_registered().await;
+    // The value is larger than a pipe holds, so writing it to the handler blocks.
     agent.put("/v1/kv/k", json!("x".repeat(200_000))).await;
+    // The script leaves behind a daemon that holds the input open as descriptor 3 and never reads
+    // it. It prints the daemon's process ID, and fails so that the watch exits.
     let script = "exec 3<&0; sleep 60 >/dev/null 2>&1 & echo $!; exit 1";
     let output = Shell::start(&agent, &format!("{WATCH} \"$SCRIPT\""), script)
         .finish()
@@ -248,6 +253,7 @@ async fn child_can_prompt_on_the_terminal_and_the_caller_can_read_it_afterwards(
         shell.expect("then more").await;
         shell.finish().await;
     }
+    // The lock has left no key behind.
     run_cli(&agent, "kv get -recurse")
         .await
         .assert_output(0, "", "");
@@ -261,8 +267,10 @@ async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_
     let line = format!("trap 'echo interrupted' INT; {LOCK} \"$SCRIPT\"; stty -a");
     let mut shell = Shell::on_terminal(&agent, &line, &format!("sleep 60 & {PROMPT}"));
     shell.expect("asking").await;
+    // Ctrl-C.
     shell.press("\x03").await;
     let output = shell.finish().await;
+    // `stty -a` prints ` echo ` if the echo is on, and `-echo` if it is off.
     assert!(
         output.contains("interrupted") && output.contains(" echo "),
         "{output}"
@@ -277,6 +285,7 @@ async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_
 #[ignore = "needs script of util-linux"]
 async fn lock_in_a_background_job_is_released_if_its_child_needs_the_terminal() {
     let agent = TestAgent::start_registered().await;
+    // `set -m` enables job control, so that the background job does not own the terminal.
     let line = format!("set -m; {LOCK} \"$SCRIPT\" & wait");
     let output = Shell::on_terminal(&agent, &line, PROMPT).finish().await;
     assert!(output.contains("it needs the terminal"), "{output}");
@@ -293,6 +302,7 @@ async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
     let line = format!("set -m; {WATCH} \"$SCRIPT\"; echo suspended; fg");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
     shell.expect("asking").await;
+    // Ctrl-Z.
     shell.press("\x1a").await;
     shell.expect("suspended").await;
     shell.press("secret\n").await;
@@ -316,6 +326,7 @@ async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
     );
     let mut shell = Shell::on_terminal(&agent, &line, "");
     shell.expect("cannot use the terminal").await;
+    // Ctrl-C stops the agent.
     shell.press("\x03").await;
     shell.finish().await;
     agent.stop().await;
@@ -325,6 +336,8 @@ async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
 #[ignore = "needs script of util-linux"]
 async fn child_gets_the_terminal_even_if_its_wrapper_is_never_suspended() {
     let agent = TestAgent::start_registered().await;
+    // The wrapper is `timeout`. It ignores the signals that suspend its child when the child uses
+    // the terminal from the background.
     let line = format!("{LOCK} 'exec timeout --foreground 600 sh -c \"$SCRIPT\"'; true");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
     shell.expect("asking").await;

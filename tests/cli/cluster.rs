@@ -25,6 +25,7 @@ fn ok(body: &str) -> String {
     status("200 OK", body)
 }
 
+/// A response of `/v1/agent/members`. `Status` 1 is alive, 2 leaving and 4 failed.
 const MEMBERS: &str = r#"[
     {"Name": "p2", "Addr": "10.0.0.2", "Port": 8301, "Status": 4, "ProtocolCur": 2,
      "Tags": {"role": "node", "dc": "dc1", "build": "1.8.7:0c2ab8f", "segment": ""}},
@@ -57,7 +58,8 @@ p1      10.0.0.1:8301   alive   build=1.8.7:herald,dc=dc1,id=i1,impl=herald/9.9.
 a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 ";
     finished.assert_output(0, table, "");
-    // Without a WAN pool, the API returns `null`.
+    // Without a WAN pool, the API returns `null`. Exit code 2 means that there is no member to
+    // list.
     let (finished, requests) = run_scripted(&[ok("null")], &["members", "-wan"]).await;
     finished.assert_output(2, "", "");
     assert_eq!(requests, ["GET /v1/agent/members?segment=_all&wan=1"]);
@@ -221,9 +223,11 @@ const AGENT_SELF: &str = r#"{"Config": {"NodeName": "n1", "Datacenter": "dc1"}}"
 #[tokio::test]
 async fn rtt_is_computed_from_coordinates() {
     let (finished, requests) = run_scripted(&[ok(NODES)], &["rtt", "n1", "n2"]).await;
+    // The distance of 5 ms, plus the adjustment of 1 ms, plus two heights of 0.01 ms.
     let text = "Estimated n1 <-> n2 rtt: 6.020 ms (using LAN coordinates)\n";
     finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/coordinate/nodes"]);
+    // With only one name, the other node is the agent's own.
     let (finished, requests) = run_scripted(&[ok(AGENT_SELF), ok(NODES)], &["rtt", "n2"]).await;
     let text = "Estimated n2 <-> n1 rtt: 6.020 ms (using LAN coordinates)\n";
     finished.assert_output(0, text, "");
@@ -238,6 +242,8 @@ async fn rtt_is_computed_from_coordinates() {
 
 #[tokio::test]
 async fn rtt_wan_takes_names_with_a_datacenter() {
+    // Builds one datacenter's entry in a network area, with the nodes of `NODES` at twice the
+    // height.
     let area = |datacenter: &str, area: &str| {
         let entry = NODES.replace("0.00001", "0.00002");
         format!(r#"{{"Datacenter": "{datacenter}", "AreaID": "{area}", "Coordinates": {entry}}}"#)

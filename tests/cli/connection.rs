@@ -57,6 +57,7 @@ async fn untrusted_server_certificate_is_rejected() {
     herald(&["info", &address, &file])
         .await
         .assert_output(1, "", &text);
+    // With a plain HTTP address, `-ca-file` only causes a notice.
     let plain = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["members", &plain, &file]).await;
     let notice = format!(
@@ -119,6 +120,7 @@ async fn environment_variables_are_equivalent_to_flags() {
             ("HTTP_ADDR", address.clone()),
             ("HTTP_SSL", "true".to_owned()),
             ("CACERT", path(&authority, "ca.pem")),
+            // Ignored, because the CA file takes precedence.
             ("CAPATH", "/nowhere".to_owned()),
             ("CLIENT_CERT", path(&client_ca, "operator.pem")),
             ("CLIENT_KEY", path(&client_ca, "operator.key")),
@@ -210,6 +212,7 @@ async fn credentials_are_sent_in_headers() {
         (
             &[("CONSUL_HTTP_AUTH", "Aladdin:open sesame")][..],
             &[][..],
+            // The user name and password above, in base64.
             "authorization: Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==",
         ),
         (

@@ -142,6 +142,7 @@ async fn bad_input_is_rejected_and_drains_nothing() {
         let reply = put(agent.http_address(), &path, "").await;
         assert!(reply.status == 400 && reply.text().contains(text), "{tail}");
     }
+    // The check ID that represents a drain is reserved.
     let forged = r#"{"ID": "_service_drain:web/1", "Name": "x", "TTL": "1m"}"#;
     let reply = put(agent.http_address(), "/v1/agent/check/register", forged).await;
     assert_eq!(reply.status, 400);

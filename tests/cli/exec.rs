@@ -62,10 +62,12 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
         finish(from_stdin),
         run(&["-service=web", "true"]),
     );
+    // `herald exec` exits with 2 if the command failed on any node. It escapes control characters.
     shell.assert_output(2, &expected_output(&["ab", "c\\u{1b}"], 3), "");
     without_shell.assert_output(0, &expected_output(&["$HOME;"], 0), "");
     let reason = "fork/exec /nowhere/x: no such file or directory";
     missing.assert_output(2, &expected_output(&[reason], 255), "");
+    // The script has printed the path of its own temporary file, which the agent then removes.
     let file = script.out.split_whitespace().nth(1).unwrap();
     script.assert_output(0, &expected_output(&[file], 0), "");
     eventually(async || !Path::new(file).exists()).await;
@@ -77,6 +79,8 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
 #[tokio::test]
 async fn heartbeats_extend_the_wait_and_output_is_limited() {
     let agent = agent_with_remote_exec().await;
+    // The command prints nothing for longer than `-wait`, so only the agent's heartbeats keep
+    // `herald exec` waiting.
     let silent = exec(&agent, &["-wait=1s", "sleep 2.5"]);
     let verbose = exec(&agent, &["head -c 5000000 /dev/zero | tr '\\0' x"]);
     let (silent, verbose) = tokio::join!(finish(silent), finish(verbose));

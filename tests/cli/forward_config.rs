@@ -85,6 +85,7 @@ async fn failover_settings_appear_only_for_several_agents() {
         ("dnsmasq", "all-servers"),
         ("coredns", "failover SERVFAIL REFUSED"),
     ] {
+        // The default port is 8600, so `[::1]:8600` is the same agent as `::1`.
         for (second, expected) in [("[::1]:8600", false), ("10.0.0.2", true)] {
             let arguments = format!("{resolver} -dns-addr ::1 -dns-addr {second}");
             let finished = forward_config(&arguments).await;

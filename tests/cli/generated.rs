@@ -28,6 +28,7 @@ async fn bash_completes_commands_and_single_dash_flags() {
         complete(&["herald", "catalog", "services", "-node"]).await,
         ["-node", "-node-meta"]
     );
+    // No flag is offered with two dashes. Without completions, `printf` prints one empty line.
     assert_eq!(complete(&["herald", "members", "--"]).await, [""]);
     assert_eq!(
         complete(&["herald", "completion", ""]).await,
@@ -105,6 +106,7 @@ async fn there_is_a_manual_page_for_each_command() {
     for page in &pages {
         let text = std::fs::read_to_string(man_dir.join(page)).unwrap();
         assert!(!text.contains(r"\-\-"), "{page}: a flag with two dashes");
+        // The apostrophe macro `Aq` is defined only once. Its definition has two branches.
         assert_eq!(text.matches(".ds Aq").count(), 2, "{page}");
     }
     let text = std::fs::read_to_string(man_dir.join("herald-maint.1")).unwrap();

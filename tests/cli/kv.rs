@@ -76,6 +76,7 @@ async fn put_accepts_flags_after_the_key_and_values_that_begin_with_a_dash() {
         assert_succeeds(&agent, "get a", &format!("{value}\n")).await;
         assert_eq!(field(&agent, "a", "Flags").await, flags);
     }
+    // `--help` is treated as a flag, so it does not replace the value.
     run_cli(&agent, "kv put a --help").await;
     assert_succeeds(&agent, "get a", "-cas\n").await;
     let text = "flag provided but not defined: -flgs, did you mean -flags?";
@@ -133,6 +134,7 @@ async fn binary_values_round_trip_through_files_and_stdin() {
     let address = format!("-http-addr={}", agent.http_address());
     let (file, bytes) = (directory.0.join("value"), b"\xff\0\x1b[2J\n");
     std::fs::write(&file, bytes).unwrap();
+    // The value `@FILE` is read from that file, and the value `-` from stdin.
     for (key, value) in [("ü ?#%+", &*format!("@{}", file.display())), ("k", "-")] {
         let mut put = command(program(), &["kv", "put", &address, key, value]);
         put.stdin(File::open(&file).unwrap());
@@ -241,6 +243,7 @@ async fn export_round_trips_with_and_without_a_prefix() {
 #[tokio::test]
 async fn keys_with_empty_segments_survive_an_import() {
     let agent = TestAgent::start().await;
+    // Import the keys twice: as they are, and below the prefix `p`.
     let import = r#"import [{"key":"/a/b"},{"key":"a//b"},{"key":"a/b"}]"#;
     for prefix in ["", " -prefix=p"] {
         assert_eq!(

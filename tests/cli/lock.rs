@@ -132,6 +132,8 @@ async fn program_runs_under_the_lock_which_is_then_cleaned_up() {
 #[tokio::test]
 async fn script_of_10_kb_runs_and_sighup_leaves_no_process_behind() {
     let agent = TestAgent::start_registered().await;
+    // The worker ignores SIGHUP, so `herald lock` has to kill it. A shell comment pads the script
+    // to 10 kB.
     let worker = "(trap '' HUP; echo held; exec sleep 60); true";
     let script = format!("{worker} # {}", "x".repeat(10_000));
     let holder = holder(agent.http_address(), "", &script).await;
@@ -198,6 +200,7 @@ async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
     // This is the flags value with which Consul marks a key as a lock.
     assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
     assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
+    // `-try` is another name for `-timeout`.
     let finished = run(&agent, "-try=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
     let start_waiter = async || {
@@ -274,6 +277,7 @@ async fn a_process_that_ignores_sigterm_is_killed_before_the_lock_is_released() 
     let script = "(trap '' TERM; echo held; sleep 60) & wait";
     let holder = holder(agent.http_address(), "", script).await;
     holder.signal("TERM");
+    // The lock is still held while `herald lock` waits for the background process to exit.
     let finished = run(&agent, "-timeout=200ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
     holder.finish().await.assert_output(0, "", TERMINATED);
@@ -331,6 +335,7 @@ async fn renewals_keep_a_session_until_it_is_destroyed_or_unreachable_for_a_ttl(
     let partitioned = SessionClient::new(through_proxy, Vec::new());
     let ttl = Duration::from_secs(2);
     let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
+    // Wait until the agent has registered its node, which a session needs.
     eventually(async || create(&direct).await.is_ok()).await;
     let (renewed, orphan) = (
         create(&direct).await.unwrap(),

@@ -126,6 +126,7 @@ async fn explain_suggests_the_name_that_was_meant() {
 
 #[tokio::test]
 async fn keyring_reads_keys_from_files() {
+    // Two 16-byte gossip keys, in base64.
     let (old, new) = ("MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA==");
     let agent = TestAgent::with_config(&format!(r#"{{"encrypt": "{old}"}}"#)).await;
     let directory = Directory::new();

@@ -53,6 +53,7 @@ async fn control_characters_are_escaped_except_in_json() {
         (&[][..], "a\u{1b}[2J\tü\r\n", "a\\u{1b}[2J\tü\\r\n"),
         (&["-log-json"], json, json),
     ] {
+        // The chunk of length 0 ends the response.
         let response = HEAD.to_owned() + &chunk(sent) + "0\r\n\r\n";
         let script = ScriptedServer::start(vec![response]).await;
         let address = format!("-http-addr={}", script.address);
@@ -138,6 +139,7 @@ async fn error_response_is_printed() {
 
 #[tokio::test]
 async fn a_connection_that_breaks_is_an_error() {
+    // The server closes the connection without sending the final chunk.
     let script = ScriptedServer::start(vec![HEAD.to_owned() + &chunk("a\n")]).await;
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["monitor", &address]).await;

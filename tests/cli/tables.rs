@@ -23,6 +23,7 @@ async fn members_prints_a_table() {
             "Node", "Address"
         )
     };
+    // The name is padded to the width of the heading `Node`.
     let lan = table("n1  ", agent.lan());
     for arguments in ["members", "members -status=al.ve", "members -segment _all"] {
         run_cli(&agent, arguments).await.assert_output(0, &lan, "");
@@ -144,6 +145,7 @@ async fn services_are_registered_listed_and_deregistered() {
 async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let agent = TestAgent::start().await;
     run_cli(&agent, "services register -name web -id front-1").await;
+    // The first ID is the service's name, and the second is a typo.
     for id in ["web", "fornt-1"] {
         let text = format!("This agent has no service with ID {id:?}, did you mean \"front-1\"?\n");
         run_cli(&agent, &format!("services deregister -id {id}"))

@@ -57,6 +57,7 @@ async fn without_a_handler_the_result_is_printed_once() {
         finished.out
     );
     let finished = run_cli(&agent, "watch -type=checks -state=warning").await;
+    // As in Go, the JSON encoder escapes `<` and `>`.
     assert!(
         finished.out.contains("\"Name\": \"\\u003calive\\u003e\""),
         "{}",
@@ -112,6 +113,7 @@ async fn key_watches_print_and_track_changes() {
     eventually(async || directory.lines("seen").len() == 2).await;
     let listed: serde_json::Value = directory.lines("seen")[1].parse().unwrap();
     let index = &listed[0]["ModifyIndex"];
+    // `MQ==` is the value 1, in base64.
     let expected = format!(
         r#"{{
     "Key": "a/b",
@@ -192,6 +194,7 @@ async fn watch_restarts_when_the_index_goes_backwards() {
         "",
         "?index=10&wait=300s",
         "?index=11&wait=300s",
+        // The index went back from 11 to 5, so this request starts over without one.
         "",
         "?index=5&wait=300s",
     ] {
@@ -218,6 +221,8 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
     ])
     .await;
     let address = format!("-http-addr={}", script.address);
+    // The two arguments are joined into one shell command. It succeeds at index 10 and fails at
+    // index 11.
     let command_words = ["test $CONSUL_INDEX", "= 10"];
     let finished =
         herald(&[&["watch", &address, "-type=services"], &command_words[..]].concat()).await;

@@ -46,6 +46,7 @@ async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_first_server_waits()
         ["-bootstrap-expect=3", SLOW_SUSPICION],
     );
     let first = cluster.add(1, &flags);
+    // Let the first server run alone until it has failed to sync for lack of a leader.
     wait_until(async || first.metric("herald_local_sync_failures_total").await > Some(0)).await;
     cluster.add(2, &flags);
     cluster.add(3, &flags);
@@ -124,6 +125,9 @@ async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
 
 #[tokio::test]
 async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
+    // `wait_for_progress` waits until the servers at the given indexes have acknowledged more
+    // writes.
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;

@@ -44,7 +44,9 @@ async fn check(agent: &Server) -> Option<(String, String)> {
 #[tokio::test]
 async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut cluster = TestCluster::start(3).await;
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
     let load = Load::start(&cluster).await;
+    // The number is the last byte of the agent's IP address.
     let (mut first, second) = (cluster.client("c1", 11), cluster.client("c2", 12));
     // A service registered at a client resolves everywhere.
     register_web(&first).await;
@@ -71,8 +73,9 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     first.kill();
     cluster.wait_for_addresses("web", &[second.ip]).await;
     wait_for_web(&[&second], &[second.ip]).await;
-    // So far the node may only be marked unreachable. Wait until `serfHealth` is critical too, or
-    // that failure could be recorded after the agent has restarted.
+    // So far the servers may only have marked the node as unreachable, which they do before gossip
+    // declares it dead. Wait until `serfHealth` is critical too, or that failure could be recorded
+    // after the agent has restarted.
     wait_until(async || {
         let critical = second.get("/v1/health/state/critical").await;
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
@@ -168,11 +171,14 @@ async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
     let uses_first = rpc_call_count(&cluster.servers[0]).await >= before + 20;
+    // The index of the server to kill: the one that the client uses if `kill_own_server`, and
+    // otherwise the other one.
     let victim = usize::from(uses_first != kill_own_server);
 
     wait_until_idle(&cluster, Duration::from_secs(6)).await;
     assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
     cluster.servers[victim].kill();
+    // Extended DNS error 3 is "Stale Answer".
     wait_until(async || client.extended_errors("consul").await == [3]).await;
     cluster.servers[victim].start();
     cluster.wait_for_leader().await;

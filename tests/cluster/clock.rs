@@ -26,7 +26,9 @@ async fn clock_offset_hours(server: &Server) -> i64 {
         .as_u64()
         .expect("the host info has a time");
     let seconds = |time: u64| i64::try_from(time).expect("the time fits in an i64");
+    // `CollectionTime` is in nanoseconds since the epoch.
     let offset = seconds(time / 1_000_000_000) - seconds(clock::since_epoch().as_secs());
+    // Round to the nearest hour.
     (offset + 1_800).div_euclid(3_600)
 }
 
@@ -67,6 +69,7 @@ async fn wall_clock_jumps_have_no_effect() {
         server.put(&pass, &Value::Null).await.unwrap();
         cluster.wait_for_addresses(&name, &[server.ip]).await;
     }
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
     let load = Load::start(&cluster).await;
     let term = cluster.servers[leader].metric("herald_raft_term").await;
     for index in [leader, (leader + 1) % 3] {

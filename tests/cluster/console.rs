@@ -26,6 +26,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let old_leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(old_leader + 1) % 3];
     for (status, output) in [("passing", ""), ("critical", "refused")] {
+        // An instance of `web` on the node `a`, with one check.
         let registration = instance("web", "a", status, output);
         follower
             .put("/v1/catalog/register", &registration)
@@ -34,10 +35,13 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
     }
     wait_until(async || history(follower, "service=web").await[1].is_object()).await;
     let before = history(follower, "service=web").await;
+    // `column` returns one field of each entry. The newest entry comes first: the check became
+    // critical after the instance was registered at this address.
     assert_eq!(column(&before, "To"), ["critical", "10.0.0.1:80"]);
 
     cluster.servers[old_leader].kill();
     let new_leader = cluster.wait_for_leader().await;
+    // The names of the old and the new leader.
     let names = [old_leader, new_leader].map(|index| cluster.servers[index].name.clone());
     wait_until(async || history(&client, "kind=leadership").await[0]["To"] == names[1]).await;
     let failure = format!("kind=membership&node={}", names[0]);

@@ -43,6 +43,7 @@ impl Disk {
     /// Uses up all free space.
     fn fill(&self) {
         let mut ballast = File::create(self.ballast()).unwrap();
+        // Write ever smaller blocks, until not even one byte fits.
         for length in [1 << 20, 1 << 12, 1] {
             while ballast.write_all(&vec![0; length]).is_ok() {}
         }
@@ -103,6 +104,8 @@ async fn run_full_disk_scenario(victim: Victim) {
         cluster.servers.push(server);
     }
     let leader = cluster.wait_for_leader().await;
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost. It
+    // also registers the service `steady`.
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
     let full_index = match victim {
@@ -126,8 +129,8 @@ async fn run_full_disk_scenario(victim: Victim) {
         !leader.is_empty() && leader != address
     })
     .await;
-    // The server with the full disk answers DNS from memory, marks its answers as stale, and
-    // rejects writes.
+    // The server with the full disk answers DNS from memory, marks its answers as stale (extended
+    // DNS error 3), and rejects writes.
     let server = &cluster.servers[full_index];
     wait_until(async || server.extended_errors("steady").await == [3]).await;
     let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
@@ -207,7 +210,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     })
     .await;
     load.wait_for_progress(&[0, 1]).await;
-    // The server answers from memory, and marks its answers as stale.
+    // The server answers from memory, and marks its answers as stale (extended DNS error 3).
     let server = &mut cluster.servers[2];
     assert!(server.log().contains("the log accepts no more writes: "));
     wait_until(async || server.extended_errors("steady").await == [3]).await;
@@ -233,6 +236,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
         ),
         (1, 0)
     );
+    // Restart the server without the file size limit.
     let server = &mut cluster.servers[2];
     server.kill();
     server.wrapper.clear();
@@ -379,6 +383,7 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
             .0
             .join("data/raft/log.redb");
         match damage {
+            // `node-steady` is the node name in the first registration of the load.
             "flipped" => flip(&log, "node-steady"),
             _ => truncate(&log, 4_096 + 100),
         }
@@ -405,6 +410,8 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
         .directory
         .0
         .join("data/raft/snapshots");
+    // A file that starts with the magic bytes of a snapshot, as if a crash had interrupted its
+    // writing.
     let unfinished = directory.join("7.partial");
     fs::write(&unfinished, "hrldsnap and no more").unwrap();
     assert!(
@@ -413,6 +420,7 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
     );
     assert!(!unfinished.exists());
     load.wait_for_progress(&[0, 1, 2]).await;
+    // Now truncate a finished snapshot. The server may either recover or refuse to start.
     cluster.servers[target].kill();
     let newest = newest_snapshot(&cluster.servers[target]).unwrap();
     let mut files = fs::read_dir(&directory)
@@ -430,6 +438,7 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     let cluster = cluster_with_snapshot_threshold(50).await;
     let leader = cluster.wait_for_leader().await;
     let (leader, follower) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
+    // Writes to the leader, so that snapshots become due, until `condition` holds.
     let write_until = async |condition: &dyn Fn() -> bool| {
         wait_until(async || {
             for _ in 0..10 {

@@ -21,6 +21,8 @@ async fn drain(agent: &Server, flags: &[&str]) -> Finished {
 #[tokio::test]
 async fn no_server_returns_an_instance_once_drain_has_completed() {
     let cluster = TestCluster::with_slow_suspicion().await;
+    // `SLOW_SUSPICION` keeps gossip from declaring any member dead. 11 is the last byte of the
+    // agent's IP address.
     let client = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
     for agent in [&client, &cluster.servers[1]] {
         register(agent).await;

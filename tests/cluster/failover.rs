@@ -47,6 +47,9 @@ async fn first_index(server: &Server, query: &str) -> u64 {
 #[tokio::test]
 async fn killed_leader_is_replaced_and_dns_never_fails() {
     let mut cluster = TestCluster::start(3).await;
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
+    // `wait_for_progress` waits until the servers at the given indexes have acknowledged more
+    // writes.
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;
     register(&cluster.servers[leader], "web").await;
@@ -105,7 +108,7 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
                 .expect("the server is running"),
         );
     }
-    let observed = index(&cluster.servers[0], "").await;
+    let default_read_index = index(&cluster.servers[0], "").await;
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
     for (server, before) in cluster.servers.iter().zip(before) {
@@ -125,8 +128,8 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     for server in &cluster.servers {
         let current = first_index(server, "").await;
         assert!(
-            Some(current) >= observed,
-            "{}: {current} after {observed:?}",
+            Some(current) >= default_read_index,
+            "{}: {current} after {default_read_index:?}",
             server.name
         );
         assert_eq!(server.voters().await, voters);

@@ -127,6 +127,8 @@ impl Faults {
         let partition_ms =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
         let force_partition = partition_ms.is_some() && self.counts.is_empty();
+        // Kinds 0 and 1 kill the server, 2 and 3 freeze it, 4 and 5 terminate it, and 6 kills all
+        // servers. Kinds 7 and 8 partition the server, or kill it if there is no `network`.
         let kind = if force_partition {
             8
         } else {
@@ -253,6 +255,7 @@ async fn read_all(cluster: &TestCluster, keys: &[Keys]) {
     for (index, (key, history)) in all.enumerate() {
         let server = &cluster.servers[index % cluster.servers.len()];
         wait_until(async || {
+            // `usize::MAX` is a client number that no other client has.
             let number = history.record_call(Operation::Read, usize::MAX);
             let outcome = execute(server.client, LONG_TIMEOUT, &key, Operation::Read).await;
             history.record_outcome(number, outcome);
@@ -323,6 +326,8 @@ async fn checker_detects_a_stale_read() {
     let mut cluster = TestCluster::start(3).await;
     let leader = cluster.wait_for_leader().await;
     let isolated = (leader + 1) % 3;
+    // Record the same writes in two histories. One ends with a consistent read, the other with a
+    // stale read.
     let (key, consistent, stale) = ("key", History::default(), History::default());
     let record = async |server: &Server, operation| {
         wait_until(async || {
@@ -339,6 +344,7 @@ async fn checker_detects_a_stale_read() {
     let later = cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST);
     later.await.unwrap();
     cluster.wait_for_same_catalog().await;
+    // One server misses the second write, and later runs alone.
     cluster.servers[isolated].kill();
     record(&cluster.servers[leader], Operation::Register(2)).await;
     cluster
@@ -360,6 +366,8 @@ async fn checker_detects_a_stale_read() {
     .await;
     let number = consistent.record_call(Operation::Read, 1);
     consistent.record_outcome(number, read(&http, key, "?consistent").await);
+    // The consistent read got no answer, which is no violation. The stale read saw the old port.
+    // `true` includes lease-based reads in the check.
     consistent.check(true).unwrap();
     let violation = stale.check(true).unwrap_err().to_string();
     assert!(violation.contains("Saw(Some(1))"), "{violation}");
@@ -393,6 +401,7 @@ fn linearizable_histories_are_accepted() {
         (Read, Saw(Some(2)), 2, 3),
         (Read, Saw(Some(1)), 4, 5),
     ]);
+    // The argument of `check` says whether leased reads are included.
     reversed.check(true).unwrap();
     // A write with an unknown outcome may be applied late, or never.
     let late = history([
@@ -418,6 +427,7 @@ fn non_linearizable_histories_are_rejected() {
         (Read, Saw(Some(1)), 5, 6),
     ]);
     let rejected = history([(Register(1), Rejected, 0, 1), (Read, Saw(Some(1)), 2, 3)]);
+    // The reads are explained only if the single write takes effect twice.
     let twice = history([
         (Register(1), Done, 0, 9),
         (Read, Saw(Some(1)), 1, 2),

@@ -34,10 +34,13 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
         })
         .await;
 
+        // `kv_op` builds an operation on the key `name` with the value `v`, which is `dg==` in
+        // base64.
         let results = transact(address, &[kv_op("set", name), kv_op("get", name)])
             .await
             .json();
         assert_eq!(results["Results"][1]["KV"]["Value"], "dg==");
+        // A `cas` without an index fails, because the key exists.
         assert_eq!(transact(address, &[kv_op("cas", name)]).await.status, 409);
         assert_eq!(
             transact(address, &[kv_op("get", name)]).await.json()["KnownLeader"],
@@ -65,6 +68,8 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
             rejected.starts_with("500 ") && rejected.contains("invalid session"),
             "{rejected}"
         );
+        // Destroying the holder's session has started a lock delay, which the response reports to a
+        // new session.
         let acquire_request = format!(
             "PUT kv/{name}?acquire={}",
             create_session(address, json!({})).await
@@ -110,6 +115,8 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
         )
         .await
     };
+    // These two sessions have no TTL. Destroying `holder` starts the lock delay that `next` waits
+    // for.
     let (holder, next) = (create("").await, create("").await);
     assert!(try_acquire(address, "k", &holder).await);
     send(address, &format!("PUT session/destroy/{holder}"), "").await;

@@ -39,6 +39,8 @@ async fn cluster_survives_repeated_leader_kills() {
     let kills = std::env::var("HERALD_LEADER_KILLS").ok();
     let kills = kills.map_or(KILLS, |kills| kills.parse().unwrap());
     let mut cluster = TestCluster::start(3).await;
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost. It
+    // also registers the service `steady`.
     let load = Load::start(&cluster).await;
     let mut downtimes = Vec::new();
     for number in 0..kills {
@@ -105,6 +107,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     // Try the servers concurrently, because each one waits for `rpc_hold_timeout` before it fails a
     // write.
     join_all(cluster.running().map(async |server| {
+        // Extended DNS error 3 is "Stale Answer".
         wait_until(async || server.extended_errors("steady").await == [3]).await;
         server.register("refused", WEB).await.unwrap_err();
     }))

@@ -43,6 +43,7 @@ enum Request {
     Invalidate(usize),
 }
 
+/// A server's response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Done,
@@ -76,6 +77,7 @@ impl Specification for Lock {
         (None, 0)
     }
 
+    /// Returns whether the model agrees with the call's outcome, and the state after the call.
     fn apply(call: &Call, &(key, invalidated): &Self::State) -> (bool, Self::State) {
         let holder = key.and_then(|(_, holder)| holder);
         let (outcome, key) = match call.request {
@@ -137,6 +139,8 @@ impl Round {
     }
 
     fn is_linearizable(&self) -> bool {
+        // Model each session's expiry as a call with an unknown outcome, sent at the earliest time
+        // at which the session may expire.
         let expiries = self
             .sessions
             .iter()
@@ -146,6 +150,7 @@ impl Round {
                 sent: *renewed + 2 * TTL,
                 outcome: None,
             });
+        // The sort key is (has no response, time), so that calls without a response complete last.
         let mut actions = Vec::new();
         for (number, call) in self.calls.iter().copied().chain(expiries).enumerate() {
             let completed_at = call.outcome.map(|(_, time)| time);
@@ -186,6 +191,7 @@ impl Locks {
         mut random: StdRng,
         keep_running: impl Fn() -> bool,
     ) {
+        // The number of a round, and the number of this client's session in that round.
         let mut current_session = None;
         while keep_running() {
             tokio::time::sleep(Duration::from_millis(random.random_range(0..50))).await;
@@ -349,6 +355,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
     outcome
 }
 
+/// Parses the response to a read into the key's value and the number of its holder's session.
 fn parse_read(text: &str, round: &Round) -> Outcome {
     let entry = serde_json::from_str::<Value>(text).unwrap()[0].take();
     let value = data_encoding::BASE64.decode(entry["Value"].as_str().unwrap().as_bytes());
@@ -384,7 +391,9 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
     // Session 0 may expire after 1000 ms (twice its TTL), but no earlier.
     assert!(is_linearizable(&[first, (Acquire(1, 2), Done, 1_001)]));
     assert!(!is_linearizable(&[first, (Acquire(1, 2), Done, 999)]));
+    // The acquired key has been lost.
     assert!(!is_linearizable(&[first, (Read, Saw(None), 2)]));
+    // The value 7 was never written.
     assert!(!is_linearizable(&[
         first,
         (Read, Saw(Some((7, Some(0)))), 2)

@@ -26,6 +26,9 @@ async fn id_of(server: &Server, name: &str) -> Option<String> {
 #[tokio::test]
 async fn rebuilt_server_replaces_its_old_identity() {
     let mut cluster = TestCluster::start(3).await;
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
+    // `wait_for_progress` waits until the servers at the given indexes have acknowledged more
+    // writes.
     let load = Load::start(&cluster).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -235,7 +238,10 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
     let flags = "-hcl=ports { serf_wan = -1 } performance { leave_drain_time = \"1s\" }";
     let mut cluster = TestCluster::start_with(3, &[flags]).await;
     let load = Load::start(&cluster).await;
+    // The indexes by which the load knows the remaining servers. They do not shift when a server is
+    // removed from `cluster.servers`.
     let mut targets = vec![0, 1, 2];
+    // Each service is named after the number of servers that remain.
     for service in ["two", "one"] {
         let leader = cluster.wait_for_leader().await;
         let mut server = cluster.servers.remove(leader);
@@ -276,6 +282,7 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
         let members = cluster.servers[leader].get("/v1/agent/members").await;
         let members = members.unwrap();
         let mut members = members.as_array().unwrap().iter();
+        // Member status 4 is failed.
         members.any(|member| member["Name"] == "s3" && member["Status"] == 4)
     };
     wait_until(failed).await;

@@ -38,7 +38,7 @@ struct Member {
     wan: Option<gossip::Node>,
 }
 
-/// Starts a pool member `name` on 127.0.77.`host`.
+/// Starts a pool member `name` on 127.0.77.`host`. It has the short timers of `gossip::setup`.
 fn pool(name: &str, host: u8, keyring: Option<&Keyring>) -> gossip::Node {
     let mut setup = gossip::setup(name, host);
     setup.config.bind = SocketAddr::from(([127, 0, 77, host], 0));
@@ -198,8 +198,10 @@ async fn datacenter_is_listed_until_its_servers_have_left() {
     let wan = member.wan.as_ref().unwrap();
     wan.wait_for_status("n1.dc2", MemberStatus::Failed).await;
     assert_eq!(datacenters().await, json!(["dc1", "dc2"]));
+    // Without `?wan=1`, the API does not find a member of another datacenter.
     let left = member.put("/v1/agent/force-leave/n1.dc2", "").await;
     assert_eq!(left.status, 500);
+    // Mark the member as left in the pool itself. `false` means that it is not pruned.
     wan.pool.force_leave("n1.dc2", false).await.unwrap();
     eventually(async || datacenters().await == json!(["dc1"])).await;
     member.kill().await;
@@ -291,6 +293,8 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
     second.join(&first).await;
     first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
     let path = "/v1/operator/keyring";
+    // Sends a keyring request: POST installs a key, PUT makes it the primary key, and DELETE
+    // removes it.
     let change = async |method: &str, byte: u8| {
         let reply = request(first.api.address, method, path, &[], &key_body(byte)).await;
         (reply.status, reply.text())

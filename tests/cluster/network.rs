@@ -58,8 +58,11 @@ async fn assert_only_others_progress(cluster: &TestCluster, load: &Load, partiti
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
+    // A private network of three machines. The name only keeps it apart from those of other tests.
     let network = Network::new("minority", 3);
     let cluster = network.cluster().await;
+    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost. It
+    // also registers the service `steady`.
     let load = Load::start(&cluster).await;
     let old = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -244,6 +247,7 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || {
         let members = cluster.servers[returning].get("/v1/agent/members").await;
         let members = members.unwrap().as_array().unwrap().clone();
+        // Member status 4 is failed.
         members.iter().filter(|item| item["Status"] == 4).count() == 3
     })
     .await;
@@ -254,7 +258,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     network.partition(old, Partition::Full);
     network.heal(returning);
     // A server that receives no gossip at all concludes that it is the one that is partitioned.
-    // Prevent that by sending it gossip pings from the client's machine.
+    // Prevent that by sending it gossip pings from the client's machine. A ping is the message type
+    // 0, followed by `{"SeqNo": 1}` in MessagePack.
     let ping = r"printf '\0\201\245SeqNo\1' >/dev/udp/$0/8301";
     let target = cluster.servers[returning].ip.to_string();
     let mut argv: Vec<_> = client.wrapper.iter().map(String::as_str).collect();

@@ -54,6 +54,7 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
     let holder = holder.wait_for_line("held").await;
     let before = state(server).await;
+    // The lock is held, and there are two sessions: the lock's and the one created above.
     assert!(
         before[0][0]["Session"].is_string() && before[1][1].is_object(),
         "{before:?}"
@@ -81,6 +82,7 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     holder.finish().await.assert_output(0, "", "");
     assert_eq!(client.log().matches("Exit code: code=0").count(), 10);
 
+    // A stop, unlike a restart, removes the sessions, the instance and its checks.
     client.terminate().await;
     wait_until(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
 }

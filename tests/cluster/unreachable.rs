@@ -53,6 +53,7 @@ async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_resta
         let members = agent.get("/v1/agent/members").await.unwrap();
         let members = members.as_array().cloned().unwrap_or_default();
         let dead = members.iter().find(|member| member["Name"] == "c1");
+        // Member status 1 is alive.
         assert_eq!(dead.map(|member| member["Status"].clone()), Some(json!(1)));
     }
     let server = &cluster.servers[0];
@@ -145,6 +146,7 @@ async fn machine_is_excluded_from_answers_while_its_packets_are_dropped() {
     let network = Network::new("vanished", 5);
     let (cluster, clients) = start_datacenter(&network, 5).await;
     wait_until(async || clients[1].addresses("web").await.len() == 2).await;
+    // Indexes start at 0, so index 3 is machine 4, the first client.
     network.partition(3, Partition::Full);
     cluster.wait_for_addresses("web", &[clients[1].ip]).await;
     wait_until(async || clients[1].addresses("web").await.len() == 1).await;
@@ -174,6 +176,7 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
     for server in [1, 2].map(|step| &cluster.servers[(leader + step) % 3]) {
         wait_until(async || {
             assert!(!server.addresses("db").await.is_empty());
+            // All five machines of the rack are marked as unreachable.
             server.metric(UNREACHABLE_METRIC).await == Some(5)
         })
         .await;
@@ -215,6 +218,7 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
             assert_eq!(isolated.addresses("web").await.len(), 2, "{partition:?}");
             let members = isolated.get("/v1/agent/members").await.unwrap();
             let members = members.as_array().unwrap().iter();
+            // Member status 1 is alive.
             members.filter(|member| member["Status"] == 1).count() == 1
         })
         .await;

@@ -81,6 +81,7 @@ impl Watchers {
     /// Writes and watches on the agents at `ips` while `keep_running` returns true, and then until
     /// every watcher has seen the last write.
     pub(super) async fn run(&self, ips: &[Ipv4Addr], keep_running: impl Fn() -> bool) {
+        // The index that every watcher must reach. It is set once `keep_running` returns false.
         let last = std::cell::Cell::new(None);
         let writer = async {
             for ip in ips.iter().cycle() {
@@ -122,6 +123,8 @@ impl Watchers {
     /// Asserts that each query returned, with a result or an error, soon after a newer commit.
     pub(super) fn assert_no_missed_writes(self) {
         let (commits, queries) = (self.commits.take(), self.queries.take());
+        // Returns how long a query kept waiting although a newer commit existed, and the agent's
+        // address.
         let lag = |query: &Query| {
             let (_, committed) = commits.iter().find(|(index, _)| *index > query.index)?;
             let due = query.sent.max(*committed);

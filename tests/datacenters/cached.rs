@@ -26,6 +26,8 @@ async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) 
 
 #[tokio::test]
 async fn cached_reads_track_changes_and_outlive_the_servers() {
+    // `datacenter(2, 1, ..)` starts dc2 with one server. `put_web(server, 2, ..)` registers `web`
+    // on the node `vm2`, at 10.2.0.1.
     let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
@@ -50,6 +52,7 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
     for (agent, datacenter) in [(&client, "dc1"), (&client, "dc2"), (&dc1.servers[0], "dc2")] {
         for path in paths(datacenter) {
             let (first, second) = (read(agent, &path).await, read(agent, &path).await);
+            // The first read is a miss without an `Age` header, and the second is a hit.
             assert_eq!(
                 (&*first.0, first.1, &*second.0),
                 ("MISS", None, "HIT"),
@@ -58,6 +61,7 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
         }
     }
 
+    // A cached blocking query returns when the service changes.
     let [health, _, _, query] = paths("dc2");
     let blocking = format!("{health}&index={}", read(&client, &health).await.2);
     let change = async {
@@ -68,6 +72,7 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
     assert!(woken.3.contains(r#""Status":"passing""#), "{woken:?}");
     wait_until(async || read(&client, &query).await.3.contains("vm2")).await;
 
+    // Without dc2's server, the cached responses are still served, and their `Age` grows.
     dc2.servers[0].kill();
     for agent in [&dc1.servers[0], &client] {
         wait_until(async || read(agent, &health).await.1 >= Some(3)).await;
@@ -76,6 +81,7 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
         }
     }
     assert_eq!(read(&client, &health).await.3, woken.3);
+    // The same holds for a client agent that has lost its own server.
     dc1.servers[0].kill();
     for path in paths("dc1") {
         assert!(read(&client, &path).await.3.contains("web"), "{path}");
@@ -93,9 +99,11 @@ async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_ind
         .await
         .expect("the query returns after about a second");
 
+    // Fill the cache, which holds 500 responses per datacenter.
     for number in 0..500 {
         read(&client, &path(number)).await;
     }
+    // A blocking query for another service evicts no entry, so its response is not cached.
     read(&client, &format!("{}&index=1&wait=1ms", path(500))).await;
     assert_eq!(read(&client, &path(500)).await.0, "MISS");
 }

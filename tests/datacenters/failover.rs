@@ -6,6 +6,7 @@ use super::*;
 
 /// Starts dc1, dc2 and dc3 with one server each, and joins them.
 async fn three_datacenters() -> [TestCluster; 3] {
+    // `datacenter(number, 1, ..)` starts `dc{number}` with one server.
     let start = |number| datacenter(number, 1, &[]);
     let all: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
     join(&all.each_ref()).await;
@@ -35,8 +36,10 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
     let (agents, meta) = (
         [server, &client],
+        // There is no dc9, so it is skipped.
         || json!({"dns-failover": "dc9, dc2,dc3"}),
     );
+    // `put_web(server, N, ..)` registers `web` on the node `vmN`, at 10.N.0.1.
     put_web(server, 1, "passing", meta()).await;
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
     wait_for_failover_to(agents, 1).await;
@@ -59,6 +62,8 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
             query_summary(agent, "_web._v1.service.consul SRV").await,
             "NOERROR 1 1 80 vm2.node.dc2.consul."
         );
+        // A name with an explicit datacenter does not fail over. The answer is empty, and extended
+        // DNS error 0 (`EDE0`) carries the reason.
         assert_eq!(
             query_summary(agent, "web.service.dc1.consul A").await,
             "NOERROR EDE0"
@@ -99,6 +104,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     dc2.servers[0].kill();
     wait_for_failover_to(agents, 3).await;
 
+    // An empty `dns-failover` value turns failover off.
     put_web(server, 1, "critical", json!({"dns-failover": ""})).await;
     for agent in agents {
         wait_until(async || query_summary(agent, "web.service.consul A").await == "NOERROR EDE0")
@@ -133,6 +139,7 @@ async fn malformed_failover_meta_is_rejected() {
 async fn prepared_query_tries_datacenters_in_order() {
     let [dc1, mut dc2, mut dc3] = three_datacenters().await;
     let client = client(&dc1, &[]).await;
+    // The unknown dc9, the local dc1 and the repeated dc2 are skipped, which leaves two failovers.
     let failover = json!({"Datacenters": ["dc9", "dc1", "dc2", "dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     client

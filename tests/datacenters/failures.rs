@@ -10,6 +10,7 @@ const NAMES: [&str; 2] = ["web.service.dc2.consul A", "new.service.dc2.consul A"
 
 #[tokio::test]
 async fn remote_read_retries_on_the_next_server() {
+    // `datacenter(2, 3, ..)` starts dc2 with three servers, named s21 to s23.
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 3, &[]));
     join(&[&dc1, &dc2]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
@@ -41,6 +42,7 @@ async fn remote_read_retries_on_the_next_server() {
             .await;
         };
         let (woken, ()) = tokio::join!(client.get(&path), fail_and_write);
+        // The JSON string "new", in base64.
         assert_eq!(woken.unwrap()[0]["Value"], "Im5ldyI=");
         dc2.servers[position].kill();
         dc2.servers[position].start();
@@ -54,6 +56,8 @@ async fn call_does_not_loop_when_another_datacenter_took_over_the_address() {
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     dc2.servers[0].kill();
+    // Start a server of dc4 on the dead server's IP address (the number 2 selects it). It gossips
+    // on another port, so the pool still lists dc2's server at that IP address.
     let successor = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
     let successor = &successor.servers[0];
     successor
@@ -91,6 +95,8 @@ async fn remote_outage_leaves_known_instances_resolving_and_other_names_servfail
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    // `gone` has no instances left, but its `dns-failover` value outlives them, so its answer still
+    // depends on dc2.
     let gone = json!({"Node": "vm", "Address": "10.1.0.1",
         "Service": {"Service": "gone", "Meta": {"dns-failover": "dc2"}}});
     client.put("/v1/catalog/register", &gone).await.unwrap();
@@ -111,6 +117,8 @@ async fn remote_outage_leaves_known_instances_resolving_and_other_names_servfail
             "NXDOMAIN"
         );
     }
+    // `EDE` marks an extended DNS error: 3 is "Stale Answer", 19 is "Stale NXDOMAIN Answer", and 22
+    // is "No Reachable Authority".
     dc2.servers[0].kill();
     for agent in [&dc1.servers[0], &client] {
         wait_until(async || query_summary(agent, NAMES[0]).await == "NOERROR 10.2.0.1 EDE3").await;
@@ -149,6 +157,7 @@ async fn remote_outage_leaves_known_instances_resolving_and_other_names_servfail
 async fn failed_wan_members(server: &Server) -> Vec<String> {
     let members = server.get("/v1/agent/members?wan=1").await.unwrap();
     let members = members.as_array().unwrap().iter();
+    // Member status 4 is failed.
     let failed = members.filter(|member| member["Status"] == 4);
     failed
         .map(|it| it["Name"].as_str().unwrap().to_owned())
@@ -209,7 +218,7 @@ async fn wan_heals_after_both_sides_restart_separately() {
 }
 
 #[tokio::test]
-async fn saved_wan_members_expire_and_one_without_tags_still_defines_a_datacenter() {
+async fn saved_wan_members_expire_after_72_hours_and_untagged_member_keeps_its_datacenter_known() {
     let mut dc1 = datacenter(1, 1, &[]).await;
     let server = &mut dc1.servers[0];
     server.terminate().await;
@@ -223,6 +232,7 @@ async fn saved_wan_members_expire_and_one_without_tags_still_defines_a_datacente
     let lines = [
         saved("recent", 71),
         saved("expired", 73),
+        // No tags: the datacenter comes from the name's suffix.
         "alive: s.bare 127.0.0.1:1\n".to_owned(),
     ];
     server

@@ -7,9 +7,11 @@ use super::*;
 
 #[tokio::test]
 async fn queries_reads_and_writes_reach_the_named_datacenter() {
+    // `datacenter(2, 1, ..)` starts dc2 with one server, named s21.
     let (dc1, dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let (client, remote) = (client(&dc1, &[]).await, &dc2.servers[0]);
+    // `put_web(server, N, ..)` registers `web` on the node `vmN`, at 10.N.0.1.
     put_web(&dc1.servers[0], 1, "passing", Value::Null).await;
     put_web(remote, 2, "passing", Value::Null).await;
     let query = json!({"Name": "q", "Service": {"Service": "web"}});
@@ -23,6 +25,8 @@ async fn queries_reads_and_writes_reach_the_named_datacenter() {
         assert_remote_names(agent).await;
         assert_remote_reads_and_writes(agent, remote).await;
     }
+    // Without a healthy instance the answer is empty, and extended DNS error 0 (`EDE0`) carries the
+    // reason.
     put_web(remote, 2, "critical", Value::Null).await;
     for agent in [&dc1.servers[0], &client] {
         wait_until(async || {
@@ -114,6 +118,7 @@ async fn assert_remote_reads_and_writes(agent: &Server, remote: &Server) {
         .put(&format!("{key}?dc=dc2"), &json!(1))
         .await
         .unwrap();
+    // `MQ==` is the value 1, in base64.
     assert_eq!(remote.get(&key).await.unwrap()[0]["Value"], "MQ==");
     assert!(read_error(agent, &key).await.contains("404"));
 
@@ -194,6 +199,7 @@ async fn queried_agent_translates_wan_address_and_port() {
             node
         );
     }
+    // An agent does not translate the addresses of its own datacenter.
     let untranslated = remote
         .http()
         .send(Method::GET, "/v1/catalog/service/web", Bytes::new())
@@ -213,6 +219,8 @@ async fn cnames_resolve_across_datacenters() {
     let (client, local, remote) = (client(&dc1, &[]).await, &dc1.servers[0], &dc2.servers[0]);
     put_web(remote, 2, "passing", Value::Null).await;
     put_web(local, 1, "critical", json!({"dns-failover": "dc2"})).await;
+    // Each node's address is a host name, which is answered as a CNAME: to a remote service, to a
+    // service that has failed over, and from dc2 back to a node in dc1.
     for (server, name, host) in [
         (local, "far", "web.service.dc2.consul"),
         (local, "spare", "web.service.consul"),

@@ -1,15 +1,18 @@
-//! The WAN pool: admission, forced removal, and keyring operations.
+//! The WAN pool: which servers may join it, forced removal, and keyring operations.
 
 use hyper::Method;
 
 use super::*;
 use crate::support::proxy::TestCa;
 
+/// Two gossip keys: the one that the servers start with, and the one that the tests install.
 const KEYS: [&str; 2] = ["cg8StVXbQJ0gPvMd9o7yrg==", "AAECAwQFBgcICQoLDA0ODw=="];
 const KEYRING: &str = "/v1/operator/keyring";
 
 #[tokio::test]
 async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_removed() {
+    // `datacenter(2, 1, ..)` starts dc2 with one server, named s21. The flag makes the third
+    // cluster call itself dc1 too.
     let (dc1, mut dc2, duplicate) = tokio::join!(
         datacenter(1, 1, &[]),
         datacenter(2, 1, &[]),
@@ -42,6 +45,7 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
         .await;
     wait_until(async || query_summary(server, "web.service.dc2.consul A").await == "NXDOMAIN")
         .await;
+    // The server no longer watches any name in a remote datacenter.
     wait_until(async || server.metric("herald_views_remote").await == Some(0)).await;
 }
 

@@ -30,6 +30,7 @@ const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80
 /// `web`. Also registers one service for each (service name, address) pair in `hosts`.
 async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
     let (zones, mut zone) = (Directory::new(), ZONE.to_owned());
+    // Add a chain of CNAMEs: `c39` points to `c38`, and so on down to `c0`.
     (1..40).for_each(|link| writeln!(zone, "c{link} CNAME c{}", link - 1).unwrap());
     zones.write("corp.zone", &zone);
     config["zones_dir"] = json!(zones.0);
@@ -91,7 +92,10 @@ async fn static_cname_resolves_into_the_catalog() {
         ("svc.corp CNAME", "NOERROR 0 web.service.consul."),
         ("query.corp A", "NOERROR 1 10.0.0.1"),
         ("gone.corp A", "NXDOMAIN 1 service.consul."),
+        // A loop: the address of the service `ring` is `ring.corp`, which points back to that
+        // service.
         ("ring.corp A", "NOERROR 2"),
+        // The target is external and there is no recursor, so only the CNAME is returned.
         ("out.corp A", "NOERROR 1"),
     ];
     assert_answers(&agent, &cases).await;
@@ -136,6 +140,8 @@ async fn host_name_address_resolves_through_static_zones_queries_and_services() 
 #[tokio::test]
 async fn srv_target_is_the_nodes_host_name() {
     let agent = agent(json!({}), &[]).await;
+    // The service has either no address or one that is its own DNS name. In both cases the target
+    // is the node's address.
     for (name, address) in [("db", ""), ("own", "own.service.consul")] {
         let service = json!({"Service": name, "Address": address, "Port": 1});
         let node = json!({"Node": "ext", "Address": "www.corp", "Service": service});
@@ -174,6 +180,8 @@ async fn service_record_limits_apply_to_a_cname_target() {
         agent.register(service).await;
     }
     let plain: Question = "many.corp A".parse().unwrap();
+    // `udp_answer_limit` allows 3 records without EDNS, 27 records fit into 512 bytes, and TCP has
+    // no limit.
     for (transport, question, records) in [
         (Transport::Udp, plain.clone(), 3),
         (Transport::Udp, plain.clone().with_edns(512), 27),
@@ -190,6 +198,8 @@ async fn service_record_limits_apply_to_a_cname_target() {
 
 #[tokio::test]
 async fn cname_chains_cross_to_recursors_and_back() {
+    // `scripted` starts a fake recursor that responds with the closure's result, or not at all for
+    // `None`.
     let recursor = scripted(|query| {
         if name_starts_with(query, "www.") {
             return Some(addresses(query, &["192.0.2.7"]));

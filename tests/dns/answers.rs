@@ -142,6 +142,7 @@ async fn node_metadata_is_answered_as_txt() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
     let answer = agent.query("dual.node.consul TXT").await;
+    // As in RFC 1464, a backquote escapes the `=` in the key.
     assert_eq!(answer.data(), [r#""key`==a\"b""#, r#""rack=7""#]);
     agent.stop().await;
 }
@@ -153,6 +154,7 @@ async fn ptr_queries_return_node_and_service_names() {
     register_web(&agent).await;
     let answer = agent.query("2.0.0.10.in-addr.arpa PTR").await;
     assert_eq!(answer.data(), ["web.service.dc1.consul."]);
+    // The reverse name of 2001:db8::1, the address of the node `dual`.
     let name = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2.ip6.arpa";
     let answer = agent.query(&format!("{name} PTR")).await;
     assert_eq!(answer.data(), ["dual.node.dc1.consul."]);
@@ -225,6 +227,7 @@ mod rfc8020 {
             assert!(is_nxdomain(&answer), "{answer}");
             assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
         }
+        // `inner.consul` exists because it is an ancestor of the alternative domain.
         assert!(is_nodata(&agent.query("inner.consul A").await));
         let answer = agent.query("0a000001.addr.web.consul AAAA").await;
         assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
@@ -237,6 +240,8 @@ mod rfc8020 {
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
         eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
+        // A resolver's search list turns `web` into `web.consul`, which lacks a label such as
+        // `service`.
         eventually(async || is_nxdomain(&client.query("web.consul A").await)).await;
         server.stop().await;
         // Once the client's cached list of datacenters is too stale, names in unknown datacenters
@@ -440,6 +445,7 @@ async fn dns_config_settings_affect_responses() {
     .await;
     register_web(&agent).await;
     let answer = agent.query("web.service.one.example A").await;
+    // `a_record_limit` allows one record, and `service_ttl` gives `web` 23 s.
     assert_eq!(
         (answer.data().len(), answer.message.answers[0].ttl),
         (1, 23)
@@ -450,11 +456,13 @@ async fn dns_config_settings_affect_responses() {
     let soa = answer.message.authorities.first().unwrap();
     let owner = soa.name.to_ascii();
     assert_eq!((soa.ttl, &*owner), (7, "service.two.example."));
+    // With `only_passing`, an instance in the warning state is omitted.
     agent
         .put("/v1/agent/check/warn/service:web-1", Value::Null)
         .await;
     let answer = agent.query("web.service.one.example SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
+    // The default domain is no longer served.
     assert_eq!(
         agent.query("web.service.consul A").await.code(),
         ResponseCode::Refused
@@ -536,6 +544,7 @@ async fn workers_get_higher_priority_where_permitted() {
     // Returns whether the thread is a DNS worker, and its nice value.
     let niceness = |task: std::path::PathBuf| {
         let stat = std::fs::read_to_string(task.join("stat")).ok()?;
+        // The thread's name is in parentheses, and the nice value is the 17th field after it.
         let (name, fields) = stat.rsplit_once(')')?;
         Some((
             name.contains("(dns-"),

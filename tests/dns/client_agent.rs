@@ -155,6 +155,7 @@ async fn concurrent_first_queries_share_one_read() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
+    // This metric counts the reads that the client sends to a server to fill its cache.
     let before = pair.metric("herald_views_reads_total").await;
     let queries = (0..100).map(|_| pair.client.query("web.service.consul A"));
     for answer in join_all(queries).await {
@@ -189,6 +190,7 @@ async fn client_sees_changes_made_at_the_server() {
         .put("/v1/catalog/deregister", deregistration)
         .await;
     pair.wait_for_records(question, &[]).await;
+    // The only remaining instance is critical, so the answer is empty and has an extended error.
     let answer = pair.client.query(question).await;
     assert_eq!(
         (code(&answer).as_str(), errors(&answer)),
@@ -273,6 +275,8 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     }
     assert!(nxdomain_count > 4_200, "{nxdomain_count}");
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
+    // The negative cache stays within its limit, and the flood added no views (cached copies of
+    // catalog data). The trailing space excludes metrics with longer names.
     assert!(pair.metric("herald_views_missing").await <= 4_096.0);
     assert!(pair.metric("herald_views ").await < 10.0);
     pair.stop().await;
@@ -303,6 +307,7 @@ async fn explain_on_a_client_fetches_from_a_server() {
     let path = "/v1/dns/explain?name=web.service.consul&type=A";
     let explained = get(pair.client.http_address(), path).await.json();
     assert_eq!(explained["Rule"], "service", "{explained}");
+    // The second entry of `Answers` is the answer over UDP with EDNS.
     assert_eq!(explained["Answers"][1]["Status"], "NOERROR", "{explained}");
     let notes = explained["Notes"].to_string();
     assert!(notes.contains("client agent"), "{notes}");

@@ -14,6 +14,7 @@ use crate::support::eventually;
 async fn dig(server: SocketAddr, arguments: &str) -> String {
     let output = Command::new("dig")
         .args([
+            // `-r` makes `dig` ignore `~/.digrc`.
             "-r",
             &format!("@{}", server.ip()),
             "-p",

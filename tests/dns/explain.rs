@@ -179,6 +179,7 @@ mod reasons {
                 |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
             (0..count).map(critical_check).collect()
         };
+        // A reason names at most 8 checks.
         assert!(
             exclusion_reason(checks(8))
                 .await
@@ -192,6 +193,7 @@ mod reasons {
         let id = format!("{SERVICE_MAINTENANCE}web");
         let mut maintenance = check(&id, Status::Critical, Some("web"));
         maintenance.notes = "é".repeat(10_000).into();
+        // The reason is cut to 512 characters, and one more character marks the cut.
         assert_eq!(
             exclusion_reason(vec![maintenance]).await.chars().count(),
             513
@@ -348,6 +350,7 @@ mod limits {
         let mut fixture = Fixture::new();
         fixture.populate(100);
         let explanation = fixture.explain("web.service.consul A").await;
+        // Each text begins with the number of records that were left out.
         assert_eq!(
             limits(&explanation),
             [
@@ -512,6 +515,7 @@ www.example A | static zone | SERVFAIL | zone example.
             );
             let records = &explanation.records;
             let mut lines = records.answer.iter().chain(&records.authority);
+            // The second field of a printed record is its TTL.
             let field = lines.next().unwrap().split_whitespace().nth(1);
             assert_eq!(field, Some(seconds.to_string().as_str()), "{question}");
         }
@@ -523,6 +527,7 @@ www.example A | static zone | SERVFAIL | zone example.
         let critical = check("http", Status::Critical, Some("web"));
         fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), vec![critical]);
         let explanation = fixture.explain("web.service.consul A").await;
+        // The text is the extended error's code (0, "Other") and its message.
         assert_eq!(explanation.answers[1].errors, ["0: 1 instance: 1 critical"]);
         assert_eq!(
             explanation.answers[0].errors, [""; 0],
@@ -541,6 +546,7 @@ www.example A | static zone | SERVFAIL | zone example.
         let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(explanation.notes.len(), 1);
         assert!(explanation.notes[0].starts_with("the leader was last heard from 60"));
+        // Extended DNS Error 3 is "Stale Answer".
         assert_eq!(explanation.answers[1].errors, ["3"]);
     }
 
@@ -853,6 +859,7 @@ mod without_a_catalog {
     #[tokio::test]
     async fn catalog_names_are_servfail_until_a_server_is_reached() {
         let mut fixture = Fixture::new();
+        // A new `Freshness` has never had contact with a server.
         fixture.sources.freshness = Arc::new(Freshness::new());
         for (question, rule) in [
             ("web.service.consul A", "service"),
@@ -866,6 +873,7 @@ mod without_a_catalog {
             assert!(explanation.notes[0].contains("until a server has been reached"));
             let with_edns = &explanation.answers[1];
             assert_eq!(with_edns.status, "SERVFAIL");
+            // Extended DNS Error 14 is "Not Ready".
             assert!(with_edns.errors[0].contains("14"), "{:?}", with_edns.errors);
             assert_eq!(explanation.ttl, None);
         }

@@ -1,4 +1,7 @@
 //! Recursors that are unresponsive, outdated or inconsistent, and the cache in front of them.
+//!
+//! `scripted` starts a fake recursor that responds with the result of a closure, or not at all for
+//! `None`. `delayed` does the same after a delay.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,6 +26,8 @@ use crate::support::recursor::{
     DAY, addresses, delayed, empty, name_starts_with, nxdomain, query, receive, scripted, send,
 };
 
+/// The address that `internal_recursor` returns. A test that receives it knows that the public
+/// recursor, which returns NXDOMAIN, did not answer.
 const INTERNAL_ADDRESS: [&str; 1] = ["10.0.0.1"];
 
 async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
@@ -68,6 +73,7 @@ fn negative_ttl(answer: &Answer) -> u32 {
 
 #[tokio::test]
 async fn one_timeout_does_not_demote_a_recursor() {
+    // The first recursor drops only the queries for `lost.example`.
     let first = scripted(|query| {
         (!name_starts_with(query, "lost.")).then(|| addresses(query, &INTERNAL_ADDRESS))
     });
@@ -87,6 +93,7 @@ async fn one_timeout_does_not_demote_a_recursor() {
 #[tokio::test]
 async fn lost_datagram_is_retransmitted() {
     let mut seen = BTreeSet::new();
+    // This recursor drops the first query for each name.
     let lossy = scripted(move |query| {
         let is_first = seen.insert(query.queries[0].name.clone());
         (!is_first).then(|| addresses(query, &INTERNAL_ADDRESS))
@@ -111,6 +118,7 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     let cluster = TestCluster::start_with(1, &[&flags[0], &flags[1], timeout]).await;
     let agent = &cluster.servers[0];
     let dns = SocketAddr::from((agent.ip, 8_600));
+    // This query times out at the first recursor. Its result does not matter.
     drop(send_query(dns, Transport::Tcp, &plain("a.example A"), TIMEOUT).await);
     wait_until(async || {
         agent
@@ -130,6 +138,7 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
 
 #[tokio::test]
 async fn closed_port_fails_over_without_waiting() {
+    // Nothing listens on port 9 of this loopback address.
     let closed = SocketAddr::from((loopback(1), 9));
     for transport in [Transport::Udp, Transport::Tcp] {
         // The recursor timeout is longer than the test's DNS client waits, so the query succeeds
@@ -259,6 +268,7 @@ async fn servfail_does_not_downgrade_a_dnssec_query() {
 #[tokio::test]
 async fn a_response_to_another_query_is_ignored() {
     let mut count = 0;
+    // The responses alternate between a wrong name and a wrong ID.
     let forged = scripted(move |query| {
         let mut response = addresses(query, &["192.0.2.66"]);
         count += 1;
@@ -313,13 +323,15 @@ async fn a_recursor_may_be_a_host_name_or_a_template() {
 #[tokio::test]
 async fn cached_ttls_are_capped() {
     let limits = json!({"recursor_max_ttl": "48h", "recursor_max_negative_ttl": "7s"});
-    for (config, expected_positive_ttl, negative) in [(json!({}), 3_600, 30), (limits, DAY, 7)] {
+    for (config, expected_positive_ttl, expected_negative_ttl) in
+        [(json!({}), 3_600, 30), (limits, DAY, 7)]
+    {
         let (recursor, exists) = switchable_recursor().await;
         let agent = agent_with_recursors(&[recursor], config).await;
         // Query over TCP, where the client never retries. A retry would be answered from the cache,
         // possibly with a lower TTL.
         let nxdomain_answer = agent.query_over(Transport::Tcp, plain("a.example A")).await;
-        assert_eq!(negative_ttl(&nxdomain_answer), negative);
+        assert_eq!(negative_ttl(&nxdomain_answer), expected_negative_ttl);
         exists.store(true, Relaxed);
         let found = agent.query_over(Transport::Tcp, plain("b.example A")).await;
         assert_eq!(found.message.answers[0].ttl, expected_positive_ttl);
@@ -332,6 +344,7 @@ async fn a_reload_empties_the_cache() {
     let ((recursor, exists), directory) = (switchable_recursor().await, Directory::new());
     directory.write("c.json", &json!({"recursors": [recursor]}).to_string());
     let agent = TestAgent::with_config_dir(&directory).await;
+    // Cache the NXDOMAIN response, and then let the name exist.
     agent.query("db.example A").await;
     exists.store(true, Relaxed);
     assert_eq!(

@@ -119,6 +119,7 @@ async fn positive_and_negative_answers_are_relayed_then_cached() {
             assert!(question.starts_with(message.queries[0].name.to_ascii().trim_end_matches('.')));
         }
     }
+    // The six TCP queries were answered from the cache that the UDP queries had filled.
     assert_eq!(
         metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
         6
@@ -154,6 +155,7 @@ async fn catalog_names_and_zone_transfers_never_reach_a_recursor() {
             ResponseCode::Refused
         );
     }
+    // The recursor has received nothing.
     socket.set_nonblocking(true).unwrap();
     assert!(socket.recv(&mut [0; 512]).is_err());
     agent.stop().await;
@@ -187,6 +189,7 @@ async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
 
 #[tokio::test]
 async fn query_fails_over_from_silent_and_refusing_recursors() {
+    // An agent without recursors refuses external names.
     let ((_socket, dead), refusing) = (silent(), TestAgent::start().await);
     let upstream = recursor("192.0.2.7").await;
     let agent = agent_with_recursors(
@@ -223,6 +226,7 @@ async fn strategy_decides_which_recursor_is_tried_first() {
         )
         .await;
         let mut seen = std::collections::BTreeSet::new();
+        // `brief` is never cached, so each answer shows which recursor was asked.
         for _ in 0..40 {
             seen.extend(agent.query("brief.example A").await.data());
         }
@@ -293,6 +297,8 @@ async fn queries_waiting_for_a_dead_recursor_are_bounded_and_do_not_block_local_
             .unwrap();
     }
     let (mut answered, mut failed) = (0, 0);
+    // 256 queries may wait for the recursor. The other external names must fail immediately, and
+    // both local names must be answered.
     while answered < 2 || failed < 1_500 - 256 {
         let length = tokio::time::timeout(TIMEOUT, stream.read_u16())
             .await
@@ -372,6 +378,7 @@ async fn reverse_zone_names_are_forwarded_unless_configured_as_local() {
         ("in-addr.arpa SOA", false),
         ("arpa DNSKEY", false),
         ("1.0.0.2.ip6.arpa NS", false),
+        // The DS record of a zone belongs to its parent zone, which is not local.
         ("10.in-addr.arpa DS", false),
         ("10.in-addr.arpa SOA", true),
         ("0.10.in-addr.arpa NS", true),

@@ -111,6 +111,7 @@ async fn negative_answer_soa_has_the_negative_ttl() {
         "www.example MX",
         "to-missing.example A",
     ] {
+        // 60 is the last field of the zone's SOA record.
         assert_eq!(agent.query(question).await.message.authorities[0].ttl, 60);
     }
     assert_eq!(agent.query("example SOA").await.message.answers[0].ttl, 300);
@@ -123,11 +124,13 @@ async fn a_delegation_has_glue_and_is_not_authoritative() {
     for question in ["child.example NS", "hidden.child.example A"] {
         let message = agent.query(question).await.message;
         assert!(!message.authoritative && message.answers.is_empty());
+        // The three NS records of `child`, and the A and AAAA records of `ns` and `ns.child`.
         assert_eq!(
             (message.authorities.len(), message.additionals.len()),
             (3, 4)
         );
     }
+    // The DS record belongs to the parent zone, so that query is not delegated.
     let parent = agent.query("child.example DS").await;
     assert!(parent.message.authoritative && parent.has_soa());
     agent.stop().await;
@@ -137,6 +140,7 @@ async fn a_delegation_has_glue_and_is_not_authoritative() {
 async fn truncated_answer_has_its_opt_record_and_no_trailing_bytes() {
     let agent = serve(&Directory::new()).await;
     let question: Question = "many.example A".parse().unwrap();
+    // An A record takes 16 bytes, so these sizes cover every possible amount of unused space.
     for size in 600..620 {
         let answer = agent
             .query_over(Transport::Udp, question.clone().with_edns(size))

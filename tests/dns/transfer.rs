@@ -109,6 +109,7 @@ async fn reload_raises_serial_above_secondary_and_applies_soa_settings() {
         let dns = json!({"soa": {"refresh": refresh}, "transfer": {"notify": [secondary.dns()]}});
         directory.write("c.json", &json!({"dns_config": dns}).to_string());
         agent.put("/v1/agent/reload", Value::Null).await;
+        // The end of the SOA record: refresh, retry, expire and minimum TTL.
         let timers = format!(" {refresh} 5 2419200 0");
         eventually(async || transfer(&agent).await.to_string().contains(&timers)).await;
         assert!((secondary_serial + 1..secondary_serial + 10).contains(&serial(&agent).await));
@@ -150,6 +151,7 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
         }
     };
     tokio::join!(change, acknowledge);
+    // The agent sent at most one NOTIFY per `notify_interval`.
     assert!(
         Duration::from_millis(500) * (count - 1) <= start.elapsed(),
         "{count} in {:?}",

@@ -22,6 +22,7 @@ fn base64(byte: u8) -> String {
     ring(byte).primary().to_base64()
 }
 
+/// Runs a keyring operation on all members, with a relay factor of 0, and returns their responses.
 async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
     node.pool.keyring_operation(operation, 0).await.unwrap()
 }
@@ -38,6 +39,7 @@ fn all_succeeded(report: &KeyReport, members: usize) -> bool {
 
 #[tokio::test]
 async fn only_members_with_the_key_can_join() {
+    // `setup` configures a node. Its second argument is the last byte of the node's IP address.
     let nodes = [
         setup("a", 80).with_keyring(ring(1)).start(),
         setup("b", 81).with_keyring(ring(1)).start(),
@@ -72,6 +74,7 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
         setup("c", 87).with_keyring(ring(1)).start(),
     ];
     connect(&nodes).await;
+    // A key cannot be used before it is installed.
     let missing = key_operation(&nodes[1], KeyOperation::Use(key(2))).await;
     assert_eq!(missing.responses.len(), 3);
     for (_, response) in missing.responses {

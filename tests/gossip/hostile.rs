@@ -55,6 +55,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 
 #[tokio::test]
 async fn random_packets_and_streams_change_nothing() {
+    // The two nodes listen on 127.0.21.110 and 127.0.21.111.
     let nodes = Node::cluster(["a", "b"], 110).await;
     let before = nodes[0].pool.members();
     let attacker = UdpSocket::bind("127.0.21.112:0").await.unwrap();
@@ -81,6 +82,7 @@ async fn random_packets_and_streams_change_nothing() {
         let _ = stream.shutdown().await;
         assert!(is_closed(&mut stream).await, "seed {seed}");
     }
+    // The node still accepts commands.
     nodes[0]
         .pool
         .fire_event("still there", b"", false)
@@ -127,6 +129,7 @@ async fn streams_are_limited_to_128_in_total_and_8_per_address() {
     let mut long_deadline = setup("a", 125);
     long_deadline.config.swim.stream_timeout = Duration::from_secs(60);
     let node = long_deadline.start();
+    // Open 8 streams from each of 16 addresses, which is 128 in total.
     let mut open = Vec::new();
     for host in 130..146 {
         for _ in 0..8 {
@@ -144,6 +147,7 @@ async fn streams_are_limited_to_128_in_total_and_8_per_address() {
         .await
         .unwrap();
     assert!(is_closed(&mut extra).await);
+    // The ninth stream of the first address and the 129th stream overall were rejected.
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";
     assert!((node.metric(too_many) - 2.0).abs() < f64::EPSILON);
     // New streams are accepted again once the open streams are closed.

@@ -1,4 +1,8 @@
-//! Membership: joining, leaving, failure detection and admission.
+//! Membership: joining, leaving, failure detection and admission (the rules on which nodes may
+//! share a pool).
+//!
+//! The number passed to `setup` or `Node::cluster` is the last byte of the (first) node's IP
+//! address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,6 +99,7 @@ async fn tag_changes_reach_all_members() {
     for node in &nodes {
         eventually(async || *node.pool.members()[0].tags == tags(&[("v", "2")])).await;
     }
+    // The encoded tags are limited to 512 bytes.
     let long = tags(&[("v", &"x".repeat(600))]);
     let rejected = nodes[0].pool.set_tags(long).await.unwrap_err();
     assert!(rejected.to_string().contains("512"), "{rejected}");
@@ -109,6 +114,7 @@ async fn failed_member_can_be_force_left_and_pruned() {
     victim.kill().await;
     first.wait_for_status("a", Failed).await;
     other.wait_for_status("a", Failed).await;
+    // The second argument says whether to prune the member, which removes it from the list.
     first.pool.force_leave("a", false).await.unwrap();
     other.wait_for_status("a", Left).await;
     first.pool.force_leave("a", true).await.unwrap();
@@ -171,6 +177,8 @@ async fn consul_server_blocks_herald_servers_only_while_it_responds() {
     assert_eq!(rejected.reached, 0);
     let reason = rejected.failed[0].1.to_string();
     assert!(reason.contains("not a herald server"), "{reason}");
+    // The client still lists the Consul server as alive, but that server no longer responds, so the
+    // join succeeds.
     consul.kill().await;
     assert_eq!(client.status_of("consul"), Alive);
     server.join(&client).await;
@@ -181,6 +189,7 @@ async fn consul_server_blocks_herald_servers_only_while_it_responds() {
 
 #[tokio::test]
 async fn renamed_node_need_not_wait_for_its_old_name_to_fail() {
+    // Configures a node that has the same node ID under any name.
     let named = |name: &str, host| {
         let mut setup = setup(name, host);
         setup.config.own.tags = tags(&[("id", "11111111-2222-3333-4444-555555555555")]);
@@ -221,12 +230,14 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let node = setup("a", 46).start();
     let interval = Duration::from_millis(1);
     let unreachable = ["127.0.0.1:1".to_owned()];
+    // The last argument is the maximum number of attempts, where 0 means no limit.
     let error = retry_join(&node.pool, &unreachable, interval, 3).await;
     assert_eq!(
         error.unwrap_err().to_string(),
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
          connection refused"
     );
+    // Find a free address, on which the second node starts only after the join has begun.
     let port_reservation = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
     let address = port_reservation.local_addr().unwrap();
     drop(port_reservation);
@@ -254,6 +265,7 @@ async fn busy_join_target_is_retried_after_about_a_second() {
     let targets = [target];
     let interval = Duration::from_secs(3_600);
     let joining = retry_join(&node.pool, &targets, interval, 2);
+    // A busy target accepts connections and closes them immediately.
     let close_connections = async {
         for _ in 0..2 {
             drop(busy.accept().await.unwrap());

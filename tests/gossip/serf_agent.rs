@@ -1,4 +1,4 @@
-//! Interoperability with HashiCorp's `serf` program: herald nodes and real serf agents in one
+//! Interoperability with the real `serf` program: herald nodes and real serf agents in one
 //! gossip pool.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -161,6 +161,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     assert_eq!(member["addr"], node.address().to_string());
     assert_eq!(member["tags"]["of"], "h");
     let members = node.pool.members();
+    // Members are sorted by name, so the second one is the serf agent `s`.
     assert_eq!(members[1].tags["kind"], "serf");
     assert_eq!(members[1].port, serf.gossip.port());
     // User events travel in both directions.
@@ -255,6 +256,7 @@ async fn herald_and_serf_see_each_other_leave() {
 #[ignore = "needs serf"]
 async fn force_leave_works_from_either_side() {
     let (node, serf) = pair(165).await;
+    // herald forces a failed serf agent to leave.
     let second = SerfAgent::start("t", 167, &[&format!("-join={}", serf.address())]).await;
     node.wait_for_status("t", Alive).await;
     second.kill();
@@ -265,6 +267,7 @@ async fn force_leave_works_from_either_side() {
     serf.wait_for_status("t", "failed").await;
     node.pool.force_leave("t", false).await.unwrap();
     serf.wait_for_status("t", "left").await;
+    // serf forces a failed herald node to leave.
     let third = setup("u", 168).start();
     third.join(&node).await;
     serf.wait_for_status("u", "alive").await;
@@ -309,6 +312,7 @@ async fn keys_are_rotated_from_either_side() {
     serf.run_ok("keys", &["-install", &second]).await;
     serf.run_ok("keys", &["-use", &second]).await;
     serf.run_ok("keys", &["-remove", &key(1).to_base64()]).await;
+    // "[2/2]" means that both of the two members have the key.
     assert_eq!(keys(&serf).await, [(second, "[2/2]".to_owned())]);
     // Rotate again, this time from herald.
     for operation in [
@@ -317,6 +321,7 @@ async fn keys_are_rotated_from_either_side() {
         KeyOperation::Remove(key(2).as_bytes().to_vec()),
         KeyOperation::List,
     ] {
+        // 0 is the relay factor.
         let report = node.pool.keyring_operation(operation, 0).await.unwrap();
         assert_eq!(
             (report.members, report.responses.len()),

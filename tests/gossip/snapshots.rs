@@ -29,6 +29,7 @@ fn start_with_snapshot(
 async fn killed_member_rejoins_its_known_peers() {
     let directory = Directory::new();
     let first = start_with_snapshot(&directory, 95, None, false);
+    // `setup` configures a node. Its second argument is the last byte of the node's IP address.
     let others = [setup("b", 96).start(), setup("c", 97).start()];
     for other in &others {
         other.join(&first).await;
@@ -67,10 +68,11 @@ async fn member_that_left_rejoins_only_with_rejoin_after_leave() {
     first.kill().await;
     let content = std::fs::read_to_string(directory.0.join("serf/local.snapshot")).unwrap();
     assert!(content.lines().any(|line| line == "leave"), "{content}");
+    // After a leave, the node does not rejoin its former peers by default.
     let alone = start_with_snapshot(&directory, 100, None, false);
     assert_eq!(alone.alive(), ["a"]);
-    // After a leave, the node does not rejoin its former peers by default.
     alone.kill().await;
+    // Restore the snapshot as it was after the leave, and start with `rejoin_after_leave`.
     std::fs::write(directory.0.join("serf/local.snapshot"), content).unwrap();
     let rejoined = start_with_snapshot(&directory, 100, None, true);
     rejoined.wait_for_status("b", Alive).await;

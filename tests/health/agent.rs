@@ -34,6 +34,8 @@ async fn switchable_server() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
     let up = Arc::new(AtomicBool::new(true));
     let requests = Arc::new(AtomicUsize::new(0));
     let (server_up, server_requests) = (Arc::clone(&up), Arc::clone(&requests));
+    // `Peer::http` starts an HTTP server that responds with the closure's result. `None` means no
+    // TLS.
     let peer = Peer::http(None, move |_| {
         server_requests.fetch_add(1, Ordering::Relaxed);
         if server_up.load(Ordering::Relaxed) {
@@ -293,6 +295,7 @@ async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
         "critical Aliased check \"db\" failing: gone",
     )
     .await;
+    // A failing service check does not affect an alias of the node.
     assert!(check(&agent, "of-node").await.starts_with("passing"));
     let deregistration = json!({"Node": "n2"});
     agent.put("/v1/catalog/deregister", deregistration).await;
@@ -311,6 +314,7 @@ async fn deregistering_a_running_check_closes_its_connection() {
     use tokio::io::AsyncReadExt as _;
     let agent = TestAgent::start().await;
     let (sender, mut events) = tokio::sync::mpsc::channel(8);
+    // The peer never responds, and reports when the check connects and when it disconnects.
     let peer = Peer::start(None, move |mut stream| {
         let sender = sender.clone();
         async move {

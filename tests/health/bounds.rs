@@ -140,6 +140,8 @@ async fn hanging_scripts_do_not_block_other_checks() {
         ..Limits::default()
     })
     .await;
+    // Only one script may run at a time, so `waits` is queued behind `hangs`. That must leave the
+    // second of the two run slots free for the HTTP check.
     for id in ["hangs", "waits"] {
         let args = ["/bin/sh", "-c", "sleep 1000"].map(str::to_owned);
         node.register_check(id, |settings| settings.args = args.into())
@@ -152,6 +154,7 @@ async fn hanging_scripts_do_not_block_other_checks() {
     node.register_check("web", |settings| settings.http = url)
         .await;
     eventually(async || node.status("web") == Status::Passing).await;
+    // `waits` has never run, so it still has its initial status.
     assert_eq!(node.status("waits"), Status::Critical);
     assert!(node.tasks.stop(Duration::from_secs(10)).await);
 }
@@ -159,6 +162,7 @@ async fn hanging_scripts_do_not_block_other_checks() {
 #[tokio::test]
 async fn runs_are_counted_by_type_and_result() {
     let node = Node::start(Limits::default()).await;
+    // A peer that accepts TCP connections and closes them.
     let peer = Peer::start(None, |_| async {}).await;
     let (good, bad) = (peer.address.to_string(), closed_port().to_string());
     node.register_check("good", |settings| settings.tcp = good)

@@ -85,6 +85,8 @@ fn reply(request: &str) -> Vec<u8> {
             let mut bytes = b"HTTP/1.1 200 OK\r\n\
                 Content-Type: application/vnd.docker.raw-stream\r\n\r\n"
                 .to_vec();
+            // Each frame has an 8-byte header with the stream (1 is stdout, 2 is stderr) and the
+            // length.
             for (stream, text) in [(1, output), (2, "!")] {
                 let length = u8::try_from(text.len()).unwrap();
                 bytes.extend([stream, 0, 0, 0, 0, 0, 0, length]);
@@ -137,6 +139,7 @@ impl Container {
         let busybox = ["/bin/busybox", "/usr/bin/busybox"]
             .into_iter()
             .find(|path| {
+                // `ldd` fails for a statically linked program.
                 let linked = Command::new("ldd").arg(path).output();
                 Path::new(path).exists() && linked.is_ok_and(|output| !output.status.success())
             });

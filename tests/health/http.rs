@@ -1,4 +1,7 @@
 //! HTTP and HTTPS checks.
+//!
+//! `run` runs a check once, with at most 4,096 bytes of output. `Peer` is a test server for a check
+//! to target; its first argument is its TLS identity, or `None` for plain TCP.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -214,6 +217,7 @@ async fn missing_or_endless_response_head_is_critical() {
     })
     .await;
     assert_critical(&check_path(&endless, "/").await, "Get \"http://");
+    // A very long reason phrase or redirect target must not make the output long.
     let long_reason = Peer::http(None, |_| {
         http_response(&format!("500 {}", "x".repeat(30_000)), "")
     })
@@ -225,6 +229,7 @@ async fn missing_or_endless_response_head_is_critical() {
     let result = check_path(&long_redirect, "/").await;
     assert_critical(&result, "redirect to \"//xxx");
     assert!(result.output.len() <= 4_096);
+    // The peer speaks another protocol.
     let garbage = Peer::http(None, |_| "SSH-2.0-x\r\n".to_owned()).await;
     assert_critical(&check_path(&garbage, "/").await, "Get \"http://");
 }
@@ -238,6 +243,7 @@ mod tls {
 
     #[tokio::test]
     async fn untrusted_certificate_is_critical_unless_verification_is_skipped() {
+        // A self-signed certificate for `web.example`, offered with the ALPN protocol `http/1.1`.
         let identity = Identity::new("web.example", b"http/1.1");
         let peer = Peer::http(Some(&identity), |_| http_response("200 OK", "secret")).await;
         assert_critical(&run(https(&peer)).await, "tls: ");
@@ -256,6 +262,7 @@ mod tls {
             roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
             ..RunnerConfig::default()
         };
+        // Without `tls_server_name`, the certificate is checked against the IP address in the URL.
         let result = run_with(trusting(), https(&peer)).await;
         assert_critical(&result, "tls: ");
         for (name, status) in [

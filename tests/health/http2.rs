@@ -1,4 +1,7 @@
 //! gRPC health checks and HTTP/2 ping checks.
+//!
+//! `run` runs a check once. `Peer` is a test server for a check to target; its first argument is
+//! its TLS identity, or `None` for plain TCP.
 
 use std::time::Duration;
 
@@ -44,6 +47,8 @@ async fn serve_health(stream: Accepted) {
                     let mut body = respond
                         .send_response(head.body(()).unwrap(), false)
                         .unwrap();
+                    // The gRPC prefix (not compressed, 2 bytes long), then the tag of protobuf
+                    // field 1 and its value.
                     let message = vec![0, 0, 0, 0, 2, 8, status];
                     body.send_data(Bytes::from(message), false).unwrap();
                     trailers.insert("grpc-status", "0".parse().unwrap());
@@ -145,6 +150,7 @@ async fn non_grpc_target_is_critical() {
     assert_critical(&run(grpc(http.address.to_string())).await, "gRPC check");
     let refused = run(grpc(closed_port().to_string())).await;
     assert_critical(&refused, "connection refused");
+    // This TLS server offers only HTTP/1.1 in ALPN.
     let identity = Identity::new("web.example", b"http/1.1");
     let http1 = Peer::http(Some(&identity), |_| http_response("200 OK", "")).await;
     let mut check = grpc(http1.address.to_string());

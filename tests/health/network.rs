@@ -20,6 +20,7 @@ fn udp(target: String) -> CheckSettings {
 
 #[tokio::test]
 async fn a_tcp_peer_that_accepts_is_passing() {
+    // A peer without TLS that accepts connections and closes them.
     let peer = Peer::start(None, |_| async {}).await;
     let address = peer.address;
     assert_eq!(

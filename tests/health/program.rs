@@ -120,6 +120,7 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
 async fn hanging_script_is_killed_with_its_children() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
+    // The script records three process IDs: its own, a background child's and a foreground child's.
     let script = format!(
         "echo $$ >>{0}; (echo hanging; sleep 1000) & echo $! >>{0}; sh -c 'echo $$ >>{0}; sleep 1000'",
         file.display()
@@ -165,6 +166,7 @@ async fn background_children_are_not_waited_for() {
 async fn cancelled_run_kills_its_script() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
+    // The final `true` keeps the shell from replacing itself with `sleep`.
     let check = shell(&format!("echo $$ >{}; sleep 1000; true", file.display()));
     let ids = tokio::select! {
         ids = wait_for_pids(&file, 1) => ids,

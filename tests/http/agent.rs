@@ -37,6 +37,7 @@ mod services {
             "Address": "10.0.0.1", "Check": {"TTL": "60s", "Status": "passing"},
         }))
         .await;
+        // `eligible_count` is the number of the service's instances that DNS would return.
         assert_eq!(node.eligible_count("web"), 1);
         let weights = json!({"Passing": 1, "Warning": 1});
         let tagged = json!({"Address": "10.0.0.1", "Port": 80});
@@ -106,6 +107,7 @@ mod services {
         let node = Node::start().await;
         let body = |check: &str| json!({"Name": "web", "Check": {"CheckID": check, "TTL": "60s", "Status": "passing"}});
         let path = "/v1/agent/service/register?replace-existing-checks";
+        // Returns the IDs of the agent's checks, and asserts that the catalog has as many.
         let ids = async || {
             let checks = node.get("/v1/agent/checks").await.json();
             let catalog = node.get("/v1/health/checks/web").await.json();
@@ -119,6 +121,7 @@ mod services {
         node.put_ok(&format!("{path}=junk"), &body("c").to_string())
             .await;
         assert_eq!(ids().await, ["a", "b", "c"]);
+        // The parameter without a value counts as true.
         node.put_ok(path, &body("b").to_string()).await;
         assert_eq!(ids().await, ["b"]);
         node.put_ok(&format!("{path}=true"), &body("d").to_string())
@@ -195,6 +198,7 @@ mod services {
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=60s");
         let waiting = node.get(&path);
         let change = async {
+            // A change to another service must not wake the query.
             node.register(json!({"Name": "other"})).await;
             node.register(json!({"Name": "web", "ID": "a/b", "Port": 81}))
                 .await;

@@ -65,8 +65,10 @@ mod general_rules {
     #[tokio::test]
     async fn pretty_responses_are_indented_and_end_in_a_newline() {
         let api = InProcessApi::start().await;
+        // As in Consul, the value of `pretty` is ignored.
         let reply = get(api.address, "/v1/catalog/datacenters?pretty=false").await;
         assert_eq!(reply.text(), "[\n    \"dc1\"\n]\n");
+        // `true` selects development mode, in which responses are always pretty.
         let development = InProcessApi::start_with(config(), true).await;
         let reply = get(development.address, "/v1/catalog/datacenters").await;
         assert_eq!(reply.text(), "[\n    \"dc1\"\n]\n");
@@ -257,6 +259,7 @@ mod reads {
         let api = InProcessApi::start().await;
         for (query, effective) in [
             ("", "leader"),
+            // As in Consul, the value of `stale` is ignored.
             ("?stale=false", "stale"),
             ("?max_stale=10s", "stale"),
             ("?consistent", "consistent"),
@@ -376,6 +379,8 @@ mod reads {
 mod catalog {
     use super::*;
 
+    /// Returns a registration with a node, a service and two checks, and most optional fields. Some
+    /// keys use unusual letter case, because keys are case-insensitive.
     fn full_registration() -> Value {
         json!({
             "node": "n1", "ADDRESS": "10.0.0.1",
@@ -495,6 +500,7 @@ mod catalog {
         third["NodeMeta"] = json!({"rack": "9", "ssd": ""});
         third["Checks"] = json!([{"Name": "disk", "Status": "critical"}]);
         register(api.address, third).await;
+        // Returns the IDs of the matching instances, concatenated.
         let ids = async |query: &str| {
             let path = format!("/v1/health/service/web?{query}");
             let rows = get(api.address, &path).await.json();
@@ -706,6 +712,7 @@ mod bad_input {
     #[tokio::test]
     async fn only_first_json_value_is_read_and_unknown_fields_are_ignored() {
         let api = InProcessApi::start().await;
+        // Keys are case-insensitive and the last duplicate wins, so the node is `a`.
         let body = r#"{"Node":"x","node":"a","Address":"10.0.0.1","Bogus":{"x":[1]}} trailing"#;
         let reply = put(api.address, "/v1/catalog/register", body).await;
         assert_eq!(reply.text(), "true");
@@ -798,6 +805,7 @@ mod blocking {
     async fn shutdown_fails_blocked_queries_with_retry_after() {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
+        // Index 2 is that of the registration above, so the query blocks.
         let mut waiting = start_blocking_query(
             api.address,
             "/v1/catalog/nodes?index=2&wait=600s".to_owned(),
@@ -834,6 +842,7 @@ mod page {
         let reply = get(api.address, "/ui/plain").await;
         let text = reply.text();
         assert!(text.contains("&lt;script&gt;alert(1)&lt;/script&gt;"));
+        // `<n1>` is the name of the gossip member that the in-process API reports.
         assert!(text.contains("&lt;img src=x&gt;") && text.contains("&lt;n1&gt;"));
         assert!(!text.contains("<script") && !text.contains("<img") && !text.contains("<b>"));
         assert!(

@@ -95,6 +95,7 @@ mod unread_bodies {
     async fn long_or_slow_unread_body_closes_the_connection() {
         let api = InProcessApi::start().await;
         for request in [
+            // This body is too long for the server to read and discard.
             with_length("PUT /v1/nope", "", &"x".repeat(70_000)),
             // The rest of this body never arrives.
             "PUT /v1/nope HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{}".to_owned(),
@@ -206,6 +207,7 @@ mod other_scopes {
                 assert_eq!(reply.status, 400, "{path}?{query}");
                 assert!(reply.text().contains(text), "{}", reply.text());
             }
+            // There are no cluster peers, so the result is empty, in the shape of the endpoint.
             let reply = get(api.address, &format!("{path}?peer=other&near=_agent")).await;
             let body = reply.json();
             let empty = match &body {
@@ -214,6 +216,7 @@ mod other_scopes {
             };
             assert_eq!(reply.status, 200, "{path}");
             assert!(empty, "{path}: {body}");
+            // `datacenter` takes precedence over `dc`.
             let local_path = format!("{path}?datacenter=dc1&dc=dc2&namespace=default");
             let reply = get(api.address, &local_path).await;
             assert_eq!(reply.status, 200, "{local_path}");
@@ -235,6 +238,9 @@ mod watches {
     #[tokio::test]
     async fn service_list_changes_with_every_instance_change() {
         let api = InProcessApi::start().await;
+        // Returns the service list as read in four ways. The list shows no instances, but the
+        // server rotates the tags with each instance change, so that clients that compare responses
+        // notice it.
         let lists = async || {
             let mut lists = Vec::new();
             for query in ["", "?stale", "?cached", "?node-meta=rack:1"] {
@@ -252,6 +258,7 @@ mod watches {
         };
         add("1", 1).await;
         let mut previous = lists().await;
+        // Each step adds an instance or changes the port of one.
         for (id, port) in [("2", 1), ("3", 1), ("3", 2), ("1", 2), ("4", 1)] {
             add(id, port).await;
             let current = lists().await;

@@ -70,6 +70,8 @@ pub(crate) fn column(rows: &Value, name: &str) -> Vec<Value> {
 async fn overview_counts_instances_and_groups_faults() {
     let agent = start_unhealthy_agent().await;
     let overview = read(&agent, "overview").await;
+    // Builds an expected entry of `Causes`: a fault, and the instances of one service that it
+    // affects.
     let cause = |kind, text, status, service, instances| {
         json!({"Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
                "Services": [{"Name": service, "Instances": instances}], "More": 0})
@@ -96,6 +98,8 @@ async fn overview_counts_instances_and_groups_faults() {
         assert_eq!(&overview[name], value, "{name}");
     }
     let services = read(&agent, "overview/services").await;
+    // The services are `consul`, `db`, `mail` and `web`. The first three nodes are `a`, `b` and
+    // `c`.
     assert_eq!(column(&services, "Up"), [1, 0, 1, 2]);
     let nodes = read(&agent, "overview/nodes").await;
     assert_eq!(column(&nodes, "Up")[..3], [2, 1, 0]);
@@ -120,6 +124,7 @@ async fn service_downtime_starts_at_its_first_fault() {
         .register_in_catalog(instance("db", "a", "critical", "refused"))
         .await;
     let (before, timestamp) = (troubled().await, herald_base::clock::timestamp());
+    // Let the clock advance, so that the second fault has a later timestamp.
     eventually(async || herald_base::clock::timestamp() > timestamp).await;
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
     agent
@@ -134,6 +139,7 @@ async fn service_downtime_starts_at_its_first_fault() {
 async fn overview_is_truncated_and_reports_totals() {
     let agent = TestAgent::start_registered().await;
     for number in 0..210 {
+        // Each service gets a different output of over 4,000 bytes, so each has its own cause.
         let (service, output) = (format!("s{number:03}"), format!("{number} {:4000}.", ""));
         agent
             .register_in_catalog(instance(&service, "a", "critical", &output))
@@ -251,6 +257,7 @@ async fn status_exit_code_and_watch_output_follow_service_health() {
         (Some("critical"), 3, "web is down"),
     ] {
         if let Some(status) = status {
+            // The output is a terminal escape sequence, which must not be printed.
             agent
                 .register_in_catalog(instance("web", "a", status, "\u{1b}[2J"))
                 .await;
@@ -303,6 +310,7 @@ async fn assets_have_csp_etag_and_compression() {
         TestAgent::with_config(r#"{"ui": true, "ui_config": {"content_path": "a/b"}}"#).await;
     let fetch = async |path, headers| request(agent.http_address(), "GET", path, headers, "").await;
     let page = fetch("/a/b/", &[]).await;
+    // The page embeds the relative path to the server's root, as HTML-escaped JSON.
     assert!(page.text().contains("&#34;root&#34;:&#34;../../&#34;"));
     let policy = page.header("Content-Security-Policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"));
@@ -315,6 +323,7 @@ async fn assets_have_csp_etag_and_compression() {
         fetch("/a/b/pages/keys.js", &if_none_match).await.status,
         304
     );
+    // Another file has another ETag.
     assert_eq!(fetch("/a/b/main.js", &if_none_match).await.status, 200);
     assert_eq!(fetch("/ui/", &[]).await.status, 404);
     for (path, target) in [

@@ -356,6 +356,7 @@ async fn filter_length_limit_is_exact() {
     };
     let api = InProcessApi::start_with(http_config, false).await;
     populate(api.address).await;
+    // Pad the filter with spaces to exactly 8,192 bytes.
     let filter = format!("{:8192}", "Node == `n-a`");
     let reply = get_filtered(api.address, "/v1/catalog/nodes", &filter).await;
     assert_eq!(column(&reply, "/Node"), ["n-a"]);

@@ -36,6 +36,7 @@ fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
 #[tokio::test]
 async fn oversized_body_is_413() {
     let api = InProcessApi::start().await;
+    // Pad the 33 bytes of JSON with spaces to exactly 2 MiB.
     let largest_body = format!(
         "{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}",
         " ".repeat(2 * 1024 * 1024 - 33)
@@ -92,6 +93,7 @@ async fn endless_chunked_body_is_413() {
         }
     }
     assert_eq!(connection.reply().await.unwrap().status, 413);
+    // A chunk size that is not hexadecimal is a bad request.
     let mut connection = Connection::open(api.address).await;
     connection.send(format!("{head}zz\r\n").as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().status, 400);
@@ -108,6 +110,7 @@ async fn a_huge_header_is_431() {
     );
     connection.send(text.as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().status, 431);
+    // Too many header fields (101) are rejected in the same way.
     let mut connection = Connection::open(api.address).await;
     let text = format!("GET / HTTP/1.1\r\n{}\r\n", "X: x\r\n".repeat(101));
     connection.send(text.as_bytes()).await;
@@ -187,6 +190,7 @@ async fn connections_over_the_limits_are_rejected() {
     .await;
     assert_still_serving(&api).await;
 
+    // The limit on all connections together gives 503 instead of 429.
     let api = start_with_limits(|config| config.max_connections = 1).await;
     let _first = Connection::open(api.address).await;
     let mut second = Connection::open(api.address).await;
@@ -198,6 +202,7 @@ async fn connections_over_the_limits_are_rejected() {
 async fn loopback_may_have_more_connections_than_other_addresses() {
     let api = InProcessApi::start().await;
     let mut open = Vec::new();
+    // 250 is more than the default limit for other addresses.
     for _ in 0..250 {
         open.push(Connection::open(api.address).await);
     }
@@ -221,6 +226,7 @@ async fn rejected_connection_is_logged_with_its_limit_setting() {
 #[tokio::test]
 async fn concurrent_request_bodies_share_one_memory_limit() {
     let api = start_with_limits(|config| config.max_total_body_bytes = 100).await;
+    // The first request stalls after 80 bytes of its body, which leaves no room for a second body.
     let mut first = Connection::open(api.address).await;
     let head = "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 90\r\n\r\n";
     first
@@ -286,6 +292,7 @@ async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
 async fn garbage_is_400_and_pipelined_requests_are_answered_in_order() {
     let api = InProcessApi::start().await;
     for garbage in [
+        // The start of a TLS handshake.
         &b"\x16\x03\x01\x02\x00\x01\r\n\r\n"[..],
         b"GET\r\n\r\n",
         b"GET / HTTP/9.9\r\n\r\n",

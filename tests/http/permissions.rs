@@ -63,10 +63,12 @@ async fn every_path_rejects_an_unknown_token() {
             };
             statuses.push(request(api.address, method, path, &[], body).await.status);
         }
+        // Every method that the path supports must return 403.
         statuses.retain(|status| *status != 405);
         statuses.dedup();
         assert_eq!(statuses, [403], "{path}");
     }
+    // The rejected writes had no effect, and a known token is accepted.
     assert_eq!(
         get(api.address, "/v1/catalog/nodes?token=root")
             .await
@@ -89,6 +91,7 @@ async fn blocking_query_is_rejected_if_its_token_is_revoked_meanwhile() {
     let tokens = Arc::<Tokens>::default();
     let api = InProcessApi::with_authorizer(tokens.clone()).await;
     let revoke = async {
+        // Wait until the blocking query has passed its first authorization.
         eventually(async || tokens.calls.load(SeqCst) > 0).await;
         tokens.revoked.store(true, SeqCst);
         put(api.address, "/v1/catalog/register?token=root", BODY).await

@@ -58,6 +58,7 @@ async fn each_instance_is_a_group_with_consul_sd_labels() {
         "__meta_consul_tags": ",v2,eu,",
     }});
     assert_eq!(groups(&agent, "service=web").await, [expected]);
+    // The keys `a-b` and `a_b` map to the same label, which must appear only once.
     let text = discover(&agent, "service=web").await.text();
     assert_eq!(text.matches("metadata_a_b").count(), 1);
 }
@@ -78,6 +79,7 @@ async fn target_is_the_service_address_or_else_the_node_address() {
         let groups = groups(&agent, "service=web").await;
         assert_eq!(groups[0]["targets"], json!([target]));
     }
+    // As in Prometheus's own Consul discovery, an empty tag list is two separators.
     assert_eq!(labels(&agent, "service=web", "tags").await, ",,");
 }
 

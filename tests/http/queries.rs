@@ -215,13 +215,10 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
     let client = joined_client(&server, r#"{"server": false}"#).await;
     for (node, position) in [("e1", 0.5), ("e2", 3.0), ("e3", 1.0)] {
         let coordinate = json!({"Vec": [position, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
-        server
-            .put(
-                "/v1/coordinate/update",
-                json!({"Node": node, "Coord": coordinate}),
-            )
-            .await;
+        let update = json!({"Node": node, "Coord": coordinate});
+        server.put("/v1/coordinate/update", update).await;
     }
+    // Add a fourth eligible instance, with port 9, on the client's own node.
     client.register(json!({"Name": "db", "Port": 9})).await;
     for (name, near) in [
         ("any", ""),
@@ -237,6 +234,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
     }
     let order = async |agent, path| ports(&read(agent, path).await);
     eventually(async || order(&server, "/any/execute").await.len() == 4).await;
+    // Without `Near` the order is random, so each of these instances comes first at some point.
     for first in [1, 2, 3] {
         eventually(async || order(&server, "/any/execute?limit=1").await == [first]).await;
     }
@@ -247,10 +245,12 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
             == 200
     })
     .await;
+    // Repeat, so that a random order cannot pass by chance.
     for _ in 0..8 {
         assert_eq!(order(&client, "/far/execute?limit=3").await, [2, 3, 1]);
         assert_eq!(order(&client, "/own/execute?limit=1").await, [9]);
         assert_eq!(order(&client, "/far/execute?limit=1&near=e3").await, [3]);
+        // For `_ip`, the first address in this header counts. It belongs to `e2`.
         let forwarded = [("X-Forwarded-For", "10.0.0.2, 10.0.0.1")];
         let reply = request(
             client.http_address(),
@@ -270,6 +270,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
                 .query(&format!("{name}.query.consul SRV"))
                 .await
                 .targets();
+            // The first two characters of a target are its node's name.
             let nodes: Vec<_> = targets
                 .iter()
                 .map(|target| target.to_string()[..2].to_owned())
@@ -312,6 +313,8 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
         json!(["db", ["us"], ["db-us"]])
     );
     for (name, ports, ttl) in [
+        // The first two names match the template `geo-`, and `db` matches the catch-all template,
+        // which has no TTL of its own. The query `geo-0` takes precedence over both templates.
         ("GEO-db-us", &[2][..], 60),
         ("geo-db", &[1, 2, 3], 60),
         ("db", &[1, 2, 3], 7),

@@ -63,6 +63,7 @@ async fn server_and_client_respond_as_recorded() {
     // Keeps a busy machine from marking either agent as failed.
     let slow_suspicion = "-hcl=gossip_lan { suspicion_mult = 100 }";
     let mut cluster = TestCluster::empty();
+    // Start the server `s1` and the client agent `w1`. The numbers select their loopback addresses.
     cluster.add(1, &["-bootstrap", "-ui", slow_suspicion, &id(1)]);
     let client = cluster.client_with("w1", 2, &["-ui", slow_suspicion, &id(2)]);
     let server = &cluster.servers[0];
@@ -96,6 +97,7 @@ async fn populate(server: &Server, client: &Server) {
         let rows = client.get(path).await.unwrap_or_default();
         rows.as_array().is_some_and(|rows| rows.len() == count)
     };
+    // Wait for the `serfHealth` checks of both agents.
     wait_until(async || has_rows("/v1/health/state/passing", 2).await).await;
     for line in fs::read_to_string(vector("fill.txt")).unwrap().lines() {
         let (path, body) = line.split_once(' ').unwrap();
@@ -198,6 +200,7 @@ fn write_msgpack(value: &Value, writer: &mut Writer<'_>) {
 
 /// Formats a msgpack value like JSON, with keys in wire order.
 fn format_msgpack(reader: &mut Reader<'_>) -> String {
+    // The first byte of a msgpack value gives its type.
     match reader.remaining()[0] {
         0xc0 if reader.nil() => "null".to_owned(),
         0xc2 | 0xc3 => reader.boolean().unwrap().to_string(),

@@ -28,11 +28,13 @@ async fn await_wakeup(waiting: BlockingQuery) -> Reply {
         .unwrap()
 }
 
+/// Builds an agent registration of the instance `id` of `web`, with a passing TTL check.
 fn web(id: &str, tags: &[&str]) -> Value {
     json!({"ID": id, "Name": "web", "Address": "10.0.0.1", "Port": 80, "Tags": tags,
            "Check": {"TTL": "60s", "Status": "passing"}})
 }
 
+/// Returns the instance IDs in a response of `/v1/health/service`.
 fn ids(reply: &Reply) -> Vec<String> {
     let rows = reply.json();
     let rows = rows

@@ -220,6 +220,7 @@ impl HttpAgent {
     /// Waits until the agent reports a leader, which in these tests is the agent itself.
     pub(super) async fn wait_for_leader(&self) {
         let result = tokio::time::timeout(Duration::from_secs(30), async {
+            // Without a leader, the response is just `""`.
             while self.get("/v1/status/leader").await.text().len() < 5 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

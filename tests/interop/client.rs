@@ -172,6 +172,7 @@ async fn herald_client_filters_rows_where_a_consul_server_cannot() {
             .get(&format!("/v1/health/service/web?{query}"))
             .await
             .json();
+        // Only the instance on `a` matches, so there is no second row.
         assert_eq!(
             (&rows[0]["Node"]["Node"], &rows[1]),
             (&json!("a"), &Value::Null),
@@ -237,6 +238,7 @@ async fn console_data_matches_consul_and_the_overview_is_live() {
 
     let path = "/v1/internal/ui/overview";
     let mut latest = client.get(path).await;
+    // The leader is the server `s`, and both instances of `web` are up.
     assert_eq!(
         (
             &latest.json()["Leader"],

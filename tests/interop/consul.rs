@@ -101,6 +101,7 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
     let columns: Vec<&str> = row.split_whitespace().collect();
     assert_eq!(
         columns[..5],
+        // herald reports the Consul version that it imitates.
         [
             "h",
             &format!("{}:8301", loopback(2)),

@@ -32,6 +32,7 @@ async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAge
                 "{finished:?}"
             );
         }
+        // `exec` exits with 2 if the command failed on any node.
         assert_eq!(finished.code, 2);
     }
     assert_eq!(

@@ -13,6 +13,8 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
     let address = agent.http_address();
     for limit in [1, 2] {
         for (holding, waiting) in [(program(), &*consul), (&*consul, program())] {
+            // A `Contender` is a running `lock` command. With `HOLD` as its script, it prints
+            // "held" once it has the lock, and keeps the lock until `finish` is called.
             let start =
                 |binary| Contender::start(binary, address, &format!("-n={limit} -verbose"), HOLD);
             let mut holders = Vec::new();
@@ -32,6 +34,7 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
                 let finished = holder.finish().await;
                 assert_eq!((finished.code, finished.err.as_str()), (0, ""));
             }
+            // The last holder has deleted the lock's key.
             let text = "Error! No key exists at: p/.lock\n";
             run_cli(&agent, "kv get p/.lock")
                 .await

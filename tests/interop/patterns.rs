@@ -67,6 +67,7 @@ fn generated_expressions_behave_as_in_go() {
         .output()
         .expect("Go is installed");
     assert!(output.status.success(), "{output:?}");
+    // For each expression: `None` if Go rejects it, and otherwise the capture groups for each text.
     let go_groups: Vec<Option<Vec<Vec<String>>>> = serde_json::from_slice(&output.stdout).unwrap();
     assert!(
         go_groups.iter().flatten().count() > expressions.len() / 4,

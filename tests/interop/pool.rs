@@ -98,6 +98,7 @@ impl Fixture {
 fn query(index: u64) -> Value {
     json!({
         "Datacenter": "dc1", "ServiceName": "web",
+        // `MaxQueryTime` is 60 s, in nanoseconds.
         "MinQueryIndex": index, "MaxQueryTime": 60_000_000_000_u64,
     })
 }
@@ -126,6 +127,7 @@ fn text(value: &[u8]) -> String {
     Reader::new(value).string().unwrap().to_owned()
 }
 
+/// Encodes `request` as msgpack, in the old format that Consul's RPC uses.
 fn encode(request: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(&mut Writer::old_dialect(&mut bytes), request);
@@ -184,6 +186,7 @@ async fn herald_and_consul_servers_answer_calls() {
         assert_eq!(peers.array().unwrap(), 1);
         assert_eq!(peers.string().unwrap(), fixture.address.to_string());
         let pong = fixture.call("Status.Ping", &json!({})).await.unwrap();
+        // 0x80 is an empty msgpack map.
         assert_eq!(pong, [0x80]);
         assert_eq!(fixture.web().await.1, 0);
         fixture.register("web1").await;

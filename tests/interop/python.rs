@@ -14,6 +14,7 @@ use crate::support::agent::TestAgent;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/consul_client.py");
 
+/// Runs the test script with the client library `name` against a new agent.
 async fn run_client_script(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/peers/{name}"));
     assert!(path.join("consul").is_dir(), "run .ci/run install");

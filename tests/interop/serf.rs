@@ -1,4 +1,4 @@
-//! A herald agent in one gossip pool with agents of HashiCorp's `serf` program.
+//! A herald agent in one gossip pool with agents of the real `serf` program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -148,6 +148,7 @@ async fn user_events_go_both_ways() {
     assert_eq!(sent.code, 0, "{}", sent.err);
     eventually(async || {
         let events = herald.get("/v1/event/list?name=restart").await.json();
+        // "bm93" is "now" in base64.
         events[0]["ID"] == "b54fe110-7af5-cafc-d1fb-afc8ba432b1c" && events[0]["Payload"] == "bm93"
     })
     .await;
@@ -188,6 +189,7 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
         assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     }
     let listed = serf.run(&["keys", "-list"], &[]).await;
+    // "[2/2]" means that both of the two members have the key.
     for key in KEYS {
         assert!(
             listed.out.contains(&format!("{key}  [2/2]")),

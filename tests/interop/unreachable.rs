@@ -48,6 +48,7 @@ async fn killed_consul_agent_is_omitted_from_answers_without_membership_or_catal
         wait_for_status(&serf, name, "alive").await;
         wait_for_status(&second, name, "alive").await;
     }
+    // Wait until the checks of `c1` include `serfHealth`, so that the catalog no longer changes.
     wait_until(async || entries(&second).await[1][0]["CheckID"] == "serfHealth").await;
     let before = (entries(&second).await, second.statuses().await);
 

@@ -35,7 +35,7 @@ pub(crate) async fn try_acquire(address: SocketAddr, key: &str, session: &str) -
     reply.json() == true
 }
 
-/// Builds a KV operation for a transaction.
+/// Builds a KV operation for a transaction. Its value is "v" ("dg==" in base64).
 pub(crate) fn kv_op(verb: &str, key: &str) -> Value {
     json!({"KV": {"Verb": verb, "Key": key, "Value": "dg=="}})
 }

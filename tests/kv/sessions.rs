@@ -29,6 +29,8 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
         (json!({}), "LockDelay", json!(15_000_000_000_u64)),
         (json!({"ID": "x", "Other": 1}), "Node", json!("n1")),
         (json!({"Node": "N1"}), "Node", json!("N1")),
+        // As in Consul, a number below 1,000 means seconds, and any other number nanoseconds. The
+        // response is always in nanoseconds.
         (
             json!({"LockDelay": 999}),
             "LockDelay",
@@ -65,6 +67,7 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
         .iter()
         .map(|session| session["ID"].as_str())
         .collect();
+    // There is one session for each of the 12 cases, and one from the empty body.
     assert!(ids.len() == 13 && ids.is_sorted());
     agent.stop().await;
 }
@@ -79,6 +82,7 @@ async fn invalid_session_is_rejected() {
             json!({"Name": "bad", "TTL": "1h"}),
         )
         .await;
+    // Wait until the new check, which starts as critical, is in the catalog next to `serfHealth`.
     eventually(async || send(address, "GET health/node/n1", "").await.json()[1].is_object()).await;
     let ttl_error = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
     for (body, expected) in [
@@ -114,6 +118,7 @@ async fn invalid_session_is_rejected() {
     ] {
         assert_eq!(status_and_text(address, line, "").await, expected);
     }
+    // The first session uses up the node's limit of 1.
     create_session(address, json!({})).await;
     let rejected = status_and_text(address, "PUT session/create", "").await;
     assert!(
@@ -156,6 +161,7 @@ async fn session_expires_twice_its_ttl_after_the_last_renewal() {
     let renewed = clock::now();
     let renew = format!("PUT session/renew/{id}");
     assert_eq!(send(address, &renew, "").await.json()[0]["ID"], id);
+    // The session expires and its key is deleted, 3 s after the renewal at the earliest.
     assert_eq!(wait("15s").await, 404);
     assert!(clock::now() - renewed >= Duration::from_secs(3));
     // A lock-delay of one millisecond does not block the next holder.
@@ -179,6 +185,7 @@ async fn lock_survives_maintenance_but_losing_its_check_starts_the_lock_delay() 
     );
     assert!(try_acquire(address, "k", &holder).await);
     send(address, "PUT agent/maintenance?enable=true", "").await;
+    // Wait until the maintenance check is in the catalog, as the node's third check.
     eventually(async || send(address, "GET health/node/n1", "").await.json()[2].is_object()).await;
     let held = send(address, "GET kv/k", "").await;
     assert_eq!(held.json()[0]["Session"], holder);
@@ -195,6 +202,7 @@ async fn lock_survives_maintenance_but_losing_its_check_starts_the_lock_delay() 
             .unwrap()
             .ends_with('s')
     );
+    // The lock-delay applies only to the key that was released.
     assert!(try_acquire(address, "other", &next).await);
     eventually(async || try_acquire(address, "k", &next).await).await;
     assert!(clock::now() - invalidated >= Duration::from_secs(2));

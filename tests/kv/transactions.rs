@@ -37,6 +37,8 @@ async fn operations_see_earlier_ones_and_share_one_index() {
     for (position, kind) in ["Node", "Service", "Check", "KV"].into_iter().enumerate() {
         assert_eq!(results[position][kind]["ModifyIndex"], index, "{results}");
     }
+    // `check-not-exists` has no result, so these are the results of `set`, `get-or-empty` and
+    // `get-tree`. As in Consul, a write does not return its value.
     let values = [3, 4, 5]
         .map(|position| &results[position]["KV"])
         .map(|item| (&item["Key"], &item["Value"]));
@@ -124,6 +126,7 @@ async fn transaction_limits_are_enforced() {
         ("null", "200"),
         (&sets(128), "200"),
         (&value(524_288), "200"),
+        // The key now holds 512 KiB, and 128 copies of that exceed the limit on results.
         (
             &reads,
             "500 the transaction has succeeded, but its results cannot be returned",

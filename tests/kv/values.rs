@@ -55,6 +55,7 @@ async fn keys_are_read_in_every_form() {
     );
     assert_eq!(reply.text(), expected);
     assert_eq!(status_and_text(address, "GET kv/e?raw", "").await, "200 ");
+    // Base64 is encoded in chunks of 192 bytes, so test lengths on both sides of that boundary.
     for value in [1, 192, 193, 1_000].map(|bytes| "0123456789".repeat(100)[..bytes].to_owned()) {
         send(address, "PUT kv/e", &value).await;
         let expected = data_encoding::BASE64.encode(value.as_bytes());
@@ -158,6 +159,7 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
             &format!("PUT kv/{longest_key}k"),
             "400 Invalid key: it has 4097 bytes, at most 4096",
         ),
+        // This request is valid, but deletes a key that does not exist.
         ("DELETE kv/k?recurse=0", "200 true"),
     ] {
         let actual = status_and_text(address, line, "").await;
@@ -209,6 +211,7 @@ async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
         );
         assert!(rejected.ends_with("(limits.kv_max_bytes)"), "{rejected}");
     }
+    // Replacing a value with one of the same length does not grow the store.
     assert_eq!(
         status_and_text(address, "PUT kv/a", &"w".repeat(600)).await,
         "200 true"

@@ -68,6 +68,7 @@ impl TestAgent {
     pub(crate) async fn try_named(name: &str, content: &str) -> Result<Self, StartError> {
         let directory = Directory::new();
         let file = directory.write("test.json", content);
+        // If `content` sets any port, leave the DNS port to the configuration.
         Self::start_from(name, vec![file], !content.contains("\"ports\"")).await
     }
 
@@ -85,19 +86,20 @@ impl TestAgent {
         files: Vec<PathBuf>,
         free_dns_port: bool,
     ) -> Result<Self, StartError> {
-        let number = |flag, key| Setting {
+        // Builds the setting of a port flag with the value 0, which selects a free port.
+        let free_port = |flag, key| Setting {
             flag,
             key,
             value: SettingValue::Number(0),
         };
         let mut settings = vec![
-            number("http-port", "ports.http"),
-            number("serf-lan-port", "ports.serf_lan"),
-            number("serf-wan-port", "ports.serf_wan"),
-            number("server-port", "ports.server"),
+            free_port("http-port", "ports.http"),
+            free_port("serf-lan-port", "ports.serf_lan"),
+            free_port("serf-wan-port", "ports.serf_wan"),
+            free_port("server-port", "ports.server"),
         ];
         if free_dns_port {
-            settings.push(number("dns-port", "ports.dns"));
+            settings.push(free_port("dns-port", "ports.dns"));
         }
         settings.push(Setting {
             flag: "node",
@@ -147,6 +149,7 @@ impl TestAgent {
 
     /// Fires a `consul:new-leader` event in the LAN pool.
     pub(crate) async fn fire_new_leader_event(&self) {
+        // The payload is the leader's name. `false` disables the coalescing of events.
         let fired = self
             .agent
             .membership()

@@ -86,6 +86,8 @@ impl Server {
             wrapper: Vec::new(),
             env: Vec::new(),
             generation: Arc::default(),
+            // `HERALD_RECORD` names another herald binary to test instead of the one that Cargo
+            // built.
             program: std::env::var_os("HERALD_RECORD")
                 .unwrap_or_else(|| env!("CARGO_BIN_EXE_herald").into())
                 .into(),
@@ -171,7 +173,8 @@ impl Server {
         self.process.as_ref().expect("the server is running").id()
     }
 
-    /// Sends a signal.
+    /// Sends a signal. After SIGCONT the server is expected to respond again; any other signal
+    /// marks it as down.
     pub(crate) fn signal(&self, signal: Signal) {
         match signal {
             Signal::SIGCONT => drop(self.generation.fetch_add(1, Ordering::SeqCst)),
@@ -231,7 +234,8 @@ impl Server {
         self.http().put(path, body).await.map(drop)
     }
 
-    /// Registers a service on an external node, which has no agent.
+    /// Registers a service on port 80 of the external node `node-{service}`, which has the address
+    /// `ip` and no agent.
     pub(crate) async fn register(&self, service: &str, ip: Ipv4Addr) -> Result<(), RequestError> {
         let body = json!({"Node": format!("node-{service}"), "Address": ip,
             "Service": {"Service": service, "Port": 80}});
@@ -292,7 +296,8 @@ impl Server {
         leader.unwrap_or_default()
     }
 
-    /// Returns the value of a metric.
+    /// Returns the integer part of a metric's value, or `None` if the request fails or there is no
+    /// such metric.
     pub(crate) async fn metric(&self, name: &str) -> Option<u64> {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = self
@@ -377,7 +382,8 @@ impl TestCluster {
         }
     }
 
-    /// Starts another server, which joins the first one.
+    /// Starts another server, named `s{number}`, which joins the existing servers. `number` is also
+    /// the last byte of its IP address.
     pub(crate) fn add(&mut self, number: u8, flags: &[&str]) -> &mut Server {
         self.add_named(&format!("s{number}"), number, flags)
     }
@@ -412,7 +418,7 @@ impl TestCluster {
         Server::new(name, ip, directory, &arguments)
     }
 
-    /// Starts a client agent of these servers.
+    /// Starts a client agent of these servers. `number` is the last byte of its IP address.
     pub(crate) fn client(&self, name: &str, number: u8) -> Server {
         self.client_with(name, number, &[])
     }

@@ -138,6 +138,7 @@ impl History {
         }
     }
 
+    /// Adds the completed operations of this key to `counts`.
     fn count(&self, counts: &mut OperationCounts) {
         counts.keys += 1;
         let events = self.events();
@@ -180,6 +181,7 @@ impl History {
     }
 }
 
+/// Returns the operation with this number, or `None` if the event at that position is not a call.
 fn operation(events: &[Event], number: usize) -> Option<Operation> {
     match events.get(number) {
         Some(Event::Called(operation, _)) => Some(*operation),
@@ -213,6 +215,7 @@ impl Specification for Register {
         None
     }
 
+    /// Returns whether `step` is valid in `state`, and the state after the step.
     fn apply(step: &Step, state: &Self::State) -> (bool, Self::State) {
         match step {
             Step::Write(to) => (true, *to),
@@ -241,6 +244,7 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             outcomes[*number] = *outcome;
         }
     }
+    // Converts an operation for the checker, or returns `None` if the operation is left out.
     let step = |number: usize| {
         let written = operation(events, number).and_then(Operation::written_value);
         match (outcomes[number], written) {
@@ -303,6 +307,7 @@ fn shrink(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
 #[derive(Debug)]
 pub(crate) struct Violation {
     events: Vec<Event>,
+    /// The numbers of the operations that are relevant to the violation.
     keep: BTreeSet<usize>,
 }
 
@@ -353,6 +358,8 @@ impl Keys {
         all.iter().enumerate().map(named).collect()
     }
 
+    /// Returns the name and history of the key in use. Moves on to a new key if that history is
+    /// full.
     fn current(&self) -> (String, Arc<History>) {
         let mut all = self.all.lock().unwrap();
         if all.last().is_none_or(|last| last.is_full()) {
@@ -398,6 +405,7 @@ pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
     for (key, history) in keys.iter().flat_map(Keys::all) {
         let (verdict, verdicts) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
+            // Check without the lease-based reads first, and then with them.
             let checked = history
                 .check(false)
                 .map_err(|violation| ("consistent", violation));

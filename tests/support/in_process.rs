@@ -34,6 +34,7 @@ pub(crate) struct InProcessApi {
     pub(crate) tasks: Tasks,
 }
 
+/// A stub for the agent, through which the HTTP API reloads, leaves and lists members.
 struct TestControl {
     description: AgentDescription,
     monitor: Monitor,
@@ -68,12 +69,14 @@ impl Control for TestControl {
             let pool = if wan { wan_pool.as_ref() } else { Some(lan) };
             return pool.map_or_else(Vec::new, |pool| pool.members().to_vec());
         }
+        // Without gossip pools, report one fixed member.
         vec![Member {
             name: "<n1>".to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8301,
             tags: BTreeMap::new().into(),
             status: MemberStatus::Alive,
+            // The minimum, maximum and current protocol version of memberlist, then of Serf.
             versions: [1, 5, 2, 2, 5, 4],
         }]
     }

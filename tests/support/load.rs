@@ -57,17 +57,24 @@ struct Shared {
     violations: Mutex<Vec<String>>,
     /// The highest index that any server returned for a default read.
     highest_index: AtomicU64,
+    /// Number of correct DNS answers for the [`STEADY`] service.
     answers: AtomicU64,
+    /// Number of successful reads of the catalog index.
     reads: AtomicU64,
+    /// Number of registrations that failed.
     rejected: AtomicU64,
+    /// Number of acknowledged registrations that their server did not resolve immediately.
     not_yet_visible: AtomicU64,
 }
 
 /// One server, as the tasks see it.
 struct Target {
     name: String,
+    /// The address on which the server's HTTP and DNS listen.
     client: Ipv4Addr,
+    /// Incremented on every start and stop; odd while the server is expected to respond.
     generation: Arc<AtomicU64>,
+    /// Number of registrations that this server has acknowledged.
     acknowledged: AtomicU64,
 }
 
@@ -106,6 +113,7 @@ impl Load {
             let shared = || Arc::clone(&load.shared);
             load.tasks.spawn(register(shared(), server_index));
             load.tasks.spawn(resolve(shared(), server_index));
+            // One task makes stale reads, and one makes default-mode reads.
             load.tasks.spawn(read(shared(), server_index, true));
             load.tasks.spawn(read(shared(), server_index, false));
         }
@@ -277,7 +285,7 @@ async fn resolve(shared: Arc<Shared>, server_index: usize) {
             // A server that is still starting may have no data, so only failures after its first
             // answer count.
             Some(problem) if answered_generation == Some(generation) => {
-                shared.record_violation(problem)
+                shared.record_violation(problem);
             }
             _ => {}
         }
@@ -324,6 +332,7 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
     }
 }
 
+/// Reads `path`, and returns the `X-Consul-Index` of the response.
 async fn index(http: &HttpClient, path: &str) -> Result<u64, RequestError> {
     let (headers, _) = http
         .send_and_decode::<Value>(Method::GET, path, String::new())

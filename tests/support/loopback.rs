@@ -15,6 +15,7 @@ pub(crate) fn loopback(host: u8) -> Ipv4Addr {
     SUBNET.with(|&[second, third]| Ipv4Addr::new(127, second, third, host))
 }
 
+/// Returns the second and third byte of the addresses in an unused /24.
 fn next_subnet() -> [u8; 2] {
     static FREE: Mutex<Vec<[u8; 2]>> = Mutex::new(Vec::new());
     let mut free = FREE.lock().unwrap();

@@ -32,7 +32,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Creates a network with this many machines. Needs root, `ip` and `nft`.
+    /// Creates a network with this many machines, numbered from 1. `test` makes the namespace names
+    /// unique. Needs root, `ip` and `nft`.
     pub(crate) fn new(test: &str, machines: u8) -> Self {
         let name = format!("herald-{}-{test}", std::process::id());
         let original_namespace = File::open("/proc/thread-self/ns/net").unwrap();
@@ -47,6 +48,8 @@ impl Network {
         network
     }
 
+    /// Creates a hub namespace with the two bridges, and a namespace for each machine. Then moves
+    /// the calling thread into the hub.
     fn create_namespaces(&mut self, machines: u8) -> Result<(), String> {
         let hub = self.name.clone();
         run(&["ip", "netns", "add", &hub])?;
@@ -219,6 +222,7 @@ impl Drop for Network {
 
 /// Resets a machine's nftables chains to empty.
 fn reset_firewall(machine: &str) -> Result<(), String> {
+    // Deleting a missing table fails, so add the table first.
     nft(machine, &["add", "table", "inet", "cut"])?;
     nft(machine, &["delete", "table", "inet", "cut"])?;
     nft(machine, &["add", "table", "inet", "cut"])?;

@@ -42,6 +42,7 @@ pub(crate) struct Node {
     tasks: Tasks,
 }
 
+/// A stub for the agent, which gives the HTTP API fixed results. Reloading and leaving always fail.
 struct NodeControl(AgentDescription, Monitor);
 
 impl Control for NodeControl {
@@ -67,6 +68,7 @@ impl Control for NodeControl {
             port: 8301,
             tags: std::sync::Arc::new([("role".to_owned(), "consul".to_owned())].into()),
             status: MemberStatus::Alive,
+            // The minimum, maximum and current protocol version of memberlist, then of Serf.
             versions: [1, 5, 2, 2, 5, 4],
         }]
     }
@@ -213,6 +215,8 @@ impl Node {
     pub(crate) fn eligible_count(&self, service: &str) -> usize {
         let slot = self.reader.dns().service(service.as_bytes());
         let view = slot.and_then(|slot| slot.load().clone());
+        // The view is the service's instances, prepared for DNS. `false` means that instances with
+        // a warning count too (`only_passing` is off).
         view.map_or(0, |view| view.all.eligible(false).instances().len())
     }
 }

@@ -147,6 +147,8 @@ pub(crate) async fn read_request(stream: &mut dyn Stream) -> String {
     text
 }
 
+/// Returns whether `text` holds a whole request: its head, and as much body as its `Content-Length`
+/// says.
 fn is_complete(text: &str) -> bool {
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
         return false;

@@ -74,6 +74,7 @@ pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
 /// Builds an NXDOMAIN response that may be cached for a day.
 pub(crate) fn nxdomain(query: &Message) -> Message {
     let mut response = empty(query, ResponseCode::NXDomain);
+    // The last argument is the TTL of negative answers. The other fields do not matter.
     let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, DAY);
     response.add_authority(Record::from_rdata(Name::root(), DAY, RData::SOA(soa)));
     response

@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::Cluster;
 use crate::agent::{Agent, registration, wait_until_idle};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::daemon::pin;
 use crate::dns::{Cost, Load, QUESTION};
 use crate::rounds::interleave;
@@ -16,10 +16,10 @@ use crate::time::seconds;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds for each agent in a round
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.3"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("5", "0.3"))]
     time: Duration,
 }
 

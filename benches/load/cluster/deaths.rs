@@ -16,7 +16,7 @@ use herald_testkit::Signal;
 
 use super::{Cluster, client_name, detection};
 use crate::agent::Agent;
-use crate::bench::{Bench, Program, require, size};
+use crate::bench::{Bench, Program, full_or_smoke, require};
 use crate::daemon::output;
 use crate::rounds::side_by_side;
 use crate::table::Table;
@@ -31,7 +31,7 @@ pub(crate) struct Options {
     #[arg(long)]
     case: Option<Case>,
     /// Number of agents to fail for each kind of fault
-    #[arg(long, default_value_t = size(10, 1))]
+    #[arg(long, default_value_t = full_or_smoke(10, 1))]
     deaths: usize,
 }
 
@@ -129,6 +129,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 
 async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
     let programs = bench.programs()?.into_iter();
+    // Each setup is a column heading, the program of the servers and that of the client agents.
     let mut setups = programs.map(|it| (it.name, it, it)).collect_vec();
     let mixed = |consul| ("Consul's agents, herald's servers", &bench.herald, consul);
     setups.extend(bench.consul()?.map(mixed));
@@ -147,7 +148,10 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
         let results = side_by_side(deaths, &mut clusters, inject).await?;
         let cells = results.iter().map(|it| it.median_and_range(|time| *time));
         table
-            .row(format!("{title}: answered for"), cells)
+            .row(
+                format!("{title}: time until the instance leaves the answers"),
+                cells,
+            )
             .target(target);
     }
     let cells = restarts
@@ -155,14 +159,17 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
         .map(|it| it.median_and_range(|it| it.back_after));
     table
         .row(
-            format!("restarted after {:?}: back after", restart_delay()),
+            format!(
+                "restarted after {:?}: time until the instance is in answers again",
+                restart_delay()
+            ),
             cells,
         )
         .target("<= 0.5 s");
     let failed = |it: &Restart| (it.failed_lookups, it.lookups);
     table
         .fraction(
-            "… failed lookups of an only instance meanwhile",
+            "… failed lookups of a single-instance service during the restart",
             &restarts,
             failed,
         )
@@ -199,7 +206,7 @@ pub(super) async fn start(
 
 /// The time that a supervisor takes to restart an agent.
 fn restart_delay() -> Duration {
-    Duration::from_secs(size(3, 1))
+    Duration::from_secs(full_or_smoke(3, 1))
 }
 
 /// Kills an agent and restarts it as a supervisor would. Meanwhile, counts the failed lookups of
@@ -207,6 +214,7 @@ fn restart_delay() -> Duration {
 async fn restart(cluster: &mut Cluster, victim: usize) -> Result<Restart> {
     let service = format!("only-{}", client_name(victim));
     cluster.clients[victim].daemon.process.kill()?;
+    // `down` and `starting` are each a pair of the number of lookups and of failures.
     let down = count_lookups(cluster, &service, restart_delay()).await;
     cluster.clients[victim].daemon.process.restart()?;
     let starting = count_lookups(cluster, &service, restart_delay() / 3);
@@ -226,7 +234,7 @@ async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> (usi
             lookups += 1;
             failures += usize::from(expect_instances(agent, service, 1).await.is_err());
         }
-        sleep(size(3, 20) * POLL_INTERVAL).await;
+        sleep(full_or_smoke(3, 20) * POLL_INTERVAL).await;
     }
     (lookups, failures)
 }
@@ -252,7 +260,7 @@ pub(super) async fn inject(
     };
     let table = format!("table ip fault{}", ip.to_bits());
     // Wait a random time, so that faults are not synchronized with the probes.
-    sleep(Duration::from_secs_f64(size(rand::random(), 0.0))).await;
+    sleep(Duration::from_secs_f64(full_or_smoke(rand::random(), 0.0))).await;
     nft(format!(
         "{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
     ))
@@ -292,7 +300,7 @@ async fn wait_until_back(cluster: &Cluster, victim: usize) -> Result<Duration> {
 
 async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
     // A smoke run polls less often, because polling would otherwise use most of its CPU time.
-    let interval = size(1, 10) * POLL_INTERVAL;
+    let interval = full_or_smoke(1, 10) * POLL_INTERVAL;
     for agent in observers(cluster) {
         let has_them = async || expect_instances(agent, service, count).await;
         retry(TIMEOUT, interval, has_them)

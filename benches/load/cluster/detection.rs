@@ -35,15 +35,19 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
         Err(error) => eprintln!("warning: {error}"),
     }
     for pool in &pools {
+        // Wait until both survivors have logged the join of `a3` at least once.
         pool.wait_for(pool.joined, [0, 0]).await?;
     }
     let results = side_by_side(kills, &mut pools, async |pool, _| pool.kill_last().await).await?;
 
     let title = format!("{kills} kills among three agents: median (range)");
     let mut table = Table::new(title, pools.iter().map(|it| it.name));
-    for (index, title) in ["the first survivor knows", "both know"]
-        .into_iter()
-        .enumerate()
+    for (index, title) in [
+        "time until one survivor logs the failure",
+        "time until both log it",
+    ]
+    .into_iter()
+    .enumerate()
     {
         table.row(
             title,

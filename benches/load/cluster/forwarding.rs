@@ -8,7 +8,7 @@ use herald_base::clock::monotonic;
 
 use super::Cluster;
 use super::traffic::Traffic;
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::rounds::interleave;
 use crate::table::Table;
 
@@ -18,10 +18,10 @@ const SELECTED: usize = 10;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Instances of the service
-    #[arg(long, default_value_t = size(10_000, 500))]
+    #[arg(long, default_value_t = full_or_smoke(10_000, 500))]
     instances: usize,
 }
 
@@ -40,6 +40,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let path = format!("/v1/health/service/web?{query}");
         let measure = async |cluster: &mut Cluster, _| {
             let mut traffic = Traffic::default();
+            // The first call sets the baseline, so that the next one returns only the bytes of the
+            // read.
             traffic.advance(&cluster.clients)?;
             let start = monotonic();
             let rows = cluster.clients[0].list(&path).await?.len();
@@ -48,10 +50,14 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             Ok((traffic.advance(&cluster.clients)?, elapsed))
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
-        table.median(format!("`?{query}`: bytes on 8300"), &results, |it| {
-            it.0 as f64
+        table.median(
+            format!("`?{query}`: bytes on the RPC port"),
+            &results,
+            |it| it.0 as f64,
+        );
+        table.median("… duration of the read, ms", &results, |it| {
+            it.1.as_secs_f64() * 1e3
         });
-        table.median("… ms", &results, |it| it.1.as_secs_f64() * 1e3);
     }
     table.print();
     Ok(())

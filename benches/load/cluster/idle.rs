@@ -15,7 +15,7 @@ use herald_base::clock::monotonic;
 use super::Cluster;
 use super::traffic::Traffic;
 use crate::agent::{Agent, total_cpu};
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::rounds::side_by_side;
 use crate::stats::micros_each;
 use crate::table::Table;
@@ -26,10 +26,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The title and the target of each metric that [`sample`] returns.
 const METRICS: [(&str, &str); 7] = [
     ("bytes/s between an agent and all servers", "<= Consul"),
-    ("CPU of a server for each agent, µs/s", "<= 10"),
-    ("CPU of a server of the control, µs/s", ""),
-    ("RSS of the largest server of the control, MB", "<= 18"),
-    ("RSS of the agent of the control, MB", "<= 11"),
+    ("server CPU per additional client agent, µs/s", "<= 10"),
+    ("control cluster: CPU of a server, µs/s", ""),
+    ("control cluster: RSS of the largest server, MB", "<= 18"),
+    ("control cluster: RSS of the client agent, MB", "<= 11"),
     ("RSS of the largest server, MB", ""),
     ("RSS of the largest agent, MB", ""),
 ];
@@ -38,13 +38,14 @@ const METRICS: [(&str, &str); 7] = [
 pub(crate) struct Options {
     /// Rounds. Before the first round, the agents are left to settle for the total duration of all
     /// rounds
-    #[arg(long, default_value_t = size(10, 1))]
+    #[arg(long, default_value_t = full_or_smoke(10, 1))]
     rounds: u32,
     /// Seconds per round; some periodic tasks of an agent run only every few minutes
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("18", "1"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("18", "1"))]
     time: Duration,
     /// Client agents, each with one service
-    #[arg(long, default_value_t = size(50, 2), value_parser = clap::value_parser!(u16).range(2..))]
+    #[arg(long, default_value_t = full_or_smoke(50, 2))]
+    #[arg(value_parser = clap::value_parser!(u16).range(2..))]
     agents: u16,
 }
 
@@ -76,6 +77,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Starts three servers and `agents` client agents, and waits until all have joined.
 pub(super) async fn start(bench: &Bench, program: &Program, agents: usize) -> Result<Cluster> {
     let mut cluster = Cluster::start(bench, program, 3).await?;
     let joined = cluster.join_clients(bench, program, agents);
@@ -88,12 +90,14 @@ pub(super) async fn start(bench: &Bench, program: &Program, agents: usize) -> Re
 async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<[f64; 7]> {
     let cpu_times = || anyhow::Ok([total_cpu(&cluster.servers)?, total_cpu(&control.servers)?]);
     let mut traffic = Traffic::default();
+    // The first call sets the baseline; the next one returns the bytes transferred since.
     traffic.advance(&cluster.clients)?;
     let (before, start) = (cpu_times()?, monotonic());
     sleep(time).await;
     let (after, seconds) = (cpu_times()?, start.elapsed().as_secs_f64());
     let bytes = traffic.advance(&cluster.clients)?;
 
+    // The CPU per server in each cluster, in microseconds per second.
     let [server_cpu, control_cpu] = [0, 1].map(|index| {
         micros_each(
             after[index].saturating_sub(before[index]),

@@ -15,7 +15,7 @@ use herald_base::clock::monotonic;
 
 use super::{Cluster, node_count};
 use crate::agent::{Agent, CATALOG_REGISTER, count_addresses, registration, wait_until_idle};
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::http::Connection;
 use crate::rounds::interleave;
 use crate::table::Table;
@@ -33,7 +33,7 @@ const SERVICE: &str = "known";
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Leaders killed in each cluster
-    #[arg(long, default_value_t = size(20, 1))]
+    #[arg(long, default_value_t = full_or_smoke(20, 1))]
     kills: usize,
 }
 
@@ -41,6 +41,7 @@ pub(super) struct Sample {
     pub(super) outage: Duration,
     lookups: usize,
     failed_lookups: usize,
+    /// The names of the services whose registration was acknowledged after the kill.
     acknowledged: Vec<String>,
 }
 
@@ -60,14 +61,19 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     let outages = results.iter().map(|it| it.median_and_range(|it| it.outage));
     table
-        .row("no write acknowledged for: median (range)", outages)
+        .row("write outage: median (range)", outages)
         .target("<= 1 s");
     let failed = |it: &Sample| (it.failed_lookups, it.lookups);
     table
-        .fraction("failed lookups on the other two", &results, failed)
+        .fraction(
+            "failed lookups on the two surviving servers",
+            &results,
+            failed,
+        )
         .target("0");
+    // This count is always 0, because `verify` would already have failed the run for a lost write.
     table
-        .fraction("acknowledged and lost", &results, |it| {
+        .fraction("writes acknowledged and then lost", &results, |it| {
             (0, it.acknowledged.len())
         })
         .target("0");

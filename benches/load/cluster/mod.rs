@@ -26,7 +26,7 @@ use serde_json::json;
 use herald_testkit::Signal;
 
 use crate::agent::{Agent, Launch};
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::time::{CONVERGENCE, eventually, retry};
 
 /// The agents of one datacenter.
@@ -39,7 +39,7 @@ struct Cluster {
 
 /// Returns the number of nodes over which registrations are spread.
 fn node_count() -> usize {
-    size(100, 10)
+    full_or_smoke(100, 10)
 }
 
 /// Returns the name of client agent `number`, and of its service.
@@ -115,6 +115,7 @@ impl Cluster {
         for agent in self.servers.iter().chain(&self.clients) {
             let knows_all = async || {
                 let members = agent.list("/v1/agent/members").await?;
+                // Serf's status 1 means alive.
                 let alive = members.iter().filter(|it| it["Status"] == 1).count();
                 ensure!(
                     alive == expected,

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{CATALOG_SERVICES, Cluster, keys, node_count, wait_until_gone};
 use crate::agent::{Agent, CATALOG_REGISTER, Launch, connect, registration, wait_until_idle};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::http::Connection;
 use crate::rounds::interleave;
 use crate::stats::{micros_each, per_second, percent_of_core};
@@ -30,10 +30,10 @@ pub(crate) struct Options {
     #[arg(long)]
     case: Option<Case>,
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds of each load
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("5", "0.2"))]
     time: Duration,
     /// Maximum registrations per round in the agent case; an agent accepts at most 20,000 services
     #[arg(long, default_value_t = 20_000)]
@@ -93,18 +93,20 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
             }
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
-        let title = format!("{connections} at a time: registrations/s");
+        let title = format!("{connections} connections: registrations/s");
         table.median(title, &results, |it| {
             per_second(it.acknowledged, it.load.elapsed)
         });
         table.latencies("… latency", &results, |it| &it.load.latencies);
-        table.median("… CPU of all servers for each, µs", &results, |it| {
-            micros_each(it.total_cpu, it.acknowledged)
-        });
-        table.median("… servers, % of a core", &results, |it| {
+        table.median(
+            "… CPU of all servers per registration, µs",
+            &results,
+            |it| micros_each(it.total_cpu, it.acknowledged),
+        );
+        table.median("… server CPU, % of a core", &results, |it| {
             percent_of_core(it.load.server_cpu, it.load.elapsed)
         });
-        table.median("… load, % of a core", &results, |it| {
+        table.median("… load generator CPU, % of a core", &results, |it| {
             percent_of_core(it.load.load_cpu, it.load.elapsed)
         });
         match case {
@@ -128,6 +130,8 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
     Ok(())
 }
 
+/// Registers services whose names start with `prefix` for `time`. Then verifies that none was lost,
+/// and removes them.
 pub(super) async fn measure_cluster(
     time: Duration,
     cluster: &Cluster,
@@ -178,6 +182,8 @@ pub(super) async fn register(
     Ok((load, acknowledged.take()))
 }
 
+/// Registers services whose names start with `prefix` at a single agent. Then verifies that none
+/// was lost, and removes them.
 async fn measure_agent(
     options: &Options,
     cluster: &Cluster,

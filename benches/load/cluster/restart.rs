@@ -10,7 +10,7 @@ use serde_json::json;
 use herald_base::clock::monotonic;
 
 use crate::agent::{Agent, Launch, count_addresses};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::stats::per_second;
 use crate::table::Table;
 use crate::time::retry;
@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Number of services, each with 100 instances; also the number of nodes
-    #[arg(long, default_value_t = size(10_000, 4))]
+    #[arg(long, default_value_t = full_or_smoke(10_000, 4))]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     services: u16,
 }
@@ -65,7 +65,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     answered.await.with_context(|| server.daemon.log_tail())?;
     let elapsed = || [format!("{:.2?}", start.elapsed())];
     table
-        .row("first correct DNS response after", elapsed())
+        .row(
+            "time from the restart to the first correct DNS response",
+            elapsed(),
+        )
         .target("<= 5 s");
     table.row(
         "… peak RSS until then",
@@ -74,9 +77,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 
     let body = json!({"Node": "after-restart", "Address": "10.255.255.255"});
     server.register(body.to_string()).await?;
-    table.row("first write after", elapsed());
+    table.row("time from the restart to the first write", elapsed());
     verify(&server, services).await?;
-    table.row("RSS in the end", mebibytes(server.daemon.resident_bytes()?));
+    table.row("RSS at the end", mebibytes(server.daemon.resident_bytes()?));
     table.print();
     Ok(())
 }

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use herald_base::clock::monotonic;
 
 use super::Cluster;
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::scaled;
@@ -16,10 +16,10 @@ use crate::time::scaled;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds, each with a new cluster
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Client agents
-    #[arg(long, default_value_t = size(50, 3))]
+    #[arg(long, default_value_t = full_or_smoke(50, 3))]
     agents: usize,
 }
 
@@ -46,7 +46,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut table = Table::new(title, programs.iter().map(|it| it.name));
     let cells = results.iter().map(|it| it.median_and_range(|time| *time));
     table
-        .row("in DNS and known to all: median (range)", cells)
+        .row(
+            "time until all agents are in DNS and know each other: median (range)",
+            cells,
+        )
         .target("<= 25 s");
     let title = format!("rounds abandoned after {limit:?}");
     table.sum(title, &results, |time| usize::from(*time == limit));

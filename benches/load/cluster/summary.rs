@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::deaths::{self, Fault, Instance};
 use super::{Cluster, idle, kills, registrations};
 use crate::agent::Agent;
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::dns::peers::start_agent;
 use crate::dns::{Cost, Load, QUESTION};
 use crate::rounds::{interleave, side_by_side};
@@ -21,10 +21,10 @@ use crate::time::seconds;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds of each measurement
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds of each load
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "0.2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("3", "0.2"))]
     time: Duration,
 }
 
@@ -49,6 +49,7 @@ async fn add_failures(
 ) -> Result<()> {
     let starts = programs
         .iter()
+        // Servers and client agents run the same program. Each round has its own victim.
         .map(|it| deaths::start(bench, it.name, it, it, rounds));
     let mut clusters = try_join_all(starts).await?;
     let killed = "an agent is killed";
@@ -62,8 +63,8 @@ async fn add_failures(
         };
         let results = side_by_side(rounds, &mut clusters, inject).await?;
         let title = match instance {
-            Instance::OneOfTwo => format!("{title}: one of two instances leaves DNS after, s"),
-            Instance::Only => format!("{title}: the only instance leaves DNS after, s"),
+            Instance::OneOfTwo => format!("{title}: time until one of two instances leaves DNS, s"),
+            Instance::Only => format!("{title}: time until the only instance leaves DNS, s"),
         };
         table.median(title, &results, Duration::as_secs_f64);
     }
@@ -95,7 +96,7 @@ async fn add_writes(
 async fn add_memory(table: &mut Table, bench: &Bench, programs: &[&Program]) -> Result<()> {
     let mut clusters = try_join_all(programs.iter().map(|it| idle::start(bench, it, 1))).await?;
     // Allocators take a while to release the memory that was used during startup.
-    sleep(Duration::from_secs(size(60, 0))).await;
+    sleep(Duration::from_secs(full_or_smoke(60, 0))).await;
     let measure = async |it: &mut Cluster, _| {
         let servers = idle::max_megabytes(&it.servers)?;
         Ok((servers, idle::max_megabytes(&it.clients)?))
@@ -113,6 +114,7 @@ async fn add_dns(
     options: &Options,
 ) -> Result<()> {
     bench.pin_load()?;
+    // 1 is `GOMAXPROCS` for Consul.
     let mut agents = try_join_all(programs.iter().map(|it| start_agent(bench, it, 1))).await?;
     let measure = async |agent: &mut Agent, _| {
         // An agent without the record would be measured on its cheaper negative answers.

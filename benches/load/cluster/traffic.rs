@@ -19,10 +19,12 @@ impl Traffic {
         let processes = clients.iter().map(|it| u64::from(it.daemon.process.id()));
         let processes: HashSet<_> = processes.collect();
         let (previous, mut growth) = (std::mem::take(&mut self.0), 0);
+        // One line per TCP connection, with its counters and process, and without a header.
         for line in output(&["ss", "-HOtinp", "dport = :8300"])?.lines() {
             // ss omits counters that are zero.
             let number = |key| number_after(key, line).unwrap_or(0);
             if processes.contains(&number("pid=")) {
+                // The fourth and fifth columns are the local and the peer address.
                 let addresses: String = line.split_whitespace().skip(3).take(2).collect();
                 let bytes = number("bytes_sent:") + number("bytes_received:");
                 growth += bytes.saturating_sub(*previous.get(&addresses).unwrap_or(&0));

@@ -12,7 +12,7 @@ use herald_base::clock::monotonic;
 use super::registrations::register;
 use super::{Cluster, node_count};
 use crate::agent::{Agent, CATALOG_REGISTER, connect, registration, wait_until_idle};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::rounds::interleave;
 use crate::stats::Latencies;
 use crate::table::Table;
@@ -23,10 +23,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Registrations timed in each round
-    #[arg(long, default_value_t = size(100, 3))]
+    #[arg(long, default_value_t = full_or_smoke(100, 3))]
     samples: usize,
 }
 
@@ -41,10 +41,11 @@ struct Delays {
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut clusters = Cluster::start_each(bench, &bench.programs()?).await?;
     let mut table = Table::new(
-        "acknowledged, then in DNS",
+        "time from acknowledgement until in DNS",
         clusters.iter().map(|it| it.name),
     );
-    for others in [0, size(64, 6)] {
+    // `others` is the number of connections that register services in the background.
+    for others in [0, full_or_smoke(64, 6)] {
         let measure = async |cluster: &mut Cluster, round| {
             measure(
                 cluster,
@@ -55,7 +56,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             .await
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
-        let title = format!("while {others} others register, on all three");
+        let title = format!("on all three servers, with {others} other connections registering");
         table
             .latencies(title, &results, |it| &it.all_servers)
             .target("<= 20 ms");
@@ -64,7 +65,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         });
         let stale = |it: &Delays| (it.stale, it.all_servers.len());
         table
-            .fraction("… not at once on that server", &results, stale)
+            .fraction(
+                "… missing from that server's first DNS response",
+                &results,
+                stale,
+            )
             .target("0");
     }
     table.print();

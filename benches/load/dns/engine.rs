@@ -70,6 +70,7 @@ impl Mode {
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Outcomes {
     pub(crate) answered: usize,
+    /// Queries that the engine discarded because they had waited too long.
     pub(crate) shed: usize,
     pub(crate) kernel_dropped: usize,
 }
@@ -198,10 +199,12 @@ fn set_node_status(writer: &mut Writer, status: Status) -> Duration {
     start.elapsed()
 }
 
+/// A handler that returns each query unchanged, except that it sets the response bit.
 struct Identity;
 
 impl Handler for Identity {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
+        // The response bit (QR) is the top bit of the third byte.
         match buffer.get_mut(2) {
             Some(flags) if *flags & 0x80 == 0 => {
                 *flags |= 0x80;

@@ -212,6 +212,8 @@ impl Generator {
                 let mut received = 0;
                 for message in messages.into_iter().flatten() {
                     received += 1;
+                    // The first two bytes are the message ID. The top bit of the third marks a
+                    // response.
                     if let Some(response @ [high, low, 0x80..=0xff, ..]) = message.iovs().next() {
                         let sent = client.sent_at[usize::from(u16::from_be_bytes([*high, *low]))];
                         stats.latencies.push(arrival(&message).saturating_sub(sent));
@@ -246,16 +248,19 @@ pub(crate) fn encode_query(question: &str) -> Result<Vec<u8>> {
     let (name, record_type) = question
         .split_once(' ')
         .context("a question is NAME TYPE")?;
+    // The header: ID 0, recursion desired, one question.
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.trim_end_matches('.').split('.').chain([""]) {
         query.push(u8::try_from(label.len())?);
         query.extend(label.as_bytes());
     }
     query.extend(u16::from(record_type.parse::<RecordType>()?).to_be_bytes());
+    // The class IN.
     query.extend([0, 1]);
     Ok(query)
 }
 
+/// Returns the response code from the header of a DNS message.
 pub(crate) fn rcode(response: &[u8]) -> Option<u8> {
     response.get(3).map(|flags| flags & 0x0f)
 }

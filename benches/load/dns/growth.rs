@@ -9,7 +9,7 @@ use anyhow::Result;
 
 use super::engine::{Engine, Mode};
 use super::{Cost, Load};
-use crate::bench::{Bench, require, size};
+use crate::bench::{Bench, full_or_smoke, require};
 use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::seconds;
@@ -17,16 +17,16 @@ use crate::time::seconds;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds for each catalog in a round
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("2", "0.2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("2", "0.2"))]
     time: Duration,
     /// Instances of the large service
-    #[arg(long, default_value_t = size(10_000, 1_000))]
+    #[arg(long, default_value_t = full_or_smoke(10_000, 1_000))]
     instances: usize,
     /// Services of the large catalog, with ten instances each
-    #[arg(long, default_value_t = size(100_000, 500))]
+    #[arg(long, default_value_t = full_or_smoke(100_000, 500))]
     services: usize,
 }
 
@@ -34,21 +34,22 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     require("dnsperf", "dnsperf")?;
     bench.pin_load()?;
     let (instances, services) = (options.instances, options.services);
+    // Starts an engine with `services` services of `instances` instances each.
     let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
     let (few, many) = (start(1, 10).await?, start(1, instances).await?);
     let (small, large) = (start(100, 10).await?, start(services, 10).await?);
-    let catalogs = format!("{} and 1000 instances, one name", services * 10);
+    let catalogs = format!("catalogs of {} and 1000 instances, one name", services * 10);
     // Each comparison has a title, two sides and a target ratio. A side is an engine and the number
     // of distinct services to query.
     let comparisons = [
         (
-            format!("3 of {instances} and of 10 instances"),
+            format!("services of {instances} and 10 instances"),
             [(&many, 1), (&few, 1)],
             "<= 1.3",
         ),
         (catalogs, [(&large, 1), (&small, 1)], "<= 1.1"),
         (
-            "the same, random names".to_owned(),
+            "the same catalogs, random names".to_owned(),
             [(&large, services), (&small, 100)],
             "<= 1.3",
         ),
@@ -87,7 +88,9 @@ fn write_questions(bench: &Bench, services: usize) -> Result<PathBuf> {
     let path = bench.new_directory()?.join("questions");
     fs::write(
         &path,
-        (0..size(200_000, 2_000)).map(question).collect::<String>(),
+        (0..full_or_smoke(200_000, 2_000))
+            .map(question)
+            .collect::<String>(),
     )?;
     Ok(path)
 }

@@ -14,7 +14,7 @@ use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
 
 use super::engine::{Engine, Mode};
-use crate::bench::{Bench, require, size};
+use crate::bench::{Bench, full_or_smoke, require};
 use crate::daemon::{number_after, output};
 use crate::rounds::interleave;
 use crate::table::Table;
@@ -23,6 +23,7 @@ use crate::time::scaled;
 /// Each question, and whether it has EDNS.
 type Questions = &'static [(&'static str, bool)];
 
+/// Questions for a catalog with one instance of `web` on the node `n1`.
 const SINGLE: Questions = &[
     ("web.service.consul SRV", false),
     ("web.service.consul SRV", true),
@@ -43,7 +44,7 @@ const FILLED: Questions = &[
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Queries counted for each question
-    #[arg(long, default_value_t = size(300, 10))]
+    #[arg(long, default_value_t = full_or_smoke(300, 10))]
     queries: usize,
 }
 
@@ -62,7 +63,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut table = Table::new("instructions per query", builds.iter().map(|it| it.0));
     let catalogs = [(Mode::Single, SINGLE), (Mode::filled(10, 100), FILLED)];
     // valgrind takes seconds to start a debug build, so a smoke run starts it once.
-    for &(mode, questions) in &catalogs[..size(2, 1)] {
+    for &(mode, questions) in &catalogs[..full_or_smoke(2, 1)] {
         let mut subjects = Vec::new();
         for (_, path) in &builds {
             subjects.push(Profiled::start(bench, path, mode).await?);
@@ -125,6 +126,7 @@ impl Profiled {
         Ok(bytes)
     }
 
+    /// Sends a command to callgrind: `zero` resets its counters, and `dump` writes them to a file.
     fn command(&self, command: &str) -> Result<()> {
         let prefix = format!("--vgdb-prefix={}-vgdb", self.profile.display());
         let process = format!("--pid={}", self.engine.daemon.process.id());

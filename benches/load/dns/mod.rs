@@ -92,6 +92,7 @@ impl Cost {
 /// Runs dnsperf, and returns the number of responses.
 fn dnsperf(server: SocketAddr, questions: &Path, time: Duration) -> Result<usize> {
     let (ip, port, seconds) = (server.ip(), server.port(), time.as_secs_f64());
+    // 16 sockets (-c), one thread (-T) and a timeout of 1 s (-t). The input file follows -d.
     let line = format!("dnsperf -s {ip} -p {port} -l {seconds} -q {WINDOW} -c 16 -T 1 -t 1 -d");
     let questions = questions.to_string_lossy();
     let report = output(&line.split(' ').chain([&*questions]).collect::<Vec<_>>())?;

@@ -11,7 +11,7 @@ use herald_base::clock::monotonic;
 
 use super::engine::{Engine, Mode};
 use super::generator::{Generator, LoadStats};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::rounds::interleave;
 use crate::stats::Latencies;
 use crate::table::Table;
@@ -26,10 +26,10 @@ const LOAD: f64 = 0.25;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds for each of a round's two phases: without changes to the node, and with changes
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "1"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("3", "1"))]
     time: Duration,
 }
 
@@ -42,7 +42,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     };
     let mut engine = Engine::start(bench, mode).await?;
     let mut generator = Generator::new(engine.address, "service-0.service.consul SRV")?;
-    let rate = LOAD * generator.saturation_rate(Duration::from_millis(size(2_000, 400)))?;
+    let rate =
+        LOAD * generator.saturation_rate(Duration::from_millis(full_or_smoke(2_000, 400)))?;
 
     let measure = async |has_changes: &mut bool, _| {
         let change_time = if *has_changes {
@@ -59,6 +60,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         generator.drain(&mut stats);
         Ok((stats, changes))
     };
+    // The two subjects are the values of `has_changes`.
     let results = interleave(options.rounds, &mut [false, true], measure).await?;
 
     let columns = ["nothing changes", "the node fails and recovers"];
@@ -69,7 +71,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     });
     table.latencies("latency", &results, |(stats, _)| &stats.latencies);
     table.sum("changes", &results, |(_, changes)| changes.len());
-    table.latencies("a change is published in", &results, |(_, changes)| changes);
+    table.latencies(
+        "time until a change is visible to DNS",
+        &results,
+        |(_, changes)| changes,
+    );
     table.print();
     Ok(())
 }

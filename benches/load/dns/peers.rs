@@ -21,7 +21,7 @@ use herald_testkit::cpu_time;
 use super::engine::{Engine, Mode};
 use super::{Cost, Load, QUESTION};
 use crate::agent::{Agent, Launch};
-use crate::bench::{Bench, Program, require, size};
+use crate::bench::{Bench, Program, full_or_smoke, require};
 use crate::daemon::{Daemon, output, pin, taskset};
 use crate::rounds::interleave;
 use crate::stats::Samples;
@@ -100,10 +100,10 @@ const RATIOS: [(&str, &str, &str); 5] = [
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds for each server and load in a round
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "0.2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("3", "0.2"))]
     time: Duration,
     /// The name and type to query
     #[arg(long, default_value = QUESTION)]
@@ -173,6 +173,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Starts Knot or NSD on the core reserved for servers, and returns its DNS address and process.
+/// `ADDRESS` and `DIRECTORY` in `config` are placeholders.
 fn start_name_server(
     bench: &Bench,
     command: &[&str],
@@ -248,6 +250,8 @@ fn process_tree(root: u32) -> Vec<u32> {
     children.flat_map(process_tree).chain([root]).collect()
 }
 
+/// Prints the costs of each server, and then the ratios between servers. Each sample holds the cost
+/// under the saturating load, then under dnsperf.
 fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
     let loads = ["saturated", "dnsperf"];
     let mut table = Table::new("one UDP worker", servers.iter().map(|it| it.name));

@@ -14,7 +14,7 @@ use herald_testkit::Signal;
 use super::QUESTION;
 use super::engine::{Engine, Mode};
 use super::generator::{Generator, LoadStats};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::stats::per_second;
 use crate::table::Table;
 use crate::time::seconds;
@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Seconds of overload
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("30", "0.5"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("30", "0.5"))]
     time: Duration,
     /// Measure the engine with a handler that only sets the response bit
     #[arg(long)]
@@ -55,6 +55,7 @@ fn overload(
     saturation: f64,
     time: Duration,
 ) -> Result<()> {
+    // Discard the outcomes of the earlier queries.
     engine.take_outcomes()?;
     let (memory_before, drops) = (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
     let mut stats = LoadStats::default();
@@ -86,7 +87,7 @@ fn overload(
     table
         .row(title, missing(sent, answered + shed + dropped))
         .target("0");
-    let title = format!("answered - received {received} - dropped at the load {drops}");
+    let title = format!("answered - received {received} - dropped at the load generator {drops}");
     table
         .row(title, missing(answered, received + drops))
         .target("0");

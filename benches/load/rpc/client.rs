@@ -1,4 +1,5 @@
-//! A session of the agent RPC, with the requests that agents send.
+//! A session of the agent RPC (one multiplexed connection to a server), with the requests that
+//! agents send.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -97,6 +98,7 @@ impl Session {
             writer.string("AllowStale");
             writer.boolean(index == 0);
             writer.string("MaxQueryTime");
+            // Ten minutes, in nanoseconds.
             writer.signed(600_000_000_000);
             writer.string("MinQueryIndex");
             writer.unsigned(index);
@@ -133,6 +135,7 @@ impl Session {
     }
 }
 
+/// Returns the `MessagePack` bytes that `write` produces, in the old dialect of that format.
 fn encode(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(&mut Writer::old_dialect(&mut bytes));

@@ -1,5 +1,5 @@
 //! Measures the CPU and memory that the agent RPC (port 8300) uses on a `-dev` server pinned to one
-//! core.
+//! core. A session here is one multiplexed RPC connection, not a Consul session.
 
 pub(crate) mod client;
 
@@ -16,7 +16,7 @@ use herald_base::task::Tasks;
 
 use self::client::Session;
 use crate::agent::{Agent, Launch};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::rounds::{interleave, side_by_side};
 use crate::stats::{Latencies, micros_each};
 use crate::table::Table;
@@ -34,22 +34,22 @@ const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds of calls
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds of each round of calls
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "0.2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("3", "0.2"))]
     time: Duration,
     /// Idle sessions
-    #[arg(long, default_value_t = size(1_000, 20))]
+    #[arg(long, default_value_t = full_or_smoke(1_000, 20))]
     sessions: usize,
     /// Seconds for which the CPU of idle sessions is counted
-    #[arg(long = "idle-seconds", value_parser = seconds, default_value = size("60", "1"))]
+    #[arg(long = "idle-seconds", value_parser = seconds, default_value = full_or_smoke("60", "1"))]
     idle_time: Duration,
     /// Blocking queries; rounded up to a multiple of 100
-    #[arg(long, default_value_t = size(10_000, 200))]
+    #[arg(long, default_value_t = full_or_smoke(10_000, 200))]
     queries: usize,
     /// Changes, each of which wakes a hundredth of the blocking queries
-    #[arg(long, default_value_t = size(50, 2))]
+    #[arg(long, default_value_t = full_or_smoke(50, 2))]
     changes: usize,
 }
 
@@ -77,10 +77,12 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
         let new_session = |_| Session::new(server.rpc(), &tasks);
         let sessions: Vec<_> = (0..count).map(new_session).collect();
         for session in &sessions {
+            // The first call opens the connection. It does not block (index 0), and expects no
+            // instances.
             session.health("web", 0, 0).await?;
         }
         // Give the server time to free the memory that it needed only for the handshakes.
-        sleep(size(Duration::from_secs(2), GRACE)).await;
+        sleep(full_or_smoke(Duration::from_secs(2), GRACE)).await;
         let (cpu, start) = (server.daemon.cpu_time()?, monotonic());
         sleep(options.idle_time).await;
         let cpu = server.daemon.cpu_time()?.saturating_sub(cpu);
@@ -94,11 +96,11 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
     };
     let results = side_by_side(1, servers, measure).await?;
     table.median(
-        format!("an idle session of {count}: memory, KiB"),
+        format!("{count} idle sessions: memory per session, KiB"),
         &results,
         |it| it.0,
     );
-    table.median("… CPU, µs/s", &results, |it| it.1);
+    table.median("… CPU per session, µs/s", &results, |it| it.1);
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())
 }
@@ -134,12 +136,12 @@ async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Tabl
     let change = async |it: &mut Watchers<'_>, round| it.change(round, count / SERVICES).await;
     let results = interleave(options.changes, &mut all, change).await?;
 
-    let title = format!("a blocking query of {count}: memory, KiB");
+    let title = format!("{count} blocking queries: memory per query, KiB");
     table.median(title, &memory, |bytes| {
         *bytes as f64 / 1_024.0 / count as f64
     });
     let title = format!(
-        "a change wakes the {} queries of its service",
+        "time from a change to the responses of its service's {} queries",
         count / SERVICES
     );
     table.latencies(title, &results, |it| &it.latencies);
@@ -159,6 +161,7 @@ impl Watchers<'_> {
     /// bytes.
     async fn start(&mut self, count: usize, tasks: &Tasks) -> Result<u64> {
         for service in 0..SERVICES {
+            // Register one instance of each service, on port 1,000.
             self.writer
                 .register(&format!("watched-{service}"), 1_000)
                 .await?;
@@ -191,6 +194,7 @@ impl Watchers<'_> {
 
     /// Changes one service, and checks that exactly `expected` queries for that service are woken.
     async fn change(&mut self, round: usize, expected: usize) -> Result<Wakeups> {
+        // A new port in each round makes the registration a real change.
         let (service, port) = (round % SERVICES, 2_000 + u16::try_from(round)?);
         let (cpu, sent) = (self.server.daemon.cpu_time()?, monotonic());
         self.writer

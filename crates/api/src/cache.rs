@@ -35,6 +35,9 @@ impl Caches {
     /// wait times out. Returns `None` if the response is not cached and cannot be added to the
     /// cache; the caller then forwards the read as usual.
     ///
+    /// `is_polled` is for a method that does not support blocking queries. Its cached response is
+    /// refreshed by repeating the read periodically.
+    ///
     /// # Errors
     /// Fails if the response was not cached and the read from the servers failed.
     pub(super) async fn read(
@@ -93,6 +96,7 @@ impl Caches {
         Ok(Some((response.body, meta)))
     }
 
+    /// Returns the views of the request's datacenter, or `None` if the request bypasses the cache.
     async fn views_for(&self, config: &Config, context: &RequestContext) -> Option<Views> {
         // The cache is opt-in (`?cached`), and never holds the rows of a cluster peer.
         if context.cache.is_none() || context.peer.is_some() {

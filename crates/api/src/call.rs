@@ -75,7 +75,7 @@ impl Api {
             wan_router: None,
             capacity: Arc::default(),
             newest_kind: Arc::new(store::LATEST_KIND.into()),
-            unreplicated: Arc::default(),
+            singletons: Arc::default(),
         };
         Self {
             config: Arc::clone(&server.config),
@@ -206,6 +206,7 @@ impl Api {
         method: &M,
         request: &[u8],
     ) -> Result<(RowSource, ReadMeta), MethodError> {
+        // `false`: the cached response is kept up to date with blocking queries, not by polling.
         let cached = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
@@ -330,6 +331,7 @@ impl Api {
         Ok(Route::Forward(forwarder))
     }
 
+    /// Returns the server's components, or an error on a client agent.
     pub(super) fn server(&self) -> Result<&Server, MethodError> {
         match &self.role {
             Role::Server(server) => Ok(server),
@@ -350,6 +352,7 @@ impl Api {
         matches!(self.route(context), Ok(Route::Forward(forwarder)) if forwarder.has_consul_servers())
     }
 
+    /// Returns a client agent's forwarder to its own datacenter, or `None` on a server.
     fn local_forwarder(&self) -> Option<&Forwarder> {
         match &self.role {
             Role::Server(_) => None,
@@ -360,8 +363,8 @@ impl Api {
 
 /// Methods used by the agent's other components.
 impl Api {
-    /// Starts the views of a client agent, which store the records for DNS through `writer`.
-    /// Returns `None` on a server.
+    /// Starts the views of a client agent: its copies of the parts of the catalog that it has been
+    /// asked for. The views store the records for DNS through `writer`. Returns `None` on a server.
     ///
     /// Each time a server responds, `on_contact` receives the time since that server last heard
     /// from the leader.
@@ -481,6 +484,8 @@ impl Api {
     }
 }
 
+/// Returns the parts of the state that `method` depends on. A change to one of them wakes a
+/// blocking query.
 fn scopes_of<M: Read>(method: &M, state: &State) -> Vec<Scope> {
     method.scopes(state).into_iter().map(Into::into).collect()
 }

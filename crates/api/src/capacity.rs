@@ -143,6 +143,7 @@ impl Capacity {
         Ok(permits)
     }
 
+    /// Reserves the bytes that `registrations` add to the catalog. Returns `None` if they add none.
     fn admit_registrations(
         &self,
         reader: &Reader,
@@ -339,6 +340,7 @@ mod tests {
             Arc::new(Capacity::default()),
             [Operation::from(registration()).into()],
         );
+        // The limit has room for one such registration, but not for two.
         capacity
             .catalog
             .set_max_bytes(registration().bytes() * 3 / 2);
@@ -357,9 +359,11 @@ mod tests {
             Arc::new(Capacity::default()),
             [Operation::from(node("n2")).into()],
         );
+        // The limit has room for exactly one more node.
         capacity
             .catalog
             .set_max_bytes(reader.catalog().bytes() + node("n2").bytes());
+        // Registering `n1` again adds no bytes, so this write in flight leaves the room for `n2`.
         let _update = capacity
             .admit(&reader, &mut [Operation::from(registration()).into()])
             .unwrap();
@@ -369,6 +373,7 @@ mod tests {
     #[test]
     fn warns_once_each_time_the_catalog_is_nearly_full() {
         let capacity = Capacity::default().catalog;
+        // With a limit of 1,000 bytes, the warning is logged at 800 and rearmed below 700.
         for (used_bytes, expected) in [
             (799, false),
             (800, true),
@@ -384,6 +389,7 @@ mod tests {
                 "{used_bytes}"
             );
         }
+        // A limit of 0 means unlimited.
         assert!(!capacity.should_warn(u64::MAX, 0));
     }
 }

@@ -70,8 +70,8 @@ impl Api {
         }
         // Wait concurrently, so that one slow server does not use up the others' deadline.
         let outcomes = join_all(waits).await;
-        // A client agent that has just read the service pauses before it reads again. Wait for that
-        // pause too, so that its DNS answers also reflect the change.
+        // A client agent that has just read the service pauses for `MIN_READ_INTERVAL` before it
+        // reads again. Wait for that pause too, so that its DNS answers also reflect the change.
         sleep_until(deadline.min(clock::now() + 2 * MIN_READ_INTERVAL)).await;
         outcomes.into_iter().partition_map(|outcome| outcome)
     }

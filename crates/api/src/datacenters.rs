@@ -172,6 +172,7 @@ fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAdd
     // Sort, so that unchanged addresses compare equal to the previous list.
     let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
+    // Whether a live server now has this address.
     let is_reused = |address| {
         servers
             .iter()
@@ -217,6 +218,8 @@ pub(super) fn sorted_by_distance(
     // between calls.
     let mut group_distance: Option<Duration> = None;
     for (distance, _) in &mut others {
+        // Replace each distance by that of the nearest datacenter in its group. A distance that is
+        // not close to the current group's starts a new group.
         let is_close = |it: &Duration| *distance <= it.saturating_add(*it / 5 + DISTANCE_TOLERANCE);
         *distance = *group_distance.insert(group_distance.filter(is_close).unwrap_or(*distance));
     }
@@ -250,6 +253,7 @@ mod tests {
         }
     }
 
+    /// Returns the sorted datacenter names, as seen from `dc1`.
     fn names(members: &[Member], distance: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
         let by_datacenter = sorted_by_distance("dc1".parse().unwrap(), members, distance);
         by_datacenter.iter().map(ToString::to_string).collect()
@@ -284,6 +288,7 @@ mod tests {
     #[test]
     fn datacenters_at_similar_distance_sort_by_name() {
         let members = ["a", "b", "c"].map(|name| server(name, name, MemberStatus::Alive));
+        // `millis` holds the distances of `a`, `b` and `c`.
         for (millis, expected) in [
             ([44, 40, 38], ["dc1", "a", "b", "c"]),
             ([3, 1, 2], ["dc1", "a", "b", "c"]),
@@ -302,6 +307,7 @@ mod tests {
         let members = [
             server("a.gone", "gone", MemberStatus::Left),
             server("a.failed", "failed", MemberStatus::Failed),
+            // A datacenter name cannot contain a space, so this member is ignored.
             server("a.bad", "no name", MemberStatus::Alive),
         ];
         assert_eq!(names(&members, |_| None), ["dc1", "failed"]);

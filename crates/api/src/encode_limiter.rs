@@ -55,8 +55,8 @@ impl EncodeLimiter {
     /// # Errors
     /// [`EncodeLimitError::Busy`].
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, EncodeLimitError> {
-        // Small responses never wait, so their size is not counted. The count is also capped, so
-        // that even the largest response can be admitted.
+        // Small responses never wait, so only the bytes above that size are counted. One response
+        // counts for at most half of the limit, so that even the largest can be admitted.
         let counted = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
         let reservation = self.backlog.try_reserve(counted.min(MAX_BACKLOG_BYTES / 2));
         reservation.ok_or(EncodeLimitError::Busy)
@@ -115,6 +115,7 @@ mod tests {
             started.send(()).unwrap();
             may_finish.recv().unwrap();
         };
+        // Drop the `run` future as soon as the encoder has started, as a disconnect would.
         tokio::select! {
             _ = limiter.run(encode) => unreachable!("the encoder is still blocked"),
             started = has_started => started.unwrap(),
@@ -127,11 +128,13 @@ mod tests {
     #[test]
     fn backlog_of_forwarded_responses_is_limited_in_bytes() {
         let limiter = EncodeLimiter::default();
+        // Each of these reservations is capped at half of the limit, so together they fill it.
         let huge = [(); 2].map(|()| limiter.reserve(usize::MAX).unwrap());
         assert_eq!(
             limiter.reserve(1 << 20).unwrap_err(),
             EncodeLimitError::Busy
         );
+        // A small response is not counted.
         assert!(limiter.reserve(1_000).is_ok());
         drop(huge);
         assert!(limiter.reserve(1 << 20).is_ok());

@@ -21,8 +21,8 @@ use super::methods::register::{
 /// Maximum number of calls in flight.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// The target of an operation: a node, and one of its services or checks. `None` means the node
-/// itself and everything on it.
+/// The target of an operation: a node, and one of its services or checks, written as `service <id>`
+/// or `check <id>`. `None` means the node itself and everything on it.
 type EntryKey = (NodeName, Option<String>);
 
 impl Api {
@@ -77,8 +77,8 @@ impl Api {
             )?;
             return Ok(server.commit(context, operations).await?.0);
         }
-        // The agent RPC has no ownership operation, so the node ID is sent with each deregistration
-        // instead.
+        // `CheckOwnership` verifies that the node still has this agent's node ID. The agent RPC has
+        // no such operation, so the node ID is sent with each deregistration instead.
         let node_id = operations.iter().find_map(|operation| match operation {
             Operation::CheckOwnership(_, id) => Some(*id),
             _ => None,
@@ -191,6 +191,7 @@ fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
 mod tests {
     use super::*;
 
+    /// Returns an operation that deregisters a service.
     fn service(node: &str, id: &str) -> Operation {
         Operation::Deregister(Deregistration::Service(
             node.parse().unwrap(),
@@ -198,6 +199,7 @@ mod tests {
         ))
     }
 
+    /// Returns an operation that deregisters a node.
     fn node(node: &str) -> Operation {
         Operation::Deregister(Deregistration::Node(node.parse().unwrap()))
     }
@@ -218,6 +220,7 @@ mod tests {
 
     #[test]
     fn operations_on_one_entry_keep_their_order() {
+        // Node names and service IDs are case-insensitive.
         assert_eq!(
             independent_prefix_len(&[service("a", "x"), service("A", "X")]),
             1

@@ -106,10 +106,11 @@ impl Api {
         // concurrently.
         let (wan, lan, remote_results) =
             tokio::join!(query_wan, query(&membership.lan), remote_results);
-        let result = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
-        let wan = wan.map(|report| result(true, report));
+        // The `wan` parameter says whether the report comes from the WAN pool.
+        let to_pool_keys = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
+        let wan = wan.map(|report| to_pool_keys(true, report));
         wan.into_iter()
-            .chain([result(false, lan)])
+            .chain([to_pool_keys(false, lan)])
             .chain(remote_results)
             .collect()
     }
@@ -123,6 +124,7 @@ impl Server {
         context: &RequestContext,
         request: Vec<u8>,
     ) -> PoolKeys {
+        // `false`: this is the result of a LAN pool.
         let mut result = PoolKeys::empty(false, &datacenter);
         let context = RequestContext {
             datacenter: Some(datacenter.clone()),
@@ -224,6 +226,8 @@ impl PoolKeys {
         self.error = (!response.error.is_empty()).then(|| response.error.into());
     }
 
+    /// Creates a result without responses, for the WAN pool if `wan` is set and else for a LAN
+    /// pool.
     fn empty(wan: bool, datacenter: &Datacenter) -> Self {
         Self {
             wan,
@@ -245,6 +249,7 @@ impl PoolKeys {
         result
     }
 
+    /// Counts the keys and the failures in the members' responses.
     fn tally(&mut self, report: KeyReport) {
         let queried = report.members;
         self.members = queried;
@@ -293,6 +298,8 @@ mod tests {
     use crate::multi_error;
     use herald_gossip::serf::KeyResponse;
 
+    /// Returns the result of querying `members` members of the WAN pool (if `wan` is set) or the
+    /// LAN pool. `results` holds the names and responses of those that responded.
     fn pool_keys(wan: bool, members: usize, results: &[(&str, KeyResponse)]) -> PoolKeys {
         let results = results.iter();
         let report = KeyReport {
@@ -304,6 +311,7 @@ mod tests {
         PoolKeys::new(wan, &"dc1".parse().unwrap(), Ok(report))
     }
 
+    /// Returns a successful response that lists `keys`. The first one is the primary key.
     fn keys(keys: &[&str]) -> KeyResponse {
         KeyResponse {
             success: true,
@@ -332,6 +340,7 @@ mod tests {
 
     #[test]
     fn keys_are_counted_across_members() {
+        // The keys are "a" and "b", in base64.
         let results = [("n1", keys(&["YQ==", "Yg=="])), ("n2", keys(&["YQ=="]))];
         let lan = pool_keys(false, 2, &results);
         assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
@@ -360,6 +369,7 @@ mod tests {
             pool_keys(true, 1, &[("p1.dc1", failed.clone())]),
             pool_keys(false, 3, &[("p1", failed.clone()), ("a-serf", failed)]),
         ];
+        // Neither of the two responses names a primary key, so both count under the empty string.
         assert_eq!(results[1].primary_keys, counts(&[("", 2)]));
         assert_eq!(
             multi_error(&keyring_errors(&results)),

@@ -69,6 +69,7 @@ impl<M: Read> ReadResponse<M> {
         Ok(encoding.await??)
     }
 
+    /// Passes the rows to `encoder` on the current thread, without waiting for a permit.
     pub(super) fn encode_now<T>(
         &self,
         encoder: impl FnOnce(RowIter<'_, M>) -> T,

@@ -136,6 +136,7 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 * TYPICAL_ROW_BYTES);
     meta.collect_fields(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
+    // `old_dialect` is the older msgpack format that Consul's agent RPC uses.
     let mut writer = Writer::old_dialect(&mut out);
     // One extra entry for the rows.
     writer.map(fields.len() + 1);

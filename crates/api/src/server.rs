@@ -54,8 +54,8 @@ pub struct Server {
     /// The newest operation kind (the number that identifies a type of operation) that all servers
     /// can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
-    /// See [`Server::unreplicated`].
-    pub(super) unreplicated: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
+    /// State that is not replicated, with one value per type. See [`Server::local_singleton`].
+    pub(super) singletons: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
 }
 
 /// The index and freshness of a response.
@@ -84,8 +84,8 @@ impl ReadMeta {
 impl Server {
     /// Returns this server's single instance of `T`, creating it on first use. Methods use this for
     /// state that is not replicated, such as writes that are waiting to be batched.
-    pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut instances = self.unreplicated.lock();
+    pub(super) fn local_singleton<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut instances = self.singletons.lock();
         let entry = instances.entry(TypeId::of::<T>());
         let value = Arc::clone(&*entry.or_insert_with(|| Arc::<T>::default()));
         value.downcast().expect("values are keyed by their type")
@@ -115,7 +115,8 @@ impl Server {
         sorted_by_distance(local, &pool.members(), |name| pool.round_trip(name))
     }
 
-    /// Returns the state once the index of `scopes` exceeds `context.index`, or the wait times out.
+    /// Returns the state once the index of `scopes` (the parts of the state that the read depends
+    /// on) exceeds `context.index`, or the wait times out.
     ///
     /// If `context.index` is ahead of the latest applied index, the client obtained it before the
     /// state was reset. Such a query returns at the next change or after a second, so that the
@@ -157,8 +158,8 @@ impl Server {
             let is_done = tokio::select! {
                 biased;
                 changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
-                    // A server that was merely lagging may have caught up by now, and then keeps
-                    // waiting.
+                    // If the caller's index was ahead, this server may merely have been lagging. If
+                    // it has caught up by now, the query keeps waiting.
                     if was_ahead { is_ahead() } else { changed.is_err() }
                 }
                 // A partitioned server sees no more writes. Lock holders rely on this read to learn

@@ -144,6 +144,7 @@ async fn acknowledged_write_is_visible_in_state_and_dns() {
             (instance.service.port, instance.modify_index),
             (port, index)
         );
+        // DNS reads its own precomputed copy of the service. The `false` below is `only_passing`.
         let slot = reader.dns().service(b"web").unwrap();
         let view = slot.load().clone().unwrap();
         assert_eq!(view.all.eligible(false).instances()[0].port, port);
@@ -211,6 +212,7 @@ async fn rejected_write_returns_the_store_error() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let mut operations = register("web", 1);
+    // The check refers to the service `other`, which is not registered.
     add_check(&mut operations, "c", "other");
     let context = RequestContext::default();
     let rejected = api.apply(&context, operations).await;
@@ -313,6 +315,7 @@ mod waits {
 
     #[tokio::test(start_paused = true)]
     async fn timed_out_query_returns_the_same_index() {
+        // Repeat the query, because the jitter is random.
         for _ in 0..20 {
             let (elapsed, index) = timed_read(blocking(Index(1))).await;
             assert!((WAIT..=WAIT * 17 / 16 + Duration::from_millis(1)).contains(&elapsed));
@@ -366,6 +369,7 @@ mod waits {
 
     #[tokio::test(start_paused = true)]
     async fn wait_time_has_a_default_and_a_maximum() {
+        // Each case is the requested wait and the expected wait, in seconds.
         for (wait, expected) in [(None, 300), (Some(0), 300), (Some(9_999), 600)] {
             let context = RequestContext {
                 wait: wait.map(Duration::from_secs),

@@ -21,6 +21,7 @@ const EXACT: u64 = 1 << DETAIL_BITS;
 pub struct Histogram<T = ()> {
     /// The count per bucket, up to the highest bucket used.
     counts: Vec<u64>,
+    /// Unused. The type parameter exists only to match the upstream interface.
     slots: PhantomData<T>,
 }
 
@@ -225,6 +226,7 @@ mod tests {
         let chart = AsciiChart::new()
             .add("delay", histogram)
             .add("none", Histogram::new());
+        // The first group of buckets holds the values 0 to 3, and the second 4 to 7.
         assert_eq!(chart.to_string(), "delay: 3 2\n none:\n");
     }
 }

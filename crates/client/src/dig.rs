@@ -21,6 +21,7 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
     for query in &message.queries {
         let name = query.name.to_ascii();
         let (class, record_type) = (query.query_class, query.query_type);
+        // The name follows a one-byte `;`, and the class starts at the fourth tab stop.
         let padding = tabs(&name, 1, 4);
         writeln!(formatter, ";{name}{padding}{class}\t{record_type}")?;
     }
@@ -123,6 +124,7 @@ pub fn format_rdata(data: &RData) -> String {
     text.txt_data.iter().map(|string| quote(string)).join(" ")
 }
 
+/// Quotes a string, escaping `"`, `\` and unprintable bytes (as `\DDD`, in decimal).
 fn quote(string: &[u8]) -> String {
     let escaped = string.iter().fold(String::new(), |text, byte| match byte {
         b'"' | b'\\' => text + "\\" + &char::from(*byte).to_string(),

@@ -1,5 +1,6 @@
 //! The response and limits of `/v1/agent/service/drain`, shared by the HTTP handler and
-//! `herald services drain`.
+//! `herald services drain`. A drain takes an instance out of service, as maintenance mode does, and
+//! waits for the servers to confirm that.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -12,7 +12,7 @@ pub struct Explanation {
     /// The queried record type.
     #[serde(rename = "Type")]
     pub record_type: String,
-    /// The rule that matched the name, in one word.
+    /// The short name of the rule that matched the name, such as `service` or `reverse`.
     pub rule: String,
     /// What the name refers to, in one sentence.
     pub meaning: String,

@@ -162,6 +162,7 @@ impl KvClient {
         deleted.await.map(drop)
     }
 
+    /// Reads the JSON list at `key`. A key that does not exist yields an empty list.
     async fn read<T: DeserializeOwned>(
         &self,
         key: &str,

@@ -121,6 +121,8 @@ impl SessionClient {
     /// # Errors
     /// [`SessionLoss`], no later than one TTL after the last successful renewal was sent.
     pub async fn keep_alive(&self, session: &Session) -> Result<Infallible, SessionLoss> {
+        // `renewed` is when the last successful renewal was sent, and `failure` the last error
+        // since.
         let (ttl, mut renewed) = (session.ttl, session.created);
         let (mut due, mut failure) = (renewed + ttl / 2, None);
         loop {

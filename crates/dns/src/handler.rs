@@ -52,8 +52,8 @@ pub enum Action {
     Send(usize),
     /// Send nothing: the message is a response, or too short to be a query.
     Drop,
-    /// The query cannot be answered from memory. Pass it to the slow path; it is still intact
-    /// in the buffer.
+    /// The query cannot be answered from memory. Pass it to the slow path, which runs on tokio and
+    /// may wait for other servers. The query is still intact in the buffer.
     SlowPath,
     /// The service has no eligible instance in this datacenter, so the next failover
     /// datacenter must be tried. The query is still intact in the buffer. A `Responder` does
@@ -96,7 +96,7 @@ pub trait Handler: Send + 'static {
     /// the longest possible answer (65,535 bytes).
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action;
 
-    /// Answers on the slow path, using the upstream results fetched so far.
+    /// Answers on the slow path, using the results fetched so far from the upstream (the servers).
     ///
     /// If this returns [`Action::SlowPath`], the query is still intact in the buffer. The caller
     /// then fetches what [`Handler::take_miss`] returns and tries again, or sends SERVFAIL if there

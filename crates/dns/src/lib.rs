@@ -8,7 +8,7 @@
 //! 2. `server::udp` receives a batch, sheds queries that have waited too long under overload, and
 //!    passes the others to a [`Handler`], in production a [`Responder`].
 //! 3. `wire::question` decodes the query, and `answer` finds its zone and parses the name. For a
-//!    service, `answer::instances` selects from the catalog's immutable view.
+//!    service, `answer::instances` selects from its view: an immutable snapshot of its instances.
 //! 4. `answer::records` writes the response over the query, and the worker sends the batch.
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.

@@ -115,6 +115,7 @@ fn properties_and_costs(smoke: bool) -> ExitCode {
         "{:50} {:>6} {:>9} {:>9} {:>9} {:>7} {:>7}",
         "property", "runs", "mean", "greatest", "bound", "deaths", "refuted"
     );
+    // Pair each property with its number of runs.
     for (property, runs) in properties::ALL.into_iter().zip([2_000, 2_000, 500]) {
         let runs = if smoke { 1 } else { runs };
         let seeds = seed.map_or(0..runs, |seed| seed..seed + 1);
@@ -224,16 +225,16 @@ fn cost(count: usize) -> Result<(), String> {
 /// `elapsed` is the real time that the simulation took.
 fn print_cost(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
     #[expect(clippy::cast_precision_loss, reason = "only for display")]
-    let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();
+    let per_member_second = |total: u64| total as f64 / count as f64 / time.as_secs_f64();
     let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
     println!(
         "  per member and second: {:.1} packets, {:.1} messages, {:.0} bytes; {:.2} streams, \
          {:.0} bytes; {:.1} us of time",
-        each(traffic.packets),
-        each(traffic.messages),
-        each(traffic.packet_bytes),
-        each(traffic.streams),
-        each(traffic.stream_bytes),
-        each(nanos) / 1_000.0,
+        per_member_second(traffic.packets),
+        per_member_second(traffic.messages),
+        per_member_second(traffic.packet_bytes),
+        per_member_second(traffic.streams),
+        per_member_second(traffic.stream_bytes),
+        per_member_second(nanos) / 1_000.0,
     );
 }

@@ -62,6 +62,7 @@ pub(crate) fn converged_pool(
     config: SwimConfig,
     count: usize,
 ) -> Result<Network, String> {
+    // Each member has 60 bytes of metadata.
     let mut network = Network::new(seed, config, count, 60);
     for joiner in 1..count {
         // Join through an earlier member, so that the joins form one connected tree.
@@ -105,6 +106,7 @@ fn recovery(seed: u64) -> Result<RunStats, String> {
 
 const LONGEST_PAUSE: Duration = Duration::from_secs(40);
 
+/// Injects one random fault, or heals all partitions.
 fn inject_fault(network: &mut Network) {
     let (first, second) = (network.any_running(), network.any_running());
     match network.random.random_range(0..6) {

@@ -29,7 +29,8 @@ pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool)
     network
 }
 
-/// Wrongly marks each live client unreachable in turn. Returns how long each stayed marked.
+/// Wrongly marks each live client unreachable in turn, as the servers do when their fast probes
+/// fail. Returns how long each stayed marked.
 pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>, String> {
     for client in SERVERS..network.len() {
         let (node, reachable) = (name_of(client), false);

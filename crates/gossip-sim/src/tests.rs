@@ -34,6 +34,7 @@ fn heavy_loss_marks_nobody_unreachable_and_false_marks_clear_within_500_ms() {
     let mut pool = scenarios::lossy(0, 20, Duration::from_secs(600), true);
     assert!(pool.unreachable_marks.active.is_empty() && pool.unreachable_marks.cleared.is_empty());
     let times = scenarios::false_unreachable_marks(&mut pool).unwrap();
+    // One time for each of the 20 members except the three servers.
     assert_eq!(times.len(), 17);
     assert!(
         times.iter().all(|time| time.as_millis() <= 500),
@@ -43,6 +44,7 @@ fn heavy_loss_marks_nobody_unreachable_and_false_marks_clear_within_500_ms() {
 
 #[test]
 fn failed_members_are_marked_unreachable_within_a_median_of_2500_ms() {
+    // One of 100 members fails in each of 11 minutes, so `times[5]` is the median.
     let mut times = scenarios::attrition(0, 100, 11).unwrap().unreachable_after;
     times.sort_unstable();
     assert!(times[5].as_millis() <= 2_500, "{times:?}");

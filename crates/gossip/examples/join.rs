@@ -25,6 +25,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let tasks = Tasks::new();
     let config = GossipPoolConfig::lan(name, bind.parse()?);
     let pool = Pool::start(config, Arc::new(AdmitAll), &Metrics::new(), &tasks)?;
+    // `true` skips the user events from before the join.
     let outcome = pool.join(peers, true).await;
     if outcome.reached == 0 && !peers.is_empty() {
         return Err(format_join_failures(&outcome.failed).into());

@@ -30,7 +30,7 @@ pub enum StreamRequest {
     PushPull {
         /// The peer's address.
         to: SocketAddr,
-        /// Whether this is a join, used to reconnect a failed member.
+        /// Whether the exchange counts as a join. It does when reconnecting to a failed member.
         join: bool,
     },
 }

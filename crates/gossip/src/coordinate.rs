@@ -294,6 +294,7 @@ impl Vivaldi {
     }
 }
 
+/// Returns the vector from `other` to `one`.
 fn difference(one: &Coordinate, other: &Coordinate) -> [f64; DIMENSIONS] {
     std::array::from_fn(|axis| one.vector[axis] - other.vector[axis])
 }
@@ -322,6 +323,7 @@ mod tests {
 
     use super::*;
 
+    /// The payload of an ack from a real agent, in hex.
     const PAYLOAD: &str = "0184aa41646a7573746d656e74cb3f1113a36b0d86a0a54572726f72cb3fc52c0d87255f\
         a6a6486569676874cb3f04fbf07dcb4198a356656398cbbf3509c16740f547cb3f018faad27c3d7dcb3f2b433e4d\
         37e1d0cbbf1bcd015b4547c8cb3f2c9ae435a21941cb3f21079be229cb9fcb3ecaf8f509815c7acbbf35a0a23a2d\
@@ -355,8 +357,13 @@ mod tests {
         let mut other = payload();
         other[0] = 2;
         assert_eq!(read_payload(&other), Err(PayloadError::Version));
-        let seven = b"\x01\x81\xa3Vec\x97\x00\x00\x00\x00\x00\x00\x00";
-        assert_eq!(read_payload(seven), Err(PayloadError::Dimensions(7)));
+        // Version 1, then the MessagePack map `{"Vec": [0, 0, 0, 0, 0, 0, 0]}`.
+        let seven_dimensions = b"\x01\x81\xa3Vec\x97\x00\x00\x00\x00\x00\x00\x00";
+        assert_eq!(
+            read_payload(seven_dimensions),
+            Err(PayloadError::Dimensions(7))
+        );
+        // Version 1, then an empty map.
         assert_eq!(read_payload(b"\x01\x80"), Err(PayloadError::Dimensions(0)));
     }
 
@@ -447,9 +454,9 @@ mod tests {
 
     /// Models two sites 40 ms apart, in which each node has its own access latency.
     fn round_trip(one: usize, other: usize) -> Duration {
-        let site = if one % 2 == other % 2 { 2_000 } else { 40_000 };
-        let links = 100 * (one + other);
-        Duration::from_micros(site + u64::try_from(links).unwrap())
+        let between_sites = if one % 2 == other % 2 { 2_000 } else { 40_000 };
+        let access_latency = 100 * (one + other);
+        Duration::from_micros(between_sites + u64::try_from(access_latency).unwrap())
     }
 
     #[test]
@@ -459,6 +466,7 @@ mod tests {
         let mut random = StdRng::seed_from_u64(42);
         for _ in 0..1_000 {
             for one in 0..NODES {
+                // Each node measures the round trip to a random other node.
                 let other = (one + random.random_range(1..NODES)) % NODES;
                 let remote = nodes[other].own();
                 nodes[one]

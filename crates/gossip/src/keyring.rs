@@ -321,6 +321,7 @@ mod tests {
     #[test]
     fn debug_output_hides_keys() {
         let output = format!("{:?}", Keyring::new(Key::new(&[171; 16]).unwrap()));
+        // The key's bytes would appear as 171 in decimal, or as "q6ur" in base64.
         assert!(!output.contains("171") && !output.contains("q6ur"));
     }
 
@@ -363,6 +364,7 @@ mod tests {
     fn keyring_file_round_trips_and_is_private() {
         let directory = TempDir::new("saved");
         let path = directory.0.join("local.keyring");
+        // Start with a world-readable keyring file and a stale temporary file.
         fs::write(&path, "[]").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         fs::write(directory.0.join("local.keyring.tmp"), "left by a crash").unwrap();
@@ -377,6 +379,7 @@ mod tests {
     fn failed_save_leaves_no_temporary_file() {
         let directory = TempDir::new("unsaved");
         let path = directory.0.join("taken");
+        // A directory at the target path makes the final rename fail.
         fs::create_dir(&path).unwrap();
         let error = three_keys().save(&path).unwrap_err();
         assert_eq!(error.path, path);

@@ -147,6 +147,7 @@ impl SnapshotFile {
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, &self.path)?;
+        // If the directory sync fails, `self.file` still refers to the replaced file.
         self.needs_compaction = true;
         // The rename is durable only once the directory is synced.
         if let Some(directory) = self.path.parent() {
@@ -214,6 +215,7 @@ impl SavedState {
         }
     }
 
+    /// Applies the `NAME ADDRESS` of an `alive` line, unless it is malformed.
     fn read_alive(&mut self, value: &str) {
         // Split at the last space, because a name may contain spaces.
         if let Some((name, address)) = value.rsplit_once(' ')
@@ -332,6 +334,7 @@ mod tests {
         fn file(&self) -> PathBuf {
             self.0.join("local.snapshot")
         }
+        /// Creates the directory with a snapshot file that contains `content`.
         fn with_content(name: &str, content: &str) -> Self {
             let directory = Self::new(name);
             fs::write(directory.file(), content).unwrap();
@@ -370,6 +373,7 @@ mod tests {
 
     #[test]
     fn reads_snapshot_written_by_serf() {
+        // Besides valid records, the file has unknown lines, malformed values and a torn last line.
         let directory = TempDir::with_content(
             "serf",
             "alive: a 10.0.0.1:7946\nclock: 3\nalive: b c 10.0.0.2:7946\nevent-clock: 4\n\
@@ -410,7 +414,8 @@ mod tests {
     fn write_after_a_failed_append_restores_the_file() {
         let directory = TempDir::new("failed");
         let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
-        // A read-only handle fails the write. The other handle leaves the partial line.
+        // Swap in a read-only handle to make the append fail. Then write a partial line through the
+        // original handle, as an interrupted write would.
         let read_only = File::open(directory.file()).unwrap();
         let mut writable = std::mem::replace(&mut snapshot_file.file, read_only);
         snapshot_file.append(&sample_records()).unwrap_err();
@@ -443,6 +448,7 @@ mod tests {
         let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
         let mut longest = 0;
         for clock in 0..1_000 {
+            // Records of removed members make the file grow without adding to the state.
             let removed = (0..20).map(|number| (format!("x{number:030}").into(), None));
             let mut pending = sample_records();
             pending.addresses.extend(removed);
@@ -450,6 +456,7 @@ mod tests {
             snapshot_file.append(&pending).unwrap();
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }
+        // The margin allows for one batch of records.
         assert!(longest <= MIN_COMPACT_BYTES + 2_000, "{longest}");
         let state = snapshot_file.state.clone();
         assert_eq!(state.clock, 999);
@@ -466,6 +473,7 @@ mod tests {
         let snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
         let snapshot = Arc::new(Snapshot::default());
         snapshot.record(SnapshotRecord::Alive("a".into(), address("10.0.0.1:8301")));
+        // This record is dropped, because its name would inject a `leave` line.
         snapshot.record(SnapshotRecord::Alive(
             "evil\nleave".into(),
             address("10.0.0.2:8301"),

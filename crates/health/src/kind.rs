@@ -302,6 +302,8 @@ impl CheckKind {
         Some(Self::Http(*schedule, Box::new(http)))
     }
 
+    /// Builds the kind of a check whose settings have a target, such as a URL, an address or a
+    /// program.
     fn from_target(settings: CheckSettings) -> Self {
         let schedule = settings.schedule();
         // HTTP is handled first because it consumes all of `settings`, although gRPC takes
@@ -415,29 +417,29 @@ mod tests {
         settings
     }
 
-    const TEN: Duration = Duration::from_secs(10);
+    const TEN_SECONDS: Duration = Duration::from_secs(10);
 
     #[test]
     fn each_rule_has_its_own_error() {
         let error =
             |fill: fn(&mut CheckSettings)| CheckKind::from_settings(settings(fill)).unwrap_err();
         assert_eq!(error(|_| ()), CheckKindError::NoTtl);
-        assert_eq!(error(|s| s.interval = TEN), CheckKindError::NoTtl);
+        assert_eq!(error(|s| s.interval = TEN_SECONDS), CheckKindError::NoTtl);
         assert_eq!(error(|s| s.http = "x".into()), CheckKindError::NoInterval);
         assert_eq!(
             error(|s| s.args = vec!["x".into()]),
             CheckKindError::NoInterval
         );
         assert_eq!(
-            error(|s| (s.ttl, s.interval) = (TEN, TEN)),
+            error(|s| (s.ttl, s.interval) = (TEN_SECONDS, TEN_SECONDS)),
             CheckKindError::IntervalAndTtl
         );
         assert_eq!(
-            error(|s| (s.ttl, s.alias_node) = (TEN, "n".into())),
+            error(|s| (s.ttl, s.alias_node) = (TEN_SECONDS, "n".into())),
             CheckKindError::AliasWithTtl
         );
         assert_eq!(
-            error(|s| (s.tcp, s.interval, s.alias_node) = ("t".into(), TEN, "n".into())),
+            error(|s| (s.tcp, s.interval, s.alias_node) = ("t".into(), TEN_SECONDS, "n".into())),
             CheckKindError::AliasWithInterval
         );
     }
@@ -445,7 +447,7 @@ mod tests {
     #[test]
     fn http_takes_precedence_over_tcp() {
         let both = settings(|s| {
-            (s.http, s.tcp, s.interval) = ("http://a/".into(), "a:1".into(), TEN);
+            (s.http, s.tcp, s.interval) = ("http://a/".into(), "a:1".into(), TEN_SECONDS);
         });
         assert_eq!(
             CheckKind::from_settings(both).unwrap().check_type(),
@@ -456,7 +458,7 @@ mod tests {
     #[test]
     fn grpc_takes_precedence_over_http() {
         let both = settings(|s| {
-            (s.http, s.grpc, s.interval) = ("http://a/".into(), "a:1".into(), TEN);
+            (s.http, s.grpc, s.interval) = ("http://a/".into(), "a:1".into(), TEN_SECONDS);
         });
         assert_eq!(
             CheckKind::from_settings(both).unwrap().check_type(),
@@ -473,13 +475,14 @@ mod tests {
             panic!("not a TCP check");
         };
         assert_eq!(schedule.interval, Duration::from_secs(1));
-        assert_eq!(schedule.timeout, TEN);
+        assert_eq!(schedule.timeout, TEN_SECONDS);
     }
 
     #[test]
     fn bare_path_resolves_against_service_address() {
-        let at = |url: &str, host, port| {
-            let http = settings(|s| (s.http, s.interval) = (url.into(), TEN));
+        // Returns the resolved URL, or an empty string if the check needs no resolving.
+        let resolve = |url: &str, host, port| {
+            let http = settings(|s| (s.http, s.interval) = (url.into(), TEN_SECONDS));
             match CheckKind::from_settings(http)
                 .unwrap()
                 .resolve_path(host, port)
@@ -489,19 +492,23 @@ mod tests {
             }
         };
         assert_eq!(
-            at("/q/health/live?a=1", "10.0.0.1", 8080),
+            resolve("/q/health/live?a=1", "10.0.0.1", 8080),
             "http://10.0.0.1:8080/q/health/live?a=1"
         );
-        assert_eq!(at("/x", "2001:db8::1", 80), "http://[2001:db8::1]:80/x");
-        assert_eq!(at("/x", "web.example", 0), "http://web.example/x");
-        assert_eq!(at("http://a/x", "10.0.0.1", 80), "");
+        assert_eq!(
+            resolve("/x", "2001:db8::1", 80),
+            "http://[2001:db8::1]:80/x"
+        );
+        assert_eq!(resolve("/x", "web.example", 0), "http://web.example/x");
+        assert_eq!(resolve("http://a/x", "10.0.0.1", 80), "");
     }
 
     #[test]
     fn standard_methods_are_upper_cased() {
         for (configured, expected) in [("Get", "GET"), ("", "GET"), ("purge", "purge")] {
             let http = settings(|s| {
-                (s.http, s.interval, s.method) = ("http://a/".into(), TEN, configured.into());
+                (s.http, s.interval, s.method) =
+                    ("http://a/".into(), TEN_SECONDS, configured.into());
             });
             let Ok(CheckKind::Http(_, http)) = CheckKind::from_settings(http) else {
                 panic!("not an HTTP check");

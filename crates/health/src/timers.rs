@@ -63,6 +63,7 @@ mod tests {
         timers.set(&"a", Some(at(1)));
         timers.set(&"b", Some(at(2)));
         timers.set(&"c", Some(at(2)));
+        // Postpone `a`, and remove `c`.
         timers.set(&"a", Some(at(3)));
         timers.set(&"c", None);
         assert_eq!(timers.next_deadline(), Some(at(2)));

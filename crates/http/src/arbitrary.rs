@@ -13,6 +13,7 @@ pub(crate) fn body(names: &'static [&'static str]) -> impl Strategy<Value = Stri
     object(names, value).prop_map(|value| value.to_string())
 }
 
+/// Generates an object with up to seven fields. Nine keys in ten come from `names`.
 fn object(
     names: &'static [&'static str],
     value: impl Strategy<Value = Value>,
@@ -29,6 +30,7 @@ fn object(
         .prop_map(|pairs| Value::Object(Map::from_iter(pairs)))
 }
 
+/// Generates a scalar: either arbitrary, or plausible enough to pass the validation of a field.
 fn leaf() -> impl Strategy<Value = Value> {
     let text = prop_oneof![
         ".{0,80}",
@@ -43,6 +45,7 @@ fn leaf() -> impl Strategy<Value = Value> {
         any::<bool>().prop_map(Value::from),
         any::<i64>().prop_map(Value::from),
         any::<u64>().prop_map(Value::from),
+        // Port numbers, including some that are just out of range.
         (-1..70_000_i64).prop_map(Value::from),
         any::<f64>().prop_map(|number| json!(number)),
         text.prop_map(Value::from),

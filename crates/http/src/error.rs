@@ -26,7 +26,9 @@ const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("1");
 pub(crate) struct ApiError {
     status: StatusCode,
     text: Cow<'static, str>,
+    /// Whether the response has a `Retry-After` header.
     retry: bool,
+    /// Whether the connection is closed after the response.
     close: bool,
     /// Whether the response has index headers. Failed reads of the replicated state need them,
     /// because clients parse those headers before they look at the error.
@@ -211,6 +213,7 @@ mod tests {
     use super::*;
     use herald_store::catalog::CatalogError;
 
+    /// Returns the status of the error's response, and whether the response has `Retry-After`.
     fn status_of(error: impl Into<ApiError>) -> (u16, bool) {
         let response = error.into().into_response();
         (

@@ -246,6 +246,7 @@ fn wait(query: &Query) -> ApiResult<Option<Duration>> {
 mod tests {
     use super::*;
 
+    /// Parses the context of `request`. The error is the text of the response.
     async fn context(request: axum::http::request::Builder) -> Result<RequestContext, String> {
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
         let query = Query::from_request_parts(&mut parts, &()).await.unwrap();
@@ -254,6 +255,7 @@ mod tests {
         Ok(context)
     }
 
+    /// Parses the context of a request with the query string `text`.
     async fn query(text: &str) -> Result<RequestContext, String> {
         context(axum::http::Request::builder().uri(format!("/?{text}"))).await
     }
@@ -272,6 +274,7 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_index_and_wait_are_rejected() {
+        // `%2B1` decodes to `+1`, and the last value is `u64::MAX + 1`.
         for text in ["abc", "-1", "1.5", "%2B1", "18446744073709551616"] {
             assert_eq!(
                 query(&format!("index={text}")).await.unwrap_err(),

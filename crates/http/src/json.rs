@@ -207,6 +207,7 @@ impl Formatter for HtmlSafeFormatter {
     }
 }
 
+/// Returns the escape sequence of a character that is unsafe in HTML or JavaScript.
 fn escape(character: char) -> Option<&'static str> {
     match character {
         '<' => Some("\\u003c"),

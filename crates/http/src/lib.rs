@@ -174,6 +174,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
+    /// Enforces the connection limits, overall and per client address.
     clients: Arc<ConnectionLimiter>,
     client: HttpClient,
 }

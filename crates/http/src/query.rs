@@ -88,6 +88,7 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// Decodes a name or value of a query string, in which `+` stands for a space.
 fn decode_form(text: &str) -> ApiResult<String> {
     // Replace `+` before decoding escapes, so that `%2B` stays a plus sign.
     let spaced = if text.contains('+') {

@@ -156,7 +156,8 @@ impl Get {
             reply::set_translate_header(response.headers_mut());
         }
         if self.context.cache.is_some() {
-            // A server's own state acts as a cache that always hits.
+            // A server reads its own state, which counts as a cache hit. (`known_servers` is `None`
+            // only on a server.)
             let api = &self.app.api;
             let is_local_state = api.known_servers().is_none() && !api.is_remote(&self.context);
             let local_age = is_local_state.then_some(meta.last_contact);
@@ -246,6 +247,7 @@ mod tests {
     use super::*;
     use herald_api::methods::catalog::ServiceNodes;
 
+    /// Parses the query string `text` as an agent named `own` in `dc1` would.
     fn request(text: &str) -> ApiResult<ServiceRequest<'static>> {
         parse_selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
     }
@@ -277,6 +279,7 @@ mod tests {
             request("filter=Node%20==%20a").unwrap().options.filter,
             "Node == a"
         );
+        // A filter that consists of one space is not empty, and does not parse.
         let error = ApiError::from_read(validate("filter=%20").unwrap_err());
         assert_eq!(error.status().as_u16(), 400);
     }

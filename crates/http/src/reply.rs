@@ -16,7 +16,7 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-cons
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
-/// Adds the header that says rows from remote datacenters carry WAN addresses.
+/// Adds the header that tells clients that rows from remote datacenters carry WAN addresses.
 pub(crate) fn set_translate_header(headers: &mut HeaderMap) {
     headers.insert(TRANSLATE, HeaderValue::from_static("true"));
 }

@@ -204,6 +204,7 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
         (format!("query parameter: \"{key}\""), "Namespaces")
     } else if headers.contains_key(NAMESPACE) {
         ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
+        // `ap` is short for admin partition.
     } else if let Some(key) = ["partition", "ap"].into_iter().find(is_set) {
         (format!("query parameter: \"{key}\""), "Partitions")
     } else {

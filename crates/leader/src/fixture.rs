@@ -56,6 +56,7 @@ pub(super) fn server(number: u8, expect: u32) -> Member {
         port: 8301,
         tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
+        // The minimum, maximum and current protocol versions of memberlist, then of Serf.
         versions: [1, 5, 2, 2, 5, 4],
     }
 }
@@ -73,6 +74,7 @@ pub(super) fn with_status(member: Member, status: MemberStatus) -> Member {
 
 /// Turns the member into a Consul server.
 pub(super) fn as_consul(mut member: Member) -> Member {
+    // Only herald agents have the `impl` tag.
     std::sync::Arc::make_mut(&mut member.tags).remove("impl");
     member
 }

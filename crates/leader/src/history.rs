@@ -35,6 +35,8 @@ impl Duty for Announcer {
 }
 
 impl Announcer {
+    /// Records this server's leadership. Returns `None` if that must be retried, for example
+    /// because timestamps are not enabled yet.
     async fn announce(&self) -> Option<()> {
         let (raft, status) = (&self.0, self.0.status());
         raft.timestamps_enabled().then_some(())?;
@@ -61,27 +63,33 @@ mod tests {
             servers: vec![in_log(1), in_log(2)],
             ..Status::default()
         };
+        // The `cmd` tag advertises the newest operation kind that a server can apply.
+        // `server(number, 0)` is a member that advertises an older kind than `KIND_LEAD`.
         let upgraded = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
         assert!(all_can_apply(
             KIND_LEAD,
             &status,
             &[upgraded(1), upgraded(2)]
         ));
+        // Server 2 is not upgraded.
         assert!(!all_can_apply(
             KIND_LEAD,
             &status,
             &[upgraded(1), server(2, 0)]
         ));
+        // Server 2 is in the cluster, but gossip does not list it.
         assert!(!all_can_apply(
             KIND_LEAD,
             &status,
             &[upgraded(1), upgraded(3)]
         ));
+        // An older server is about to be added to the cluster.
         assert!(!all_can_apply(
             KIND_LEAD,
             &status,
             &[upgraded(1), upgraded(2), server(3, 0)]
         ));
+        // There is no cluster yet.
         assert!(!all_can_apply(
             KIND_LEAD,
             &Status::default(),

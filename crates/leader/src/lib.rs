@@ -5,10 +5,11 @@
 //!
 //! - `nodes` maintains a catalog node with the check `serfHealth` for each gossip member.
 //! - `voters` is autopilot: it keeps the Raft membership in line with the servers in gossip.
-//! - `reachability` marks agents that miss fast probes, which removes their instances from DNS
-//!   answers.
-//! - `history` enables timestamps on commands, and records each leadership in the history.
-//! - `zone` keeps the serial of the transferred zone above those of the secondaries.
+//! - `reachability` marks agents that miss fast probes (frequent pings that detect a failure sooner
+//!   than gossip does), which removes their instances from DNS answers.
+//! - `history` enables timestamps on commands, and records each new leader in the cluster's history
+//!   of changes.
+//! - `zone` keeps the serial of the DNS zone above the serials that secondary name servers have.
 //!
 //! # How a cluster forms
 //!

@@ -66,8 +66,9 @@ impl MemberSource for Arc<[Member]> {
     }
 }
 
-/// Returns the number of the newest operation kind that every server of a datacenter can apply.
-/// Failed servers are included, since they may come back.
+/// Returns the newest operation kind that every server of a datacenter can apply. A kind is the
+/// number of an operation type in the Raft log; later releases add higher numbers. Failed servers
+/// are included, since they may come back.
 pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
     let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers
@@ -101,8 +102,11 @@ pub(super) async fn changed<T>(changes: &mut watch::Receiver<T>) {
 pub(super) struct GossipServer {
     pub(super) id: ServerId,
     pub(super) peer: Peer,
+    /// The server's `bootstrap_expect` setting, or 0 if it has none.
     pub(super) expect: u32,
+    /// Whether the server has the `bootstrap` setting.
     pub(super) bootstrap: bool,
+    /// Whether the server may become a voter, which a read replica may not.
     pub(super) may_vote: bool,
     pub(super) status: MemberStatus,
 }

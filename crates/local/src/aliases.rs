@@ -100,6 +100,8 @@ mod tests {
             let found = aliases.watching(service.as_ref());
             found.iter().map(ToString::to_string).collect::<String>()
         };
+        // `watching_ids` concatenates the IDs. Alias `c` watches another node and is never
+        // returned.
         assert_eq!(watching_ids(&aliases, Some("web")), "ab");
         assert_eq!(watching_ids(&aliases, Some("db")), "");
         assert_eq!(watching_ids(&aliases, None), "dab");

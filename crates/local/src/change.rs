@@ -42,6 +42,7 @@ pub(super) enum Rejection {
     UnknownService(UnknownService),
     UnknownCheck(UnknownCheck),
     Maintenance(MaintenanceError),
+    /// The error type of changes that cannot be rejected.
     Never(Infallible),
 }
 

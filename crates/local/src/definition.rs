@@ -164,7 +164,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Returns a TTL check with the given ID and TTL.
+    /// Returns a TTL check with the given ID and TTL. An empty `id` leaves the check without an ID.
     pub(crate) fn ttl(id: &str, seconds: u64) -> CheckDefinition {
         CheckDefinition {
             id: (!id.is_empty()).then(|| id.parse().unwrap()),

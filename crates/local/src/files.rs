@@ -74,6 +74,8 @@ pub enum FilesError {
     },
 }
 
+/// Reads and validates the definition or list of definitions under `key`. Errors are reported
+/// through `fields`.
 fn read_definitions<D, T>(
     fields: &mut Fields<'_>,
     key: &'static str,

@@ -44,8 +44,8 @@ pub(super) struct QueuedChange {
     /// The change's share of [`MAX_BACKLOG_BYTES`]. It is held here, because the change stays queued
     /// if the caller is cancelled.
     pub(super) reservation: Reservation,
-    /// Receives the result. On success, this is the generation that the catalog sync must reach, or
-    /// `None` if nothing needs to be synced.
+    /// Receives the result. On success, this is the generation (the sequence number of the change)
+    /// that the catalog sync must reach, or `None` if nothing needs to be synced.
     pub(super) reply: oneshot::Sender<Result<Option<u64>, ChangeError<Rejection>>>,
 }
 
@@ -65,7 +65,8 @@ pub(super) struct JournalWriter {
     shared: Arc<Shared>,
     files: Arc<Mutex<JournalFiles>>,
     metrics: JournalMetrics,
-    /// Whether the last deferred write failed, in which case the failure has already been logged.
+    /// Whether the last deferred write failed, in which case the failure has already been logged. A
+    /// deferred write persists changes that are already in effect, such as check results.
     failing: bool,
 }
 
@@ -102,12 +103,14 @@ impl JournalWriter {
                     }
                     self.commit_batch(batch).await;
                 }
+                // A TTL report is waiting: write at once, and retry later if that fails.
                 () = self.shared.report_wake.notified() => {
                     let states_written = self.write_states().await;
                     if self.track_failure(states_written) {
                         write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                     }
                 }
+                // Some other change is unsaved: schedule a deferred write.
                 () = self.shared.journal_wake.notified() => {
                     write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                 }
@@ -204,6 +207,8 @@ impl JournalWriter {
         failed
     }
 
+    /// Appends the records of each change. If the file is rewritten instead, `snapshot` supplies
+    /// all current registrations.
     async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let snapshot = move || shared.core().all_registrations();

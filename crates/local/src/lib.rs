@@ -189,6 +189,7 @@ pub fn start_with_storage(
 /// [`FilesError`] if such an agent would fail to start.
 pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), FilesError> {
     let (limits, node) = (config.limits.clone(), config.node.name.clone());
+    // The last argument seeds the schedule of check runs, which does not matter here.
     let mut core = Core::new(limits.clone(), config.server, node, 0);
     // A check may belong to a service that was registered over HTTP.
     let content = config.data_dir.as_deref().map(journal::peek);
@@ -213,7 +214,8 @@ impl Local {
         &self.shared.node_name
     }
 
-    /// Subscribes to changes of this agent's services, but not of its checks.
+    /// Subscribes to changes of this agent's services, but not of its checks. Each change updates
+    /// the value.
     pub fn services_changed(&self) -> watch::Receiver<u64> {
         self.shared.services_changed.subscribe()
     }
@@ -422,7 +424,8 @@ impl Local {
         drop(tokio::time::timeout(REPORT_WRITE_TIMEOUT, written).await);
     }
 
-    /// Waits until the catalog sync has reached `generation`, or until `ack_timeout` has passed.
+    /// Waits until the catalog sync has reached `generation`, the sequence number of a change, or
+    /// until `ack_timeout` has passed. `None` means that there is nothing to sync.
     async fn wait_until_synced(&self, generation: Option<u64>) {
         let Some(generation) = generation else {
             return;

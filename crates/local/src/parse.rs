@@ -94,6 +94,7 @@ pub enum DefinitionError {
 impl RawService {
     /// Reads a service from a configuration file or a request body.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        // `Name` is the field that holds the service's name.
         let mut service = NodeService::from_fields(fields, "Name");
         // An empty list is the same as no tags.
         service.tags.take_if(|tags| tags.is_empty());

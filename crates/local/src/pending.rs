@@ -11,6 +11,7 @@ use herald_types::{CheckId, ServiceId};
 /// finds the same differences.
 #[derive(Debug, Default)]
 pub(super) struct DirtyEntries {
+    /// Whether the node's own entry must be synced.
     pub(super) node: bool,
     pub(super) services: BTreeSet<ServiceId>,
     pub(super) checks: BTreeSet<CheckId>,

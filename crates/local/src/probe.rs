@@ -39,8 +39,8 @@ impl AliasProbe {
             }
         };
         let others = checks.into_iter().filter(|local| {
-            // Skip this check itself and all alias checks of the node, which would otherwise keep
-            // each other stuck in their current status.
+            // Skip this check itself and node-level alias checks (those without a service).
+            // Otherwise they would keep each other stuck in their current status.
             let alias = matches!(local.definition.kind, CheckKind::Alias { .. });
             local.check.id != self.id && !(alias && local.check.service_id.is_none())
         });

@@ -1,7 +1,8 @@
 //! Starts check runs and passes their results back to the core.
 //!
-//! There are two classes of runs: those that start a program, and all others. For each class, one
-//! task waits for a due run and a free permit, and spawns the run as its own task.
+//! There are two classes of runs: heavy ones, which start a program, and light ones, which are all
+//! others. For each class, one task waits for a due run and a free permit, and spawns the run as
+//! its own task.
 //!
 //! **Invariant**: a run that ends without a result, because it panicked or the agent is stopping,
 //! is still recorded, so that its check is scheduled again.
@@ -134,6 +135,7 @@ struct RunGuard {
     shared: Arc<Shared>,
     metrics: CheckRunMetrics,
     id: CheckId,
+    /// Identifies this run, so that the core can ignore the result of an outdated one.
     number: u64,
     kind: &'static str,
     report: Option<CheckResult>,

@@ -230,6 +230,7 @@ pub async fn start_single_node_at(
     let servers = BTreeMap::from([(config.id, config.peer.clone())]);
     let storage = Storage::open(config, tasks).await;
     let storage = storage.expect("an in-memory log always opens");
+    // `()` provides no address hints.
     let raft = start(storage, writer, Arc::new(()), metrics, tasks).await;
     let raft = raft.expect("threads can be spawned");
     let bootstrapped = raft.bootstrap(servers).await;
@@ -305,7 +306,8 @@ impl Raft {
     }
 
     /// Sets the rule that says whether this server, while it is the leader, adds a timestamp to
-    /// commands. Only the first call has any effect. Without a rule, commands have no timestamp.
+    /// commands. The rule should allow that only if all servers can decode timestamps. Only the
+    /// first call has any effect. Without a rule, commands have no timestamp.
     pub fn set_timestamp_rule(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
         self.node.core.timestamp_rule.get_or_init(|| Box::new(rule));
     }

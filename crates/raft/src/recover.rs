@@ -125,8 +125,8 @@ impl StoppedServer {
         let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
         let peers = BTreeMap::from([(self.id, peer.clone())]);
         let servers = Membership::new(vec![[self.id].into()], peers);
-        // Write the new id first, so that the old cluster rejects this server even if recovery is
-        // interrupted.
+        // Write the new cluster id first, so that the old cluster rejects this server even if
+        // recovery is interrupted.
         self.log.set_cluster_id(rand::random()).await?;
         self.log.save_vote(&vote).await?;
         let entry = Entry {
@@ -134,8 +134,8 @@ impl StoppedServer {
             payload: EntryPayload::Membership(servers.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
-        // This log now defines the cluster's history, so it counts as complete and the server may
-        // vote again.
+        // This log now defines the cluster's history, so remove the marker file that keeps a server
+        // with an incomplete log from voting.
         clear_marker(&self.directory)?;
         Ok(peer)
     }

@@ -81,6 +81,7 @@ impl SimulatedNetwork {
         let connection = Connection {
             network: self.clone(),
             from: id,
+            // A placeholder: `with_target` sets the target before each use.
             to: id,
         };
         let cluster = watch::channel(None).0;
@@ -155,6 +156,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Returns a link from the same server to `to`.
     fn with_target(&self, to: ServerId) -> Self {
         Self { to, ..self.clone() }
     }
@@ -180,6 +182,7 @@ impl Connection {
         Ok(response)
     }
 
+    /// Like `call`, for openraft's requests: converts failures to openraft's errors.
     async fn raft_call<T>(
         &self,
         handle: impl AsyncFnOnce(Arc<Node>) -> Result<T, NodeFailure>,
@@ -197,6 +200,7 @@ impl Connection {
         })
     }
 
+    /// Like `call`, for the requests of `PeerClient`: converts failures to `PeerError`.
     async fn peer_call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, PeerError> {
         self.call(handle).await.map_err(|failure| match failure {
             CallFailure::RequestLost => PeerError::NotSent("no connection".to_owned()),
@@ -272,6 +276,7 @@ impl RaftNetworkV2<Types> for Connection {
     }
 }
 
+/// Streams `image` to `node` as if server `from` had sent it, and returns the received copy.
 fn copy_snapshot(node: &Node, from: ServerId, image: &SnapshotImage) -> io::Result<SnapshotImage> {
     let mut incoming = node.begin_snapshot(from).map_err(io::Error::other)?;
     io::copy(&mut image.open()?, &mut incoming)?;

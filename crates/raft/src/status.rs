@@ -99,8 +99,8 @@ impl Status {
         self.role == Role::Leader
     }
 
-    /// Returns whether the local server, `local_id`, holds a state that the cluster once had, even
-    /// if it is outdated.
+    /// Returns whether the local server, `local_id`, has a complete copy of the cluster's state,
+    /// even if that copy is outdated.
     ///
     /// This is true of the leader, of a voter, and of a learner that has applied everything that it
     /// knows to be committed. It is false of a new server until that server has caught up.

@@ -109,6 +109,8 @@ impl Server {
         }
     }
 
+    /// Serves the connection with the handler that `protocol_byte` selects. `verified` says whether
+    /// the peer presented a certificate signed by a configured CA.
     async fn dispatch(
         self: &Arc<Self>,
         protocol_byte: u8,

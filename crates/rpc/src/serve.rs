@@ -186,6 +186,7 @@ impl CallServer {
             verified: context.verified,
         };
         let outcome = self.service.call(call).await;
+        // The call has completed, so disarm the guard.
         abandoned.0 = None;
         self.metrics.calls.inc();
         if outcome.is_err() {
@@ -194,6 +195,8 @@ impl CallServer {
         outcome
     }
 
+    /// Sends the response. A large one is charged to `quota`, and replaced by an error if the quota
+    /// is exhausted.
     async fn send(
         &self,
         stream: &mut impl IoStream,

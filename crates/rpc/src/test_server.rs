@@ -196,6 +196,7 @@ async fn serve_calls(
 fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
     let success = || response(sequence, method, "", body);
     match method {
+        // 0xc0 is msgpack's nil.
         "Test.Fail" => response(sequence, method, "no such node", &[0xc0]),
         "Test.NoLeader" => response(sequence, method, "No cluster leader", &[0xc0]),
         "Test.Twice" => [success(), success()].concat(),
@@ -208,6 +209,7 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
             text[..5].copy_from_slice(&[0xdb, 0x04, 0x10, 0, 0]);
             response(sequence, method, "", &text)
         }
+        // No msgpack value starts with 0xc1.
         "Test.Garbage" => vec![0xc1; 20],
         _ => success(),
     }

@@ -4,9 +4,10 @@ use bytes::Bytes;
 
 use herald_types::Index;
 
-/// One name in a table, or all names with a prefix.
+/// What a blocking query watches in a table: one name, or all names with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NameScope {
+    /// The number that identifies the table.
     pub(super) table: u16,
     pub(super) name: Bytes,
     pub(super) is_prefix: bool,

@@ -36,7 +36,8 @@ impl Command {
         }
     }
 
-    /// Returns the highest kind among the operations.
+    /// Returns the highest kind among the operations. A kind is the number that identifies a type
+    /// of operation in the log; newer types have higher numbers.
     pub fn kind(&self) -> u16 {
         let kinds = self.operations.iter().map(Operation::kind);
         kinds.max().unwrap_or(0)

@@ -1,5 +1,5 @@
 //! The replicated state machine: every table that the servers agree on, and the views that DNS
-//! answers from.
+//! answers from. A view is an immutable copy of one service's or node's data, prepared for DNS.
 //!
 //! `State` holds all tables at one log index. Its collections are persistent, so a clone is cheap
 //! and readers never wait for the writer.
@@ -173,6 +173,7 @@ pub enum Scope {
 }
 
 impl Scope {
+    /// Returns the table number and prefix length if this scope is a prefix of names.
     fn shape(&self) -> Option<PrefixShape> {
         match self {
             Self::Catalog(_) => None,
@@ -451,5 +452,6 @@ impl State {
 #[derive(Debug, Default)]
 struct Changes {
     catalog: catalog::Changes,
+    /// The changed rows of the tables other than the catalog.
     names: Vec<NameScope>,
 }

@@ -13,8 +13,10 @@ use super::{Scope, State};
 /// What the writer publishes to readers.
 #[derive(Debug, Default)]
 pub(super) struct Publication {
+    /// The lookups by name from which DNS answers.
     pub(super) dns_index: DnsIndex,
     pub(super) state: ArcSwap<State>,
+    /// The watchers of blocking queries.
     pub(super) watches: Arc<Watches>,
 }
 

@@ -23,7 +23,8 @@ use super::stored::{Decoder, Record, Stored, StoredError};
 /// Bytes of memory that a row uses besides its name and its value's [`Value::heap_bytes`].
 const ROW_OVERHEAD_BYTES: u64 = 192;
 
-/// Values by name. `NUMBER` identifies the table in scopes and snapshots, and is never reused.
+/// Values by name. `NUMBER` identifies the table in snapshots and in scopes (the names that a
+/// blocking query watches), and is never reused.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct Table<const NUMBER: u16, V, const MAX_TOMBSTONES: usize = 0> {
     rows: OrdMap<Arc<str>, Arc<Row<V>>>,
@@ -279,6 +280,8 @@ mod tests {
                 changed: &mut changed,
             },
         );
+        // The watched prefixes, as (table number, prefix length). Neither table 15 nor a prefix
+        // longer than the name may be woken.
         let shapes = [(15, 1), (16, 0), (16, 1), (16, 2), (16, 3), (16, 4)];
         changed
             .iter()
@@ -296,6 +299,7 @@ mod tests {
             Numbers::prefix_scope(""),
             Table::<17, u64>::prefix_scope(""),
         ];
+        // The first scope is a name that does not exist, and the last belongs to another table.
         assert_eq!(
             names.map(|names| filled().index_of(&names).0),
             [0, 1, 2, 3, 4, 0]
@@ -329,12 +333,16 @@ mod tests {
             assert_eq!(table.index_of(&WithTombstones::prefix_scope("a/")), index);
             seen.push(table.index_of(&WithTombstones::prefix_scope("b")).0);
         }
+        // The limit of 4 tombstones is exceeded at the 5th and the 8th removal. Each pruning raises
+        // the index of the unrelated prefix `b` to that of the newest pruned tombstone.
         assert_eq!(seen, [0, 0, 0, 0, 3, 3, 3, 6]);
         assert_eq!(table.index_of(&WithTombstones::name_scope("a/1")), Index(6));
         assert_eq!((table.tombstones.len(), table.bytes()), (2, 0));
     }
 
     proptest::proptest! {
+        // The alphabet includes the characters at which `prefix_end` has edge cases: the last
+        // one-byte character, those around the surrogate gap, and `char::MAX`.
         #[test]
         fn list_returns_exactly_the_names_with_prefix(
             names in proptest::collection::btree_set("[ab\u{7f}\u{d7ff}\u{e000}\u{10ffff}]{1,4}", 0..200),

@@ -26,9 +26,11 @@ pub(super) struct Watches {
     shapes: Mutex<BTreeMap<PrefixShape, usize>>,
 }
 
+/// The state that the watchers of one key share.
 #[derive(Debug, Default)]
 struct WaitList {
     watchers: AtomicUsize,
+    /// How many times the watchers have been woken.
     changes: AtomicU64,
     changed: Notify,
 }
@@ -92,6 +94,7 @@ pub struct Watcher {
     watches: Arc<Watches>,
     key: Scope,
     wait_list: Arc<WaitList>,
+    /// The value of `WaitList::changes` that this watcher last saw.
     seen: u64,
 }
 
@@ -151,6 +154,7 @@ mod tests {
     async fn a_change_before_the_wait_is_not_missed() {
         let watches = Arc::new(Watches::default());
         let mut web = watches.watch(&key("web"));
+        // Service names are case-insensitive.
         watches.wake(&key("WEB"));
         web.changed().await;
     }

@@ -107,7 +107,8 @@ impl Writer {
             let is_equal = state.digest() == self.state.digest();
             return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
         }
-        // DNS workers cache slots, so the new state must reuse those of the published one.
+        // DNS workers cache slots, the cells that hold each name's view. The new state must
+        // therefore reuse the slots of the published one.
         let changes = Changes {
             catalog: take_over(&self.published.catalog, Arc::make_mut(&mut state.catalog)),
             names: Vec::new(),
@@ -175,6 +176,7 @@ impl Writer {
         self.state = State::clone(&self.published);
     }
 
+    /// Wakes the watchers of those `scopes` whose index has changed since `before`.
     fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
         // Compare indexes, because a rolled-back command leaves its watch keys in the batch.
         let has_changed = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);

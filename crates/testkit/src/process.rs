@@ -144,6 +144,7 @@ pub fn status(process: u32) -> io::Result<Status> {
     inspect(process)?.status().map_err(io::Error::other)
 }
 
+/// Opens the `/proc` entry of a process.
 fn inspect(process: u32) -> io::Result<procfs::process::Process> {
     procfs::process::Process::new(process.cast_signed()).map_err(io::Error::other)
 }

@@ -146,7 +146,7 @@ pub struct Check {
     pub check_type: CheckType,
     /// Details given through the catalog API.
     pub definition: Option<Box<CheckDefinition>>,
-    /// Passthrough fields sent by the agent, if any.
+    /// Fields that the agent sent and that are only stored and returned, if any.
     pub passthrough: Option<PassthroughFields>,
 }
 

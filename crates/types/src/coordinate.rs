@@ -119,6 +119,7 @@ impl Eq for Coordinate {}
 mod tests {
     use super::*;
 
+    /// Returns a coordinate that lies `first` seconds from the origin, along the first axis.
     fn at(first: f64) -> Coordinate {
         let mut coordinate = Coordinate::ORIGIN;
         coordinate.vector[0] = first;
@@ -127,6 +128,7 @@ mod tests {
 
     #[test]
     fn distance_includes_both_heights() {
+        // Each height adds 10 µs.
         let distance = at(0.03).distance(&at(-0.01));
         assert_eq!(distance, Duration::from_micros(40_020));
         assert_eq!(at(0.03).distance(&at(0.03)), Duration::from_micros(20));

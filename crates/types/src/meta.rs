@@ -73,6 +73,7 @@ impl Meta {
         Ok(Failover::from_meta(self).map(drop)?)
     }
 
+    /// Checks the limits, and that keys contain only characters that `allowed` accepts.
     fn validate(&self, allowed: fn(char) -> bool) -> Result<(), MetaError> {
         if self.0.len() > MAX_PAIRS {
             return Err(MetaError::TooManyPairs);

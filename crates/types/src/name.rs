@@ -76,7 +76,8 @@ fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
     }
 }
 
-/// Compares ASCII case-insensitively. Lists in responses are sorted in this order.
+/// Compares ASCII case-insensitively, eight bytes at a time. Lists in responses are sorted in this
+/// order.
 fn compare_folded(left: &str, right: &str) -> Ordering {
     let (mut left_rest, mut right_rest) = (left.as_bytes(), right.as_bytes());
     while let (Some((left_word, left_next)), Some((right_word, right_next))) = (
@@ -133,6 +134,7 @@ fn fold_word(bytes: [u8; 8]) -> u64 {
     word | (capitals >> 2)
 }
 
+// Defines a case-insensitive name type. `$what` names it in errors, and `$check` validates it.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal, $check:expr) => {
         $(#[$doc])*
@@ -284,6 +286,8 @@ mod tests {
 
     #[test]
     fn order_matches_lowercased_bytes() {
+        // Includes the characters next to the letter ranges, and lengths around the eight-byte
+        // word.
         let texts = [
             "a",
             "A",

@@ -7,7 +7,7 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{address}/{prefix}")]
 pub struct Network {
-    /// First address.
+    /// The address as written. It may have host bits set; see [`Self::truncated`].
     pub address: IpAddr,
     /// Prefix length in bits.
     pub prefix: u8,

@@ -77,7 +77,7 @@ pub struct Service {
     pub enable_tag_override: bool,
     /// Additional addresses by tag, if any.
     pub tagged_addresses: Option<Box<TaggedAddresses>>,
-    /// Passthrough fields sent by the agent, if any.
+    /// Fields that the agent sent and that are only stored and returned, if any.
     pub passthrough: Option<PassthroughFields>,
 }
 

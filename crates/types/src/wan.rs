@@ -70,6 +70,7 @@ impl Node {
         let v6 = v6.filter(|entry| is_second_address(entry, &wan, &self.address));
         // Drop the remaining tags, or DNS would serve LAN addresses to a remote datacenter.
         tagged.clear();
+        // DNS takes a second, IPv6 address from the tag `lan_ipv6`.
         tagged.extend(v6.map(|entry| ("lan_ipv6".into(), entry)));
         self.address = wan;
     }
@@ -130,6 +131,9 @@ mod tests {
         }
     }
 
+    /// Translates an instance at 10.0.0.2:81 with these tagged addresses, each a tag, an address
+    /// and a port. Returns its new address, its new port, and the addresses of its remaining `lan`
+    /// tags.
     fn translated(tags: &[(&str, &str, u16)]) -> (String, u16, Vec<String>) {
         let mut service = Service::new("w".parse().unwrap(), "w".parse().unwrap());
         (service.address, service.port) = (Address::from_text("10.0.0.2"), 81);
@@ -152,15 +156,18 @@ mod tests {
 
     #[test]
     fn translation_prefers_wan_tag_and_uses_its_port() {
-        let added = [("lan_ipv4", "10.0.0.2", 81), ("wan_ipv4", "10.0.0.2", 81)];
-        let translate_with = |more: &[_]| translated(&[&added, more].concat());
+        // The tags that an agent adds automatically.
+        let agent_tags = [("lan_ipv4", "10.0.0.2", 81), ("wan_ipv4", "10.0.0.2", 81)];
+        let translate_with = |more: &[_]| translated(&[&agent_tags, more].concat());
         let wan = ("wan", "198.51.100.2", 9081);
         assert_eq!(translate_with(&[]), ("10.0.0.2".into(), 81, vec![]));
         assert_eq!(
             translate_with(&[wan]),
             ("198.51.100.2".into(), 9081, vec![])
         );
+        // Port 0 leaves the port unchanged.
         assert_eq!(translate_with(&[("wan", "198.51.100.2", 0)]).1, 81);
+        // The IPv6 address is kept only if it has the same port.
         assert_eq!(
             translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2,
             ["2001:db8::2"]

@@ -88,8 +88,10 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
 }
 
 /// Environment variables, as used by container images, that name a network interface. The agent
-/// binds that interface's first IPv4 address. For each setting the first variable that is set wins,
-/// and flags override both. Each variable is paired with the name under which errors report it.
+/// binds that interface's first IPv4 address.
+///
+/// Each entry is a setting and its two variables. The first variable that is set wins, and flags
+/// override both. Each variable is paired with the name under which errors report it.
 const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "bind_addr",
@@ -391,6 +393,7 @@ mod tests {
             "{bind}"
         );
         assert!(client.contains("^lo$"), "{client}");
+        // A name with a quote could inject further stages into the template.
         let bad = shown(&[("CONSUL_BIND_INTERFACE", "a\" | x")]).unwrap_err();
         assert!(bad.contains("CONSUL_BIND_INTERFACE is \"a"), "{bad}");
     }

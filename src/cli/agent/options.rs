@@ -49,6 +49,8 @@ enum Kind {
     Pair(&'static str),
 }
 
+/// Defines `FLAGS`. Each entry is a doc comment with the help text, followed by
+/// `"flag" Kind("placeholder") => "setting"`. A trailing `hidden` omits the flag from the help.
 macro_rules! flags {
     ($(
         $(#[doc = $help:literal])+

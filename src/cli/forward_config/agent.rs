@@ -118,7 +118,8 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     (!is_local).then_some(ip)
 }
 
-/// Picks one of the agent's listeners, and replaces a wildcard with a concrete address.
+/// Picks one of the agent's listeners, and replaces a wildcard with a concrete address. `remote` is
+/// the agent's address as seen from this machine, or `None` if the agent runs on this machine.
 fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     // Fall back to a loopback listener; the caller warns about that.
@@ -145,6 +146,8 @@ fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<S
 mod tests {
     use super::*;
 
+    /// Returns the DNS address chosen for an agent that has the space-separated `listeners`, is
+    /// queried at the HTTP address `http`, and advertises 10.0.0.9.
     fn chosen(listeners: &str, http: &str) -> Result<String> {
         let listeners: Vec<_> = listeners.split(' ').map(|it| it.parse().unwrap()).collect();
         let remote = remote_address(&http.parse().unwrap(), [10, 0, 0, 9].into());

@@ -38,6 +38,7 @@ pub(super) fn zones(network: Network) -> Vec<String> {
             format!("{:x}.ip6.arpa", labels.format("."))
         }
     };
+    // Drop the host bits, which leaves the number of the first zone.
     let first = first >> (address_bits - zone_bits);
     // Each bit added by the rounding doubles the number of zones.
     let offsets = 0..1 << (zone_bits - network.prefix);

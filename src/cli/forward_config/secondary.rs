@@ -46,6 +46,7 @@ impl Secondary {
 }
 
 impl Primaries {
+    /// Renders each server with `write`, and joins the results with `separator`.
     fn each_server(&self, separator: &str, write: impl Fn(&SocketAddr) -> String) -> String {
         self.servers.iter().map(write).join(separator)
     }

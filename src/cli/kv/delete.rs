@@ -43,6 +43,7 @@ impl Options {
         print_line(format!("Success! Deleted key: {key}").as_bytes())
     }
 
+    /// Returns the key or prefix to delete. Rejects arguments that would delete more than intended.
     fn key(&self) -> Result<&str> {
         match (key_argument(&self.key)?, self.recurse) {
             // An unset variable in a script must not empty the store.
@@ -58,6 +59,7 @@ impl Options {
         }
     }
 
+    /// Validates the check-and-set flags, and returns the expected modify index if `-cas` is set.
     fn cas(&self) -> Result<Option<u64>> {
         match (self.cas, self.modify_index) {
             (false, 0) => Ok(None),

@@ -64,6 +64,8 @@ impl Options {
         Ok(())
     }
 
+    /// Formats one entry for output: its value, preceded by its metadata or key if the flags ask
+    /// for that.
     fn show(&self, entry: Entry) -> Vec<u8> {
         let label = match (self.detailed, self.recurse) {
             (true, _) => details(&entry),

@@ -174,7 +174,8 @@ impl Job<'_> {
         Ok(has_succeeded)
     }
 
-    /// Acquires the lock and runs the program, while `renewal` keeps the session alive.
+    /// Acquires the lock and runs the program, while `renewal` keeps the session alive. Returns
+    /// whether the program succeeded.
     async fn hold(
         &self,
         lock: &Lock,

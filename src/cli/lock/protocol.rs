@@ -159,6 +159,8 @@ impl Lock {
         self.write_holders(state).await
     }
 
+    /// Stores the holders in `state` by check-and-set. Returns `false` if the key has changed since
+    /// `state` was read.
     async fn write_holders(&self, state: LockState) -> Result<bool> {
         let holders = state.holders.into_iter().map(|session| (session, true));
         let value = serde_json::to_vec(&SemaphoreValue {
@@ -209,6 +211,8 @@ impl Lock {
         })
     }
 
+    /// Returns the holders that a semaphore's `.lock` entry lists, including dead ones. Fails if
+    /// the entry is not a semaphore with the same limit.
     fn listed_holders(&self, entry: &Entry) -> Result<BTreeMap<String, bool>> {
         if entry.flags != SEMAPHORE_FLAGS {
             bail!("Existing key does not match semaphore use");

@@ -127,6 +127,8 @@ fn remove_peer(options: &RemoveOptions) -> Result<()> {
 mod tests {
     use super::*;
 
+    /// Renders the peer table of three servers, of which `n1` leads. `members` is the JSON list of
+    /// gossip members.
     fn listed(members: &str) -> String {
         let server = |number, leader| {
             format!(
@@ -159,10 +161,12 @@ mod tests {
                 "Tags": {{"id": "u{number}"}}, "Status": {status}, "ProtocolCur": 2}}"#
             )
         };
+        // Serf's status 1 is alive, and 4 is failed. Server 3 is not a gossip member.
         let members = [member(1, "n1", 1), member(2, "n2", 4)].join(",");
         let text = listed(&format!("[{members}]"));
         assert!(text.contains("127.0.0.2:8300  failed   true"), "{text}");
         assert!(text.contains("127.0.0.3:8300  unknown  true"), "{text}");
+        // Server 2 is alive again under a new name, while its old name is still listed as failed.
         let renamed = [members, member(2, "new", 1)].join(",");
         let text = listed(&format!("[{renamed}]"));
         assert!(text.contains("127.0.0.2:8300  follower  true"), "{text}");

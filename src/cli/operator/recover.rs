@@ -59,6 +59,7 @@ async fn recover(data_dir: &Path, keep: Option<NodeId>) -> Result<String> {
     Ok(result?)
 }
 
+/// Reports where the server's log ends and which peers it knows, followed by recovery instructions.
 fn describe(server: &StoppedServer, data_dir: &Path) -> String {
     let (term, index) = server.last_term_and_index();
     let (id, servers) = (server.id(), server.servers());
@@ -83,6 +84,7 @@ fn describe(server: &StoppedServer, data_dir: &Path) -> String {
     )
 }
 
+/// Makes this server the only member of its cluster, and returns the instructions to print.
 async fn continue_alone(server: &mut StoppedServer) -> Result<String, RecoverError> {
     let (id, (term, index)) = (server.id(), server.last_term_and_index());
     let peer = server.force_new_cluster().await?;
@@ -96,6 +98,8 @@ async fn continue_alone(server: &mut StoppedServer) -> Result<String, RecoverErr
     ))
 }
 
+/// Moves this server's log aside so that it can join `survivor` as a new server, and returns the
+/// instructions to print.
 fn move_log_aside(server: &StoppedServer, survivor: NodeId) -> Result<String, RecoverError> {
     let backup_path = server.move_aside()?;
     Ok(format!(

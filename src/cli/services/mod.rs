@@ -163,6 +163,7 @@ fn service_id(service: &Value) -> Option<String> {
         .map(str::to_owned)
 }
 
+/// Builds the API's definition of the service `name` from the flags.
 fn from_flags(name: &str, options: &RegisterOptions) -> Result<Value> {
     let mut service = json!({"name": name, "tags": options.tag});
     if let Some(id) = &options.id {
@@ -296,6 +297,8 @@ fn weights_for_api(weights: Value) -> Value {
     Value::Object(complete)
 }
 
+/// Converts a check from the file format to the API's: keys lose their underscores, and `id`
+/// becomes `checkid`.
 fn check_for_api(check: Value) -> Value {
     let Value::Object(members) = check else {
         return check;

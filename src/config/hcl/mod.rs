@@ -119,6 +119,7 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses the body of a block after its `{`, and applies the block's labels.
     fn block(
         &mut self,
         key: String,

@@ -164,6 +164,7 @@ impl<'a> Scanner<'a> {
         Err((line, "${ has no closing }".to_owned()))
     }
 
+    /// Scans an escape sequence after its backslash, and returns the character that it denotes.
     fn escape(&mut self) -> Result<char, ScanError> {
         let line = self.line;
         let ch = self.next();
@@ -253,6 +254,8 @@ impl<'a> Scanner<'a> {
     }
 }
 
+/// Joins the lines of a heredoc, ending each with a newline. Strips `indent` if every line starts
+/// with it.
 fn join_lines(lines: &[&str], indent: Option<&str>) -> String {
     let indent = indent.filter(|indent| lines.iter().all(|line| line.starts_with(indent)));
     let indent = indent.unwrap_or_default();

@@ -78,7 +78,10 @@ fn descriptions() -> Vec<Description> {
         bind: Ipv4Addr::LOCALHOST.into(),
         ..HostSettings::default()
     };
+    // `true` selects development mode, which needs no `data_dir`.
     let identity = host.identity(true).unwrap();
+    // Build the components as for a server, which has all of them, but describe the default
+    // identity.
     let server = Identity {
         server: true,
         ..identity.clone()

@@ -108,6 +108,7 @@ fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
     Ok(stages)
 }
 
+/// Reads a string up to its closing `quote`. The opening quote has already been consumed.
 fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String, String> {
     let mut text = String::new();
     while let Some(ch) = chars.next() {
@@ -194,8 +195,9 @@ fn number(text: &str) -> Result<usize, String> {
     text.parse().map_err(|_| format!("{text} is not a count"))
 }
 
-/// Returns the private or the public addresses that other machines can reach. The interface of the
-/// default route comes first, then IPv4 before IPv6, then larger networks before smaller ones.
+/// Returns the addresses that other machines can reach: the private ones if `private` is true, and
+/// otherwise the public ones. The interface of the default route comes first, then IPv4 before
+/// IPv6, then larger networks before smaller ones.
 fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
     let matches = |iface: &&Interface| {
         iface.has_flag(InterfaceFlags::IFF_UP)
@@ -230,6 +232,7 @@ fn first_address(selection: &[Interface]) -> PipeValue {
     PipeValue::Text(address.unwrap_or_default())
 }
 
+/// Joins the attribute `name` of each interface with `separator`.
 fn join(selection: &[Interface], name: &str, separator: &str) -> Result<PipeValue, String> {
     let values = selection.iter().map(|iface| attribute(iface, name));
     let values: Vec<String> = values.collect::<Result<_, _>>()?;
@@ -249,6 +252,8 @@ fn attribute(iface: &Interface, name: &str) -> Result<String, String> {
 
 type Filter = Box<dyn Fn(&Interface) -> bool>;
 
+/// Builds the predicate of an `include` or `exclude` stage. `by` names the property that is
+/// compared with `value`.
 fn filter(by: &str, value: &str) -> Result<Filter, String> {
     Ok(match by.to_ascii_lowercase().as_str() {
         "name" => {

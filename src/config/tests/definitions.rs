@@ -161,6 +161,7 @@ fn every_key_of_a_check_reaches_its_definition() {
             {"id": "sc", "script_args": ["true"], "interval": "10s"}
         ]}"#,
     );
+    // The entries of `checks` come before `check`, so the check `c` is last.
     let check = &definitions.checks.last().unwrap().definition;
     assert_eq!(check.id.as_ref().unwrap().as_str(), "c");
     assert_eq!((&*check.name, &*check.notes), ("n", "text"));
@@ -214,6 +215,7 @@ fn definition_keys_accept_camel_case() {
     let web = &definitions.services[0].definition;
     assert!(web.service.enable_tag_override);
     assert_eq!(web.checks[0].id.as_ref().unwrap().as_str(), "c");
+    // Only the keys of definitions may omit underscores; top-level settings may not.
     assert!(load_error(r#"{"Data_Dir": "/d", "datadir": "/e"}"#).contains("key datadir"));
 }
 
@@ -405,5 +407,6 @@ fn ignored_fields_and_aliases_are_validated() {
         let text = load_error(&format!(r#"{{"service": {{"name": "web", {fields}}}}}"#));
         assert!(text.contains(part), "{text}");
     }
+    // A leading zero in an address is rejected.
     assert!(read(r#"{"check_allowed_networks": ["010.0.0.0/8"]}"#).is_err());
 }

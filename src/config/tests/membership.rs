@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A 16-byte key.
+/// The 16-byte key `0123456789abcdef`, in base64.
 const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 
 #[test]
@@ -238,6 +238,7 @@ fn node_id_is_loaded_from_data_dir() {
     let explicit = "99999999-2222-3333-4444-555555555555";
     let with_explicit_id = text.replace('{', &format!("{{\"node_id\": \"{explicit}\", "));
     assert_eq!(id(&with_explicit_id), Ok(explicit.to_owned()));
+    // A corrupt file is an error.
     directory.write("node-id", "x");
     let error = id(&text).unwrap_err();
     let start = format!("{}: node id \"x\" is not a UUID", file.display());
@@ -257,9 +258,11 @@ fn node_id_persists_across_restarts() {
     second.node_id = NodeId::random();
     second.persist_node_id().unwrap();
     assert_eq!(read(&text).unwrap().identity.node_id, second.node_id);
+    // Saving fails if `data_dir` is a regular file.
     second.data_dir = Some(directory.write("c.json", ""));
     let error = second.persist_node_id().unwrap_err().to_string();
     assert!(error.starts_with("cannot save the node id in "), "{error}");
+    // Without a `data_dir` there is nothing to save.
     second.data_dir = None;
     second.persist_node_id().unwrap();
 }
@@ -268,6 +271,7 @@ fn node_id_persists_across_restarts() {
 fn debug_output_hides_gossip_key() {
     let config = read(&format!(r#"{{"encrypt": "{KEY}"}}"#)).unwrap();
     let shown = format!("{config:?}");
+    // `48, 49, 50` is how `Debug` would print the first bytes of the key.
     assert!(
         !shown.contains(KEY) && !shown.contains("48, 49, 50"),
         "{shown}"

@@ -61,6 +61,7 @@ fn read(text: &str) -> Result<Config, String> {
     })
 }
 
+/// Loads `text` like `read`, and returns the error that it must cause.
 fn load_error(text: &str) -> String {
     read(text).unwrap_err()
 }
@@ -586,6 +587,8 @@ fn only_dangerous_configurations_get_warnings() {
     set_mode(&directory.0, 0o755);
     let key = directory.write("gossip.key", "cg8StVXbQJ0gPvMd9o7yrg==");
     let file = directory.0.join("c.json");
+    // Loads `text` from a world-readable file and returns its warnings. `KEY` in the text stands
+    // for a reference to the key file, which gets the permissions `key_file_mode`.
     let warnings = |text: &str, key_file_mode: u32| {
         let text = text.replace("KEY", &format!("@{}", key.display()));
         fs::write(&file, text).unwrap();
@@ -708,6 +711,7 @@ fn every_consul_setting_is_recognized() {
         verify_incoming verify_outgoing watches"
         .split_whitespace()
     {
+        // Only the key matters here, so the value is arbitrary and usually invalid.
         if let Err(error) = read(&format!("{{\"{key}\": [[1]]}}")) {
             assert!(!error.contains("invalid config key"), "{error}");
         }
@@ -738,6 +742,7 @@ fn later_files_win_and_lists_append() {
     let meta: Vec<_> = config.identity.meta.iter().collect();
     assert_eq!(meta, [("B", "3"), ("a", "1"), ("b", "2")]);
     assert_eq!(config.dns_options.node_ttl, Duration::from_secs(1));
+    // `a.json` is read twice: once by name, and once as part of its directory.
     let zones = ["10.in-addr.arpa", "10.in-addr.arpa", "16.172.in-addr.arpa"];
     assert_eq!(config.dns_options.reverse_zones, zones);
 }
@@ -803,6 +808,7 @@ fn invalid_json_is_rejected_with_line() {
     assert!(load_error("{\n\"ui\": tru\n}").starts_with("c.json:2: not valid JSON"));
     assert!(load_error("[]").contains("one object"));
     assert!(load_error("").starts_with("c.json:"));
+    // Deep nesting must cause an error, not a stack overflow.
     let deep = format!(
         "{{\"acl\": {}{}}}",
         "[".repeat(100_000),
@@ -937,6 +943,7 @@ fn transfer_key_is_validated_and_secret_is_hidden() {
         Some("herald")
     );
     assert!(!format!("{} {:?}", config.to_debug_json(), config.dns_options).contains(secret));
+    // The invalid secrets contain the word `hidden`, which no error message may repeat.
     for (keys, expected) in [
         (r#""key_name": "k""#, "must be set together"),
         (
@@ -970,6 +977,7 @@ fn old_name_of_a_setting_works_with_a_warning() {
         let with_name = |name: &str| {
             let nest = |inner, key: &str| serde_json::json!({key: inner});
             let mut file = block.rsplit('.').fold(nest(value.clone(), name), nest);
+            // Fix the node ID, which would otherwise be random and differ between the two loads.
             file["node_id"] = "11111111-2222-3333-4444-555555555555".into();
             read(&file.to_string()).unwrap()
         };
@@ -981,6 +989,7 @@ fn old_name_of_a_setting_works_with_a_warning() {
             warnings.iter().any(|it| it.clone().ends_with(&expected)),
             "{warnings:?}"
         );
+        // Apart from the warnings and the file's path, the two configurations must be identical.
         renamed.warnings.clone_from(&current.warnings);
         renamed.flags.clone_from(&current.flags);
         assert_eq!(format!("{renamed:?}"), format!("{current:?}"));

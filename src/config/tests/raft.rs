@@ -131,6 +131,7 @@ fn compaction_settings_are_applied() {
             trailing_logs
         }
     );
+    // 0 selects the default.
     let zero = r#"{"server": true, "raft_snapshot_threshold": 0, "raft_trailing_logs": 0}"#;
     assert_eq!(compaction(zero), defaults);
     for (key, value) in [

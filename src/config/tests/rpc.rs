@@ -35,6 +35,7 @@ fn only_servers_have_rpc_config() {
     assert!(rpc.tls.is_none() && !rpc.tls_only);
     assert_eq!(server.tls, TlsConfig::default());
     assert!(read(r#"{"server": false}"#).unwrap().rpc.is_none());
+    // A client agent ignores these RPC server settings, which would be errors on a server.
     let client = r#"{"server": false, "ports": {"server": -1}, "verify_incoming": true}"#;
     assert!(read(client).unwrap().rpc.is_none());
 }
@@ -47,6 +48,7 @@ fn rpc_limits_are_applied() {
     assert_eq!(configured.bind.port(), 0);
     assert_eq!(configured.max_conns_per_client, 7);
     assert_eq!(configured.handshake_timeout, Duration::from_millis(250));
+    // 0 removes the per-client limit, which leaves only the total limit.
     let unbounded = rpc(r#"{"limits": {"rpc_max_conns_per_client": 0}}"#);
     assert_eq!(unbounded.max_conns_per_client, unbounded.max_connections);
 }
@@ -120,9 +122,11 @@ fn tls_settings_accept_legacy_and_new_names() {
         let rpc = config.rpc.unwrap();
         assert!(rpc.tls.is_some() && rpc.tls_only);
     }
+    // With a certificate but no verification, TLS is accepted but not required.
     let unverified = r#"{"cert_file": "D/c.pem", "key_file": "D/k.pem"}"#;
     let rpc = read_in(&directory, unverified).unwrap().rpc.unwrap();
     assert!(rpc.tls.is_some() && !rpc.tls_only);
+    // With CAs but no certificate, the server cannot accept TLS.
     let authorities_only = r#"{"ca_path": "D/", "verify_outgoing": true}"#;
     let directory = TempDirectory::new();
     let key = KeyPair::generate().unwrap();
@@ -157,8 +161,8 @@ fn missing_tls_dependency_error_uses_name_as_written() {
         ),
         (
             r#""verify_incoming_rpc": true"#,
-            "verify_incoming_rpc: needs cert_file and key_file: without them a server takes no TLS \
-             in"
+            "verify_incoming_rpc: needs cert_file and key_file: a server needs them to accept \
+             TLS"
             .to_owned(),
         ),
         (

@@ -159,6 +159,7 @@ fn normalise(tree: &Value) -> Value {
     tree
 }
 
+/// Returns whether a message or layer called `name` occurs anywhere in `tree`.
 fn contains_message(tree: &Value, name: &str) -> bool {
     let parts = tree["parts"].as_array().into_iter().flatten();
     tree["name"] == name
@@ -195,6 +196,7 @@ fn every_packet_decodes_to_its_tree() {
             assert!(outcome.is_err() && trees.is_empty(), "{}", vector.id);
             continue;
         }
+        // A truncated compound message is an error, but its complete parts are still delivered.
         assert_eq!(
             outcome.is_err(),
             !message["truncated"].is_null(),
@@ -204,6 +206,7 @@ fn every_packet_decodes_to_its_tree() {
         assert_eq!(trees, flatten(message), "{}", vector.id);
         count += 1;
     }
+    // Guard against a test that silently skips most vectors.
     assert!(count > 180, "{count}");
 }
 
@@ -219,6 +222,8 @@ fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
         let message = StreamMessage::decode(&plain).unwrap();
         let mut expected = vector.decoded.clone();
         let object = expected.as_object_mut().unwrap();
+        // Remove the fields that describe the stream's framing and plaintext rather than its
+        // message.
         for layer in [
             "label",
             "encrypted_len",
@@ -359,6 +364,7 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..16u8) {
         let vector = Vector::new(&serde_json::json!({ "id": "", "hex": "" }));
         decode_every_way(&vector, &bytes);
+        // Try again with a plausible message type in front, to get further into the decoders.
         let typed: Vec<_> = [kind].into_iter().chain(bytes).collect();
         decode_every_way(&vector, &typed);
     }

@@ -79,6 +79,7 @@ fn indirect_body(ping: &IndirectPing<'_>) -> Value {
 }
 
 fn ack_body(ack: &Ack<'_>) -> Value {
+    // The payload of an ack is normally a version byte (1) and a network coordinate.
     let payload = match ack.payload.split_first() {
         None => Value::Null,
         Some((1, coordinate)) => json!({ "version": 1, "coordinate": decode_exact(coordinate) }),
@@ -111,6 +112,7 @@ fn node_state(node: &PushPullNode<'_>) -> Value {
 }
 
 fn node_body(address: SocketAddr, meta: &[u8], versions: [u8; 6]) -> Value {
+    // Serf marks metadata that holds tags with a first byte of 0xff. Any other metadata is a role.
     let meta = match meta.split_first() {
         Some((0xff, tags)) => match value(&mut Reader::new(tags)) {
             Some(tags) => json!({ "tags": tags }),
@@ -141,6 +143,7 @@ fn push_pull(state: &PushPull<'_>) -> Value {
     if !state.user_state.is_empty() {
         let mut user = serf(state.user_state);
         if let Some(slots) = user["body"]["Events"].as_array() {
+            // The vectors list only the occupied slots of serf's event buffer.
             let filled: Vec<_> = slots.iter().filter(|slot| !slot.is_null()).collect();
             let events = json!({ "slots": slots.len(), "non_nil": filled });
             user["body"]["Events"] = events;
@@ -174,6 +177,7 @@ fn serf(message: &[u8]) -> Value {
     let mut tree = json!({ "serf": name, "body": value(&mut reader).unwrap() });
     let payload = payload_of(body).unwrap_or_default();
     match (name, payload.split_first()) {
+        // The payload is itself a serf message: a conflict response, key request or key response.
         ("query" | "queryResponse", Some((6..=8, _))) => tree["payload_serf"] = serf(payload),
         ("userEvent", _)
             if tree["body"]["Name"]
@@ -210,6 +214,7 @@ fn decode_exact(input: &[u8]) -> Value {
 
 /// Decodes any msgpack value, or returns `None` if it is malformed.
 fn value(reader: &mut Reader<'_>) -> Option<Value> {
+    // The first byte of a msgpack value gives its type.
     Some(match *reader.remaining().first()? {
         0xc0 => {
             reader.nil();
@@ -244,6 +249,7 @@ fn value(reader: &mut Reader<'_>) -> Option<Value> {
     })
 }
 
+/// Decodes the filters of a serf query. Each is a type byte followed by a msgpack value.
 fn filters(reader: &mut Reader<'_>) -> Option<Value> {
     let mut filters = Vec::new();
     for _ in 0..reader.array().ok()? {

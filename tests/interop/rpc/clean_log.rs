@@ -101,6 +101,7 @@ async fn anti_entropy_finds_services_in_sync_and_rewrites_none() {
     for service in &services {
         pair.register(service.clone()).await;
     }
+    // Waits until the server has `service`, and returns its `ModifyIndex`.
     let index = async |pair: &super::Pair, service: &serde_json::Value| {
         let name = service["Name"].as_str().unwrap();
         pair.wait_for_count(name, "", 1).await;
@@ -116,6 +117,8 @@ async fn anti_entropy_finds_services_in_sync_and_rewrites_none() {
     let before = pair.agent.process.log().len();
     pair.agent.restart().await;
     super::join(&pair.agent, pair.server.address).await;
+    // The agent logs "Service in sync" for an unchanged service, and "Synced service" for one that
+    // it rewrites.
     wait_within(60, "every service was compared", async || {
         let log = pair.agent.process.log();
         log[before..].matches("Service in sync").count() >= services.len()

@@ -25,6 +25,7 @@ async fn events_go_both_ways() {
     let pair = pair().await;
     let fired = pair.agent.run(&["event", "-name=deploy", "now"]).await;
     assert_eq!(fired.code, 0, "{}{}", fired.out, fired.err);
+    // "bm93" is "now" in base64.
     assert_eq!(wait_for_event(&pair.server, "deploy").await, "bm93");
     assert_eq!(wait_for_event(&pair.agent, "deploy").await, "bm93");
     let path = "/v1/event/fire/drain?node=%5Ec$";
@@ -36,6 +37,7 @@ async fn events_go_both_ways() {
     let path = "/v1/event/fire/back";
     let fired = pair.server.put(path, &json!("it is")).await;
     assert_eq!(fired.status, 200, "{}", fired.text());
+    // The JSON string "it is", in base64.
     assert_eq!(wait_for_event(&pair.agent, "back").await, "Iml0IGlzIg==");
     let listed = pair.server.get("/v1/event/list?name=drain").await.json();
     assert_eq!(listed, json!([]));
@@ -63,6 +65,7 @@ async fn each_lists_the_other_as_a_member() {
     assert_eq!(agent_self["Stats"]["consul"]["known_servers"], "1");
     let nodes = pair.agent.run(&["catalog", "nodes"]).await;
     assert_eq!(nodes.code, 0, "{}", nodes.err);
+    // A heading and two nodes.
     assert_eq!(nodes.out.lines().count(), 3, "{}", nodes.out);
     let services = pair.agent.run(&["catalog", "services", "-tags"]).await;
     assert_eq!(services.code, 0, "{}", services.err);

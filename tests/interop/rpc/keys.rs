@@ -58,13 +58,16 @@ async fn agent_forwards_keys_sessions_and_transactions() {
         "{written}"
     );
     let read = transact(address, &[kv_op("get", "t")]).await.json();
+    // "dg==" is "v" in base64, the value that `kv_op` sets.
     assert_eq!(read["Results"][0]["KV"]["Value"], "dg==");
+    // A `cas` without an index requires that the key does not exist.
     assert_eq!(transact(address, &[kv_op("cas", "t")]).await.status, 409);
 
     let blocking_read = format!(
         "GET kv/a/lock?index={}",
         send(address, "GET kv/a/lock", "").await.index()
     );
+    // With the behaviour `delete`, destroying the session deletes the key that it has locked.
     let destroy = format!("PUT session/destroy/{id}");
     let (deleted, _) = tokio::join!(
         send(address, &blocking_read, ""),

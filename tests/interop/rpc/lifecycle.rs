@@ -86,6 +86,7 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let question = "web.service.consul A";
     pair.wait_for_records(question, &["10.1.0.1", "10.1.0.2"])
         .await;
+    // The checks are `serfHealth`, `disk`, `extra` and one for each instance.
     wait_within(10, "all checks are in the catalog", async || {
         checks(&pair).await.len() == 5
     })

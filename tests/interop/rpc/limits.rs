@@ -28,6 +28,7 @@ async fn responses_larger_than_the_yamux_window_arrive_intact() {
         registering.spawn(async move {
             http::put(address, "/v1/catalog/register", &body.to_string()).await
         });
+        // Keep at most 50 registrations in flight.
         if registering.len() >= 50 {
             let reply = registering.join_next().await.unwrap().unwrap();
             assert_eq!(reply.status, 200, "{}", reply.text());

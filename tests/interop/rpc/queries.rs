@@ -58,6 +58,7 @@ async fn agent_manages_and_executes_prepared_queries() {
             "{path}"
         );
     }
+    // Negate the tag, so that `web-a` now selects the instance without the tag `a`.
     query["Service"]["Tags"] = json!(["!${name.suffix}"]);
     send("PUT", &path, &query).await;
     wait_for_records(&pair.agent, "web-a.query.consul A", &["10.1.0.2"]).await;

@@ -176,6 +176,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
 async fn dns_answers_match() {
     let pair = populated().await;
     let instances: &[&str] = &["10.1.0.1", "10.1.0.2", "10.2.0.1"];
+    // Build the reverse name of the agent's address, 127.x.y.2.
     let [_, second, third, _] = loopback(2).octets();
     let reverse = format!("2.{third}.{second}.127.in-addr.arpa PTR");
     for (question, expected) in [

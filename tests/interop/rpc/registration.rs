@@ -87,6 +87,7 @@ async fn ttl_check_states_reach_dns() {
     pair.wait_for_no_eligible_instances("web.service.consul A")
         .await;
     let target = "0a010001.addr.dc1.consul.";
+    // The weight is 3 while the check is passing and 2 while it is warning.
     let srv = |weight: u8| format!("1 {weight} 8080 {target}");
     pair.put_ok("/v1/agent/check/pass/beat?note=fine").await;
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"])

@@ -100,6 +100,7 @@ async fn key_rotation_on_the_server_reaches_the_agent() {
     let pair = pair_with(encrypted.clone(), encrypted).await;
     assert_discovery_works(&pair).await;
     let new_key = "mP9wcGQXNFzUmqQAYyWnGWDFBxSQOgeAgBJHbbmnjgI=";
+    // After each step, `keys` maps each key to the number of members that have it.
     for (flag, keys) in [
         ("-install", json!({key: 2, new_key: 2})),
         ("-use", json!({key: 2, new_key: 2})),

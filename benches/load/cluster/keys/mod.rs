@@ -15,7 +15,7 @@ use itertools::Itertools;
 use self::watchers::Wakeups;
 use super::Cluster;
 use crate::agent::{Agent, connect, wait_until_idle};
-use crate::bench::{Bench, Program, size};
+use crate::bench::{Bench, Program, full_or_smoke};
 use crate::http::Connection;
 use crate::rounds::interleave;
 use crate::stats::Samples;
@@ -34,17 +34,17 @@ const OPERATIONS: usize = 64;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds, each with a new cluster
-    #[arg(long, default_value_t = size(5, 1))]
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
     rounds: usize,
     /// Seconds of each load
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.1"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("5", "0.1"))]
     time: Duration,
     /// Number of keys in the three-server cluster; the list benchmark reads all of them, and each
     /// has a blocking query
-    #[arg(long, default_value_t = size(10_000, 100))]
+    #[arg(long, default_value_t = full_or_smoke(10_000, 100))]
     keys: usize,
     /// Keys at the single server whose memory is measured
-    #[arg(long, default_value_t = size(1_000_000, 2_000))]
+    #[arg(long, default_value_t = full_or_smoke(1_000_000, 2_000))]
     memory_keys: usize,
 }
 
@@ -91,7 +91,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     );
 
     let (keys, at_leader) = (options.keys, options.keys.min(watchers::MAX_AT_LEADER));
-    let title = format!("wake-up among {keys} blocking queries, {at_leader} at the leader");
+    let title = format!(
+        "time from a write to its watchers' responses, with {keys} other blocking queries open \
+         ({at_leader} of them on the leader)"
+    );
     table
         .latencies(title, &results, |it| &it.wakeups.latencies)
         .target("p99 <= 10 ms");
@@ -101,7 +104,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         })
         .target("0");
     let title = format!(
-        "bytes for each of {} keys, beyond name and value",
+        "bytes of memory per key beyond its name and value, with {} keys",
         options.memory_keys
     );
     table
@@ -112,7 +115,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     table
         .median(title, &results, |it| it.lists.server_micros())
         .target(target);
-    let title = format!("CPU of the leader for a transaction of {OPERATIONS}, µs");
+    let title = format!("CPU of the leader for a transaction of {OPERATIONS} operations, µs");
     table
         .median(title, &results, |it| it.transactions.server_micros())
         .target(target);
@@ -133,10 +136,10 @@ fn add_load(
         .median(title, results, |it| load(it).rate())
         .target(target);
     table.latencies("… latency", results, |it| &load(it).latencies);
-    table.median("… CPU of the servers for each, µs", results, |it| {
+    table.median("… server CPU per request, µs", results, |it| {
         load(it).server_micros()
     });
-    table.median("… CPU of the load for each, µs", results, |it| {
+    table.median("… load generator CPU per request, µs", results, |it| {
         load(it).load_micros()
     });
 }
@@ -170,6 +173,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         Ok(())
     };
     let transact = async |connection: &mut Connection, number: usize| {
+        // Rewrite the stored keys one block at a time, and start over after the last full block.
         let first = number % (keys / OPERATIONS) * OPERATIONS;
         set_all(connection, first..first + OPERATIONS).await
     };
@@ -193,6 +197,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     })
 }
 
+/// Sends `request` repeatedly for `time`, over `connections` connections spread across `servers`.
 async fn run_load(
     servers: &[Agent],
     connections: usize,
@@ -233,6 +238,7 @@ async fn fill(leader: &Agent, keys: usize) -> Result<()> {
         .map(drop)
 }
 
+/// Writes new values to the keys with these `numbers`, in one transaction.
 async fn set_all(connection: &mut Connection, numbers: Range<usize>) -> Result<()> {
     let mut operations = numbers.map(|number| {
         let (key, value) = (
@@ -262,5 +268,6 @@ fn key(number: usize) -> String {
 /// server than a real write.
 fn new_value(bytes: usize) -> String {
     static COUNT: AtomicUsize = AtomicUsize::new(0);
+    // A counter, padded with `v` to the requested length.
     format!("{:v>bytes$}", COUNT.fetch_add(1, Ordering::Relaxed))
 }

@@ -55,6 +55,7 @@ impl Watcher {
             path: format!("/v1/kv/{key}"),
             index: 0,
         };
+        // With index 0 this returns at once, and provides the index to block on.
         watcher.wait().await?;
         Ok(watcher)
     }

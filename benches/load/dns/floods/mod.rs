@@ -19,7 +19,7 @@ use herald_base::clock::monotonic;
 use super::QUESTION;
 use super::generator::{Generator, LoadStats};
 use crate::agent::{Agent, Launch};
-use crate::bench::{Bench, size};
+use crate::bench::{Bench, full_or_smoke};
 use crate::daemon::number_after;
 use crate::stats::{per_second, percent_of_core};
 use crate::table::Table;
@@ -38,7 +38,7 @@ const WARM_UP: Duration = Duration::from_millis(500);
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Seconds without floods, and seconds with them
-    #[arg(long = "seconds", value_parser = seconds, default_value = size("30", "1"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("30", "1"))]
     time: Duration,
     /// The floods to run
     #[arg(long, value_delimiter = ',', default_value = "tcp,http,rpc,recursor")]
@@ -98,8 +98,11 @@ struct Phase {
 
 /// Monotonically increasing counters.
 struct Counters {
+    /// Queries that the agent discarded because they had waited too long.
     agent_shed: u64,
+    /// Queries that the kernel dropped at the agent's socket.
     agent_drops: u64,
+    /// Responses that the kernel dropped at the load generator's sockets.
     load_drops: usize,
     /// CPU ticks that the hypervisor gave to other virtual machines (steal time).
     stolen_ticks: u64,
@@ -128,7 +131,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     // A single stall makes the agent shed queries, which slows the closed loop far below the true
     // saturation rate. So measure several times and take the highest rate.
     let mut saturation = 0.0_f64;
-    for _ in 0..size(5, 2) {
+    for _ in 0..full_or_smoke(5, 2) {
         let time = options.time.min(Duration::from_secs(10)) / 5;
         saturation = saturation.max(generator.saturation_rate(time)?);
     }
@@ -217,6 +220,7 @@ impl Counters {
 }
 
 impl Phase {
+    /// Returns how much a counter grew during this phase.
     fn growth(&self, counter: fn(&Counters) -> u64) -> u64 {
         counter(&self.after) - counter(&self.before)
     }
@@ -258,12 +262,16 @@ fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
     row("machine: % of time stolen by its host", "", |it| {
         (100 * it.growth(|it| it.stolen_ticks) / it.growth(|it| it.all_ticks).max(1)).to_string()
     });
-    row("load: responses dropped at its sockets", "0", |it| {
-        it.load_drops().to_string()
-    });
-    row("load: longest lag behind its schedule", "", |it| {
-        format!("{:.2?}", it.stats.max_lag)
-    });
+    row(
+        "load generator: responses dropped at its sockets",
+        "0",
+        |it| it.load_drops().to_string(),
+    );
+    row(
+        "load generator: longest lag behind its schedule",
+        "",
+        |it| format!("{:.2?}", it.stats.max_lag),
+    );
     table.print();
 
     let mut table = Table::new("flood", ["succeeded", "failed", "first error"]);

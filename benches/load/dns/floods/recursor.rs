@@ -29,6 +29,8 @@ pub(super) fn flood(
     recursor.set_nonblocking(true)?;
     let mut answered = Tally::new("outside names: answered with SERVFAIL");
     let mut forwarded = Tally::new("outside names: forwarded to the silent recursor");
+    // `elapsed` stops advancing once `stop` is cancelled. That ends the sending, while the
+    // remaining responses are still received.
     let (start, mut elapsed, mut sent, mut buffer) = (monotonic(), Duration::ZERO, 0, [0; 512]);
     loop {
         let outstanding = usize::saturating_sub(sent, answered.succeeded + answered.failed);

@@ -155,6 +155,7 @@ impl Clients {
                 }
             }
             Kind::RpcRead => loop {
+                // A non-blocking read (index 0) that expects three instances.
                 self.session.health("web", 0, 3).await?;
                 count(1);
             },
@@ -188,6 +189,7 @@ async fn connect(dns: SocketAddr) -> Result<BufReader<TcpStream>> {
 /// Writes `count` queries at once, reads their responses, and returns `count`.
 async fn query(stream: &mut BufReader<TcpStream>, count: usize) -> Result<usize> {
     let query = encode_query(QUESTION)?;
+    // Over TCP, each message is preceded by its length in two bytes.
     let framed = [&(query.len() as u16).to_be_bytes(), query.as_slice()].concat();
     stream.write_all(&framed.repeat(count)).await?;
     let mut response = Vec::new();

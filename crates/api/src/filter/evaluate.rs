@@ -21,10 +21,14 @@ pub(super) struct Condition {
 /// An operator with its value, converted to the field's type.
 #[derive(Clone, Debug)]
 pub(super) enum Comparison {
+    /// Equals this string.
     String(Box<str>),
+    /// Equals this number.
     Number(i64),
+    /// Equals this boolean.
     Bool(bool),
     Matches(Pattern),
+    /// Has this element, key or substring.
     In(Box<str>),
     Empty,
 }
@@ -45,7 +49,8 @@ impl Condition {
     fn evaluate<R: Row>(&self, row: &R) -> bool {
         let field = self.target.field;
         if self.target.repeated {
-            // One matching check is enough, even for a negated condition.
+            // The selector names a field of the row's checks. One matching check is enough, even
+            // for a negated condition.
             return row.any_check(|check| self.evaluate_value(check.value(field)));
         }
         self.evaluate_value(row.value(field))

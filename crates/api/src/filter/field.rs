@@ -83,6 +83,9 @@ pub enum RowKind {
 /// Declares the fields of a row, each with its enum variant, selector, `FieldType` and value.
 /// Fields are identified by enum variants rather than function pointers, so that reading one is a
 /// single `match` that the compiler can inline.
+///
+/// The heading `Node: NodeField of row: NodeRow` gives the `RowKind`, the enum to define, the name
+/// by which the values refer to the row, and the row's type.
 macro_rules! fields {
     ($kind:ident: $fields:ident of $row:ident: $type:ident {
         $($field:ident $name:literal: $holds:ident = $value:expr,)*

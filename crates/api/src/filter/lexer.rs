@@ -242,6 +242,7 @@ impl<'a> Lexer<'a> {
         decoded.ok_or_else(|| SyntaxError::other(position, "the escape is not a valid character"))
     }
 
+    /// Consumes `ch`, or fails with an error that lists `tokens` as the expected input.
     fn expect(&mut self, ch: char, tokens: &'static [&'static str]) -> Result<(), SyntaxError> {
         if self.peek() != Some(ch) {
             return Err(SyntaxError::expected(self.position, tokens));

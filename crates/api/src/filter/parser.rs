@@ -7,6 +7,7 @@ use super::{MAX_CONDITIONS, MAX_NESTING};
 
 type Result<T> = std::result::Result<T, SyntaxError>;
 
+/// How an error message lists whitespace among the expected tokens.
 const SPACE: &str = "[ \\t\\r\\n]";
 /// The tokens that may follow a whole expression.
 const EXPECTED_AFTER_EXPRESSION: &[&str] = &["\"and\"", "\"or\"", SPACE, "EOF"];
@@ -118,7 +119,8 @@ impl Parser<'_> {
         Ok(Expression::Condition(condition))
     }
 
-    /// Parses the rest of a condition that starts with the path `parts`.
+    /// Parses the rest of a condition that starts with the path `parts`. `indexed` says whether the
+    /// path uses brackets.
     fn parse_after_path(&mut self, parts: Vec<String>, indexed: bool) -> Result<Condition> {
         if matches!(self.token, Token::Equal | Token::NotEqual) {
             let negated = self.advance()? == Token::NotEqual;

@@ -75,6 +75,7 @@ impl Forwarder {
         Ok(State::from_catalog(fragment.finish(meta.index), meta.index))
     }
 
+    /// Calls `method` with an empty request, and returns only the index of the response.
     async fn fetch_index(
         &self,
         context: &RequestContext,
@@ -84,6 +85,8 @@ impl Forwarder {
         Ok(ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?).index)
     }
 
+    /// Fetches `subset` into a `Fragment`, which collects rows and builds a partial catalog from
+    /// them.
     async fn fetch_fragment(
         &self,
         context: &RequestContext,

@@ -51,7 +51,8 @@ const LOST_LEADER_DELAY: Duration = Duration::from_millis(250);
 pub(super) struct Forwarder {
     pub(super) servers: Servers,
     config: Arc<Config>,
-    /// The remote datacenter that views read from, if any.
+    /// The remote datacenter that views read from, if any. Views are this agent's copies of parts
+    /// of a catalog, from which it answers DNS queries.
     view_datacenter: Option<Datacenter>,
 }
 
@@ -110,6 +111,8 @@ impl Forwarder {
             .send_hedged(caller, context, wait, method, request)
             .await?;
         // A server without a leader sees no changes, so make the next query go to another server.
+        // This does not apply to a relayed call, whose response describes a server in the remote
+        // datacenter.
         if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
             && servers.path != ServerPath::Relayed
             && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
@@ -161,6 +164,7 @@ impl Forwarder {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
+        // `rotation` is the order in which the servers are tried.
         let rotation = &self.servers.rotation;
         let send = |limit| self.send_with_retries(caller, context, (wait, limit), method, request);
         if self.servers.path != ServerPath::Wan {

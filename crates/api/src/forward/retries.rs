@@ -47,11 +47,15 @@ mod tests {
 
     #[test]
     fn only_consecutive_failures_count() {
+        // With one server, a read may be retried once. Each 60 s call restarts the count, so only
+        // the immediate failure at the end exceeds it.
         assert_eq!(decisions(1, [60, 60, 60, 0]), [true, true, true, false]);
     }
 
     #[test]
     fn retries_end_within_the_lock_delay() {
+        // Seven servers would allow more retries, but the last call fails 6 s after the first
+        // failure, which is beyond `MAX_RETRY_WINDOW`.
         assert_eq!(decisions(7, [60, 2, 2, 2]), [true, true, true, false]);
     }
 }

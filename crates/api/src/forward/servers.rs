@@ -14,7 +14,8 @@ use herald_base::task::Tasks;
 use herald_rpc::{Caller, Pool, PoolConfig, RotatePolicy, Rotation};
 use herald_types::{Consistency, Datacenter};
 
-/// Maximum number of concurrent blocking queries that keep views up to date.
+/// Maximum number of concurrent blocking queries that keep views up to date. Views are this agent's
+/// copies of parts of the catalog, from which it answers DNS queries.
 const MAX_VIEW_WATCHES: usize = 1_024;
 /// Like `MAX_VIEW_WATCHES`, but for a client agent's views of all remote datacenters together.
 const MAX_RELAYED_VIEW_WATCHES: usize = 2_000;
@@ -45,7 +46,8 @@ pub struct Servers {
     pub(super) path: ServerPath,
     /// The servers' addresses, in the order in which they are tried.
     pub(super) rotation: Arc<Rotation>,
-    /// For non-blocking calls.
+    /// For non-blocking calls. Each call holds one of its `Caller`'s stream permits, which limit
+    /// the number of concurrent calls.
     pub(super) calls: Caller,
     /// For blocking queries, which hold their stream permits for a long time.
     pub(super) blocking_queries: Caller,
@@ -54,7 +56,8 @@ pub struct Servers {
     /// For the blocking queries that keep views up to date. These can be very numerous, and must
     /// not delay the queries of API clients.
     pub(super) view_watches: Caller,
-    /// The earliest time to send a heartbeat, or `None` if the servers do not support them.
+    /// The earliest time to send a heartbeat (a call that checks that the views are still current),
+    /// or `None` if the servers do not support heartbeats.
     pub(super) heartbeats_from: Arc<ArcSwapOption<Instant>>,
     has_consul: Arc<AtomicBool>,
     /// The time and consistency mode of the last read that failed on all servers.
@@ -170,11 +173,14 @@ impl Servers {
     /// would fail too. Servers without a leader fail other reads, but still answer stale ones.
     pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
         let last_failure = self.last_failure.load();
-        last_failure.as_deref().is_some_and(|&(time, failed)| {
-            // A failed stale read implies that all reads fail, but not the reverse.
-            let is_comparable = failed == Consistency::Stale || consistency != Consistency::Stale;
-            is_comparable && clock::now() < time + UNREACHABLE_PERIOD
-        })
+        last_failure
+            .as_deref()
+            .is_some_and(|&(time, failed_consistency)| {
+                // A failed stale read implies that all reads fail, but not the reverse.
+                let is_comparable =
+                    failed_consistency == Consistency::Stale || consistency != Consistency::Stale;
+                is_comparable && clock::now() < time + UNREACHABLE_PERIOD
+            })
     }
 
     /// Starts a task that switches back to this agent's preferred server every few minutes, so that

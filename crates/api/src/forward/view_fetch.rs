@@ -1,4 +1,5 @@
-//! Fetches one service, node or address from the servers, to update the DNS views.
+//! Fetches one service, node or address from the servers, to update the views: this agent's copies
+//! of parts of the catalog, from which it answers DNS queries and `?cached` reads.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -103,6 +104,7 @@ impl Forwarder {
         }
     }
 
+    /// Performs the read behind a `?cached` request, and returns the server's response unchanged.
     async fn fetch_response(
         &self,
         read: &CachedRead,

@@ -70,7 +70,8 @@ impl Read for ListNodes {
     }
 }
 
-/// Maps each service to its distinct tags. The order of the services rotates with each change.
+/// Maps each service to its distinct tags. The order of the tags is rotated whenever an instance
+/// changes, so that a client that compares two responses notices the change.
 ///
 /// A filter is evaluated against each instance, with the selectors of [`ServiceNodes`]. The result
 /// then contains only the services and tags of the matching instances.
@@ -328,6 +329,7 @@ impl Read for GatewayServices {
     }
 }
 
+/// Returns the node's service instances that pass the filter of `selection`.
 fn services_on<'a>(
     entry: &'a NodeEntry,
     selection: &Selection,

@@ -30,6 +30,7 @@ record! {
 }
 
 impl<'a> FailoverRecord<'a> {
+    /// Creates the record for a service name and its policy, without `answered_by`.
     pub(super) fn new((name, failover): (&'a str, &Failover)) -> Self {
         Self {
             name: name.into(),
@@ -114,6 +115,7 @@ impl Read for List {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        // The empty prefix covers the policies of all services.
         vec![Failovers::prefix_scope("")]
     }
 

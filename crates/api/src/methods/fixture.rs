@@ -63,6 +63,7 @@ impl Fixture {
         let agent = pool(Scope::Lan, name, Ipv4Addr::LOCALHOST, &self.tasks);
         let mut changes = lan.members_changed();
         let target = lan.address().to_string().parse().unwrap();
+        // `false`: do not ignore user events from before the join.
         let joined = agent.join(&[target], false).await;
         assert_eq!(joined.reached, 1, "{:?}", joined.failed);
         while lan.members().len() < 2 {
@@ -125,6 +126,7 @@ impl Fixture {
     }
 }
 
+/// Starts a gossip pool in which the local member is `name`, on a free port of `ip`.
 fn pool(scope: Scope, name: &str, ip: Ipv4Addr, tasks: &Tasks) -> Pool {
     let bind = SocketAddr::from((ip, 0));
     let config = pool::GossipPoolConfig {
@@ -203,6 +205,7 @@ pub(super) fn recorded_snapshots(file: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     snapshots.map(pair).collect()
 }
 
+/// Loads the JSON entries of a recording.
 fn entries(file: &str) -> Vec<serde_json::Value> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc");
     let text = std::fs::read(directory.join(file)).unwrap();

@@ -15,10 +15,11 @@ use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, St
 #[derive(Debug)]
 pub struct ServiceNodes {
     service: ServiceSelector,
-    /// Whether to return the instances on unreachable nodes, which herald agents request. If so,
-    /// those instances are flagged, and each unhealthy instance reports when its worst check
-    /// entered its status. Otherwise, instances on unreachable nodes are returned only if no other
-    /// instance is passing.
+    /// Whether to return the instances on unreachable nodes: nodes that the servers cannot reach,
+    /// although gossip has not declared them dead. herald agents request this. If so, those
+    /// instances are flagged, and each unhealthy instance reports when its worst check entered its
+    /// status. Otherwise, instances on unreachable nodes are returned only if no other instance is
+    /// passing.
     include_unreachable: bool,
 }
 

@@ -73,6 +73,7 @@ impl Row for Map<'_, Vec<Text<'_>>> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         self.0
             .retain(|(name, _)| can_read_service(permissions, name));
+        // The map itself is always visible, even if no service is left in it.
         true
     }
 }
@@ -137,12 +138,15 @@ impl<T: Row> Row for Vec<T> {
     }
 }
 
+/// Replaces a node's address with the WAN address among its `tagged` addresses, if it has one.
 fn translate_node<'a>(address: &mut Text<'a>, tagged: Option<&Map<'a, Text<'a>>>) {
     if let Some(wan) = find_wan_address(|tag| find(tagged, tag).filter(|it| !it.is_empty())) {
         address.clone_from(wan);
     }
 }
 
+/// Replaces an instance's address and port with those of the WAN entry among its `tagged`
+/// addresses, if it has one.
 fn translate_service<'a>(
     address: &mut Text<'a>,
     port: &mut i64,

@@ -58,8 +58,10 @@ async fn empty_list(
     context: &RequestContext,
     key: Option<&str>,
 ) -> Result<Vec<u8>, MethodError> {
+    // No permission is required, but the token must exist.
     service.api.authorize(context, &[])?;
-    // With no scopes, nothing but the timeout or a lost leader ends the wait.
+    // The empty slice means that the read depends on no part of the state, so nothing but the
+    // timeout or a lost leader ends the wait.
     let (_, meta) = service.api.server()?.blocking_query(context, &[]).await?;
     let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
     let Some(key) = key else {
@@ -71,5 +73,6 @@ async fn empty_list(
     writer.map(1);
     writer.string(key);
     writer.array(0);
+    // `with_header` merges the fields of `meta` into the map.
     Ok(with_header(&list, &meta)?)
 }

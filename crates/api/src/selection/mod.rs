@@ -120,8 +120,8 @@ impl Selection {
         !self.node_meta.is_empty()
     }
 
-    /// Returns the keys that a read of `key` watches, including nodes if the selection depends on
-    /// them.
+    /// Returns the watch keys (the parts of the catalog whose changes wake a blocking query) for a
+    /// read of `key`. They include the nodes if the selection depends on node metadata.
     pub(crate) fn watch_keys(&self, key: WatchKey) -> Vec<WatchKey> {
         if self.depends_on_nodes() {
             vec![key, WatchKey::Nodes]
@@ -196,8 +196,9 @@ impl Selection {
     }
 }
 
-/// Returns whether instances on unreachable nodes should be dropped from `rows`. They are dropped
-/// only if some instance on a reachable node passes all its checks.
+/// Returns whether instances on unreachable nodes (nodes that the servers cannot reach, although
+/// gossip has not declared them dead) should be dropped from `rows`. They are dropped only if some
+/// instance on a reachable node passes all its checks.
 pub(crate) fn should_hide_unreachable<'a>(
     state: &State,
     mut rows: impl Iterator<Item = (&'a NodeEntry, &'a Instance)>,

@@ -88,6 +88,7 @@ impl Failovers {
 }
 
 impl Replica {
+    /// Keeps the copy up to date with blocking queries, starting at its first use.
     async fn watch(self: Arc<Self>, api: Api) {
         self.requested.notified().await;
         let mut index = Index::ZERO;

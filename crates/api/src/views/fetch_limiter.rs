@@ -63,6 +63,8 @@ mod tests {
     async fn rate_is_limited() {
         let mut limiter = FetchLimiter::new(500, 64, clock::now());
         let mut admitted = 0;
+        // Makes `tries` attempts, and returns the total number admitted since the start of the
+        // test.
         let mut try_all = |limiter: &mut FetchLimiter, tries| {
             for _ in 0..tries {
                 if limiter.try_acquire(clock::now(), true) {
@@ -75,6 +77,7 @@ mod tests {
         assert_eq!(try_all(&mut limiter, 2_000), 500);
         tokio::time::advance(Duration::from_millis(100)).await;
         assert_eq!(try_all(&mut limiter, 2_000), 550);
+        // However long the pause, the bucket holds only 500 tokens.
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(try_all(&mut limiter, 2_000), 1_050);
         assert!(
@@ -86,6 +89,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrency_is_limited() {
         let mut limiter = FetchLimiter::new(500, 2, clock::now());
+        // With a limit of two, first and repeated fetches count alike.
         assert!(
             limiter.try_acquire(clock::now(), true) && limiter.try_acquire(clock::now(), false)
         );

@@ -54,6 +54,8 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
     }
 }
 
+/// Reports at every heartbeat interval that the views are up to date. Returns once another view
+/// exists.
 async fn report_contact_while_idle(shared: &Shared) {
     while is_idle(shared) {
         report_contact(shared, Duration::ZERO).await;

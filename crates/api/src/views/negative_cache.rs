@@ -130,6 +130,7 @@ mod tests {
         for number in 0..100 {
             missing.put(name(number), clock::now());
             tokio::time::advance(Duration::from_millis(1)).await;
+            // This name is added again in every round, so it must survive.
             missing.put(name(1_000), clock::now());
             assert!(missing.len() <= 4 && missing.order.len() <= 4);
         }

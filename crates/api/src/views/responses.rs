@@ -67,6 +67,7 @@ impl ResponseCache {
         let since = |time| clock::now().saturating_duration_since(time);
         let inner = self.0.lock();
         // While the servers were responding, the blocking query would have reported any change.
+        // `silence` is the time since any of them last heard from the leader.
         match inner.contact_at.filter(|_| !read.is_polled).map(since) {
             Some(silence) if silence <= HEARTBEAT_GRACE => Duration::ZERO,
             silence => since(response.current_at).min(silence.unwrap_or(Duration::MAX)),
@@ -85,6 +86,7 @@ impl ResponseCache {
         self.0.lock().by_read.remove(read);
     }
 
+    /// Records that a server has responded which last heard from the leader `last_contact` ago.
     pub(super) fn record_contact(&self, last_contact: Duration) {
         let contact_at = &mut self.0.lock().contact_at;
         // A late response from a lagging server must not move the time backwards.

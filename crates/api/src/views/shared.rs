@@ -51,6 +51,7 @@ pub(super) enum ReadReport {
     /// A watcher has read its view again. There is no update if nothing changed.
     Watched {
         key: ViewKey,
+        /// Distinguishes this view from earlier views of the same key.
         generation: u64,
         last_contact: Duration,
         update: Option<ViewUpdate>,

@@ -1,4 +1,5 @@
-//! The single task that creates, updates and evicts views.
+//! The single task that creates, updates and evicts views. A view is a cached copy of one service,
+//! node, address owner or API response, which its own watcher task keeps up to date.
 //!
 //! Long, since every view event is handled here, one at a time.
 
@@ -89,7 +90,9 @@ pub(super) enum RequestKind {
 /// The bookkeeping for one view.
 #[derive(Debug)]
 struct View {
+    /// Distinguishes this view from earlier views of the same key.
     generation: u64,
+    /// The index of the latest accepted response.
     index: Index,
     /// The result of the latest response. It is `None` before the first response, which only the
     /// view of `consul` has to wait for.
@@ -131,16 +134,19 @@ pub(super) struct ViewTask {
     /// Whether the server that responded last had lost contact with the leader.
     was_stale: bool,
     views: HashMap<ViewKey, View>,
+    /// The number of views whose key is an address.
     address_views: usize,
     last_generation: u64,
     /// The fetches in flight.
     fetches: HashMap<FetchKey, Waiters>,
+    /// Names that servers recently reported as missing.
     missing: NegativeCache,
     /// The number of names in `missing`, for its gauge.
     missing_count: Arc<AtomicUsize>,
     /// Names that retain their view even while they do not exist. Each has a view or a fetch in
     /// flight.
     watched: HashSet<ViewKey>,
+    /// The names in `watched` that do not exist, published for DNS.
     absent: AbsentNames,
     responses: ResponseCache,
     limiter: FetchLimiter,
@@ -276,6 +282,7 @@ impl ViewTask {
         }
     }
 
+    /// Removes the name from `watched`, unless it has a view.
     fn unwatch_without_view(&mut self, view_key: &ViewKey) {
         if !self.views.contains_key(view_key) {
             self.watched.remove(view_key);
@@ -376,7 +383,8 @@ impl ViewTask {
             send_reply(reply, outcome.clone());
         }
         if !waiters.next.is_empty() {
-            // The limiter was released above, so acquiring it again cannot fail.
+            // The limiter was released above, so acquiring it again cannot fail. `false` exempts
+            // this follow-up fetch from the rate limit.
             self.limiter.try_acquire(clock::now(), false);
             self.start_fetch(key, waiters.next);
         }
@@ -618,6 +626,8 @@ impl ViewTask {
         for (view_key, view) in &mut self.views {
             let used = match view_key {
                 ViewKey::Service(name) => {
+                    // DNS sets a flag in the name's slot on each use; `take_used` reads and clears
+                    // it.
                     let slot = dns.service(&name.folded());
                     slot.is_some_and(|slot| slot.take_used())
                 }

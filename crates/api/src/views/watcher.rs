@@ -1,4 +1,5 @@
-//! Keeps one view up to date with a loop of blocking queries.
+//! Keeps one view (a cached copy of a service, node, address owner or API response) up to date with
+//! a loop of blocking queries.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,6 +67,7 @@ pub(super) struct ViewWatcher {
 
 /// The result of one read.
 enum Outcome {
+    /// The read succeeded, and its result was sent to the view task.
     Reported,
     Failed,
     /// The read was cancelled and is to be sent again.
@@ -217,6 +219,7 @@ mod tests {
     #[test]
     fn backoff_grows_up_to_its_limit() {
         let config = Config::default();
+        // `max` is the upper bound of the delay, in milliseconds.
         for (failures, is_heartbeat, max) in [
             (1, true, 100),
             (2, true, 200),

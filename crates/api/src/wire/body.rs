@@ -290,6 +290,7 @@ fn proxy(fields: &mut Fields<'_>) -> Proxy<'static> {
     }
 }
 
+/// Parses and validates an address, and returns it as text.
 fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
     Some(field.get::<Address>()?.to_string().into())
 }
@@ -302,6 +303,7 @@ fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
     Some(Raw(bytes.into()))
 }
 
+/// Wraps `raw` as a struct, or returns `None` if all of its fields have zero values.
 fn non_zero_struct(raw: Raw<'_>) -> Option<RawStruct<'_>> {
     (is_zero_value(&mut Reader::new(&raw.0)) == Ok(false)).then_some(RawStruct(raw))
 }
@@ -315,6 +317,7 @@ mod tests {
     use herald_base::document;
     use herald_store::catalog::Registration;
 
+    /// Parses and validates the JSON registration of a node with this service.
     fn registration(service: &Value) -> Registration {
         let body = json!({"Node": "n1", "Address": "10.0.0.1", "Service": service});
         let body = document::json::parse_body(body.to_string().as_bytes()).unwrap();

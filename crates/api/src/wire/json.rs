@@ -148,6 +148,7 @@ impl Serialize for RawStruct<'_> {
 /// [`ReadError`] for malformed input, or a number that JSON cannot represent.
 pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
     let text = |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.bytes()?).into_owned());
+    // The first byte of a msgpack value gives its type.
     Ok(match reader.remaining().first() {
         Some(0xc0) => {
             reader.skip()?;
@@ -157,11 +158,14 @@ pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
         Some(0xca | 0xcb) => reader.float()?.into(),
         // Only uint64 can exceed `i64`; all other integers take the last arm.
         Some(0xcf) => reader.unsigned::<u64>()?.into(),
+        // Strings and binary data.
         Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => text(reader)?.into(),
+        // Arrays.
         Some(0x90..=0x9f | 0xdc | 0xdd) => {
             let items = (0..reader.array()?).map(|_| read(reader));
             Value::Array(items.collect::<Result<_, _>>()?)
         }
+        // Maps.
         Some(0x80..=0x8f | 0xde | 0xdf) => {
             let pairs = (0..reader.map()?).map(|_| Ok((text(reader)?, read(reader)?)));
             Value::Object(pairs.collect::<Result<_, ReadError>>()?)
@@ -218,6 +222,8 @@ mod tests {
 
     #[test]
     fn truncated_input_is_an_error() {
+        // No data, an array without its element, a map with an incomplete key, and an incomplete
+        // integer.
         for bytes in [&[][..], &[0x91], &[0x81, 0xa1], &[0xcf, 1]] {
             assert!(read(&mut Reader::new(bytes)).is_err(), "{bytes:?}");
         }

@@ -80,6 +80,7 @@ macro_rules! record {
             record!(@write [$($part)?] $name [$($life)?] $($key $field [$($marker)?] [$($rule)?])*);
         };
     )+};
+    // Internal rule for a record with `flatten`: it has only a msgpack encoding.
     (@write [$part:ident] $name:ident [$($life:lifetime)?] $($fields:tt)*) => {
         impl $(<$life>)? Encode for $name $(<$life>)? {
             fn write(&self, writer: &mut Writer<'_>) {
@@ -87,6 +88,7 @@ macro_rules! record {
             }
         }
     };
+    // Internal rule for any other record: it has a msgpack encoding and a JSON form.
     (
         @write [] $name:ident [$($life:lifetime)?]
         $($key:literal $field:ident [$($marker:ident)?] [$($rule:ident)?])*
@@ -94,6 +96,7 @@ macro_rules! record {
         impl $(<$life>)? Encode for $name $(<$life>)? {
             fn write(&self, writer: &mut Writer<'_>) {
                 const KEYS: &[&str] = &[$($key),*];
+                // One local per field, named after it, says whether the field is sent.
                 $(let $field = record!(@is_sent self.$field, $($marker)?);)*
                 writer.map(0 $(+ usize::from($field))*);
                 // Key order is computed at compile time, because this is the hot path of large
@@ -174,6 +177,7 @@ pub const fn rank(keys: &[&str], key: &str) -> usize {
     }
 }
 
+/// Compares two byte strings like `<`, which is not available in a `const fn`.
 const fn is_before(mut left: &[u8], mut right: &[u8]) -> bool {
     while let ([a, left_rest @ ..], [b, right_rest @ ..]) = (left, right) {
         if *a != *b {

@@ -23,8 +23,8 @@ record! {
         "ServiceTags" service_tags: Option<Vec<Text<'a>>>,
         "Source" source: QuerySource<'a>,
         "TagFilter" tag_filter: bool,
-        // Set by herald agents to also get the instances on unreachable nodes, which are usually
-        // hidden from other callers.
+        // Set by herald agents to also get the instances on nodes that the servers cannot reach,
+        // which are usually hidden from other callers.
         "Doubted" include_unreachable: bool [rpc_omit_zero],
         "HealthFilterType" health_filter: i64 [rpc_omit_zero],
         flatten { options: QueryOptions<'a> }

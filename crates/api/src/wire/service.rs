@@ -114,7 +114,8 @@ record! {
         "Node" node: Option<Node<'a>>,
         "Service" service: Option<NodeService<'a>>,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
-        // Whether the node is marked unreachable. Sent only to herald agents that request it.
+        // Whether the servers cannot reach the node, although gossip has not declared it dead. Sent
+        // only to herald agents that request it.
         "Doubted" unreachable: bool [rpc_omit_zero] => hidden,
     }
 }
@@ -238,6 +239,7 @@ impl From<herald_types::Weights> for Weights {
     }
 }
 
+/// Converts a service's tagged addresses for a row.
 fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
     let pairs = service.tagged_addresses.iter().flat_map(|all| all.iter());
     let pairs = pairs.map(|(name, tagged)| {

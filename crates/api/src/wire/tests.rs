@@ -143,6 +143,7 @@ const NAMES: &[&str] = &[
     "Weights",
 ];
 
+/// Generates the msgpack of a nil, a boolean, an integer, a float or a string.
 fn scalar() -> impl Strategy<Value = Vec<u8>> {
     let text = prop_oneof![
         any::<String>().prop_map(String::into_bytes),
@@ -216,6 +217,7 @@ proptest! {
 
 #[test]
 fn nil_decodes_as_the_default_record_or_field() {
+    // A nil and an empty map.
     for empty in [&[0xc0][..], &[0x80]] {
         let request: RegisterRequest<'_> = read(empty).unwrap();
         assert_eq!(request, RegisterRequest::default());
@@ -235,9 +237,11 @@ fn nil_decodes_as_the_default_record_or_field() {
 
 #[test]
 fn field_names_are_case_sensitive_and_unknown_ones_are_skipped() {
+    // The value is the string "x".
     let bytes = field("node", b"\xa1x");
     let request: NodeRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request.node, "");
+    // The value is `{"Token": "x"}`. Embedded fields are not accepted under their struct's name.
     let bytes = field("QueryOptions", b"\x81\xa5Token\xa1x");
     let request: NodeRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request.options.token, "");
@@ -253,16 +257,19 @@ fn embedded_fields_are_flattened_in_sorted_order() {
         reader.skip().unwrap();
     }
     assert!(names.is_sorted() && names.contains(&"Node") && names.contains(&"Token"));
+    // Two fields of its own and eleven of `QueryOptions`; an empty `PeerName` is omitted.
     assert_eq!(names.len(), 13);
 }
 
 #[test]
 fn booleans_accept_numbers_but_not_strings() {
+    // The numbers 0 and 1, then msgpack's false and true.
     for (value, expected) in [(0x00, false), (0x01, true), (0xc2, false), (0xc3, true)] {
         let bytes = field("SkipNodeUpdate", &[value]);
         let request: RegisterRequest<'_> = read(&bytes).unwrap();
         assert_eq!(request.skip_node_update, expected);
     }
+    // `0xa0` is the empty string.
     let bytes = field("SkipNodeUpdate", &[0xa0]);
     assert_eq!(
         read::<RegisterRequest<'_>>(&bytes).unwrap_err().field,
@@ -302,6 +309,7 @@ fn error_names_the_innermost_field() {
 
 #[test]
 fn out_of_range_numbers_are_rejected() {
+    // The values are -1, the float 1.0, and an integer above `i64::MAX`.
     for (name, value) in [
         ("MinQueryIndex", &[0xff][..]),
         ("MinQueryIndex", &[0xcb, 0x3f, 0xf0, 0, 0, 0, 0, 0, 0]),
@@ -321,6 +329,7 @@ fn oversized_list_or_map_is_rejected_with_its_field() {
     let error = read::<RegisterRequest<'_>>(&bytes).unwrap_err();
     let text = error.to_string();
     assert!(text.contains("Checks") && text.contains("4097") && text.contains("4096"));
+    // A map that declares 4,097 entries, whose keys and values are all nil.
     let mut map = vec![0xde, 0x10, 0x01];
     map.resize(map.len() + 2 * 4_097, 0xc0);
     let bytes = field("NodeMeta", &map);
@@ -332,6 +341,7 @@ fn oversized_list_or_map_is_rejected_with_its_field() {
 
 #[test]
 fn length_beyond_the_input_is_rejected() {
+    // Array headers that declare `u32::MAX` and 4,095 entries.
     for count in [&[0xdd, 0xff, 0xff, 0xff, 0xff][..], &[0xdc, 0x0f, 0xff]] {
         let bytes = field("Checks", count);
         assert!(read::<RegisterRequest<'_>>(&bytes).is_err());
@@ -340,6 +350,7 @@ fn length_beyond_the_input_is_rejected() {
 
 #[test]
 fn deeply_nested_skipped_or_opaque_values_are_rejected() {
+    // 10,000 nested arrays around a nil.
     let deep = [vec![0x91; 10_000], vec![0xc0]].concat();
     let bytes = field("Nobody knows", &deep);
     assert!(read::<RegisterRequest<'_>>(&bytes).is_err());
@@ -350,6 +361,7 @@ fn deeply_nested_skipped_or_opaque_values_are_rejected() {
 
 #[test]
 fn mesh_config_is_passed_through_unchanged() {
+    // `{"b": 1, "a": NaN}`: neither the key order nor the NaN may change.
     let config = b"\x82\xa1b\x01\xa1a\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00";
     let bytes = field("Config", config);
     let proxy: Proxy<'_> = read(&bytes).unwrap();
@@ -359,6 +371,7 @@ fn mesh_config_is_passed_through_unchanged() {
 
 #[test]
 fn last_duplicate_field_wins() {
+    // `{"Node": "a", "Node": "b"}`
     let bytes = b"\x82\xa4Node\xa1a\xa4Node\xa1b";
     assert_eq!(read::<NodeRequest<'_>>(bytes).unwrap().node, "b");
 }
@@ -366,5 +379,6 @@ fn last_duplicate_field_wins() {
 #[test]
 fn maps_are_encoded_in_key_order() {
     let map: Map<'_, Text<'_>> = Map(vec![("b".into(), "1".into()), ("a".into(), "2".into())]);
+    // `{"a": "2", "b": "1"}`
     assert_eq!(to_msgpack(&map), b"\x82\xa1a\xa12\xa1b\xa11");
 }

@@ -63,8 +63,9 @@ pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, D
         None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries(count)),
         None => {}
         Some(remaining) => {
-            // The budget uses the weights of a catalog fragment: a record costs as much as an
-            // entry, and a string as much as one tag.
+            // The budget is counted as in a partial catalog (`Fragment`): a record costs
+            // `ENTRY_WEIGHT`, and a string costs 1. Any type that is larger than a string counts as
+            // a record.
             let is_record = size_of::<T>() > size_of::<String>();
             let weight = count.saturating_mul(if is_record { ENTRY_WEIGHT } else { 1 });
             *remaining = remaining.checked_sub(weight).ok_or(FragmentError)?;
@@ -380,6 +381,7 @@ pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError
             reader.skip()?;
             true
         }
+        // A map with fields: a Go struct.
         Some(0x81..=0x8f | 0xde | 0xdf) => {
             let mut is_zero = true;
             for _ in 0..reader.map()? {

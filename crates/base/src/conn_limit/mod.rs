@@ -124,8 +124,10 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_client_and_in_total() {
+        // Three connections in total, and two per client.
         let limiter = ConnectionLimiter::new(3, Arc::new(AtomicUsize::new(2)));
         let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(IpAddr::from);
+        // `::ffff:127.0.0.1`, which counts as the same client as `first`.
         let mapped = IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0x7f00, 1]);
         let permit = limiter.try_acquire(first).unwrap();
         let _other = limiter.try_acquire(mapped).unwrap();

@@ -153,6 +153,7 @@ mod tests {
 
     #[test]
     fn one_address_leaves_capacity_for_others() {
+        // Ten units in total, and six per address.
         let pool = QuotaPool::new(10, 6);
         let first = pool.for_address(address(1));
         let held = first.try_reserve(6).unwrap();
@@ -168,6 +169,7 @@ mod tests {
 
     #[test]
     fn failed_reservation_releases_address_quota() {
+        // The second request fits the address's quota of 3, but not the total of 4.
         let pool = QuotaPool::new(4, 3);
         let _first = pool.for_address(address(1)).try_reserve(3).unwrap();
         let second = pool.for_address(address(2));
@@ -179,6 +181,7 @@ mod tests {
     fn addresses_without_connections_are_forgotten() {
         let pool = QuotaPool::new(4, 3);
         let in_use = pool.for_address(address(1));
+        // A thousand addresses from 10.0.0.0 on, each of which drops its quota immediately.
         for host in 0..1_000_u32 {
             drop(pool.for_address(std::net::Ipv4Addr::from_bits(0x0a00_0000 + host).into()));
         }
@@ -197,6 +200,7 @@ mod tests {
         assert_eq!(held.units(), 2);
         let waiting = quota.reserve_one();
         tokio::pin!(waiting);
+        // Poll the waiter once, so that it is queued.
         tokio::select! {
             biased;
             _ = &mut waiting => panic!("the quota is exhausted"),

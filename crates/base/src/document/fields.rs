@@ -94,6 +94,7 @@ impl Report {
         }
     }
 
+    /// Counts an error, and stores it unless `MAX_PROBLEMS` are already stored.
     fn record(&self, problem: impl FnOnce() -> Problem) {
         if self.count.replace(self.count.get() + 1) < MAX_PROBLEMS {
             self.problems.borrow_mut().push(problem());
@@ -200,6 +201,7 @@ impl Field<'_> {
         Some(pairs.collect())
     }
 
+    /// Takes the items out of a list. Records an error for any other value.
     fn items(&mut self) -> Option<Vec<Node>> {
         let is_body = matches!(self.dialect(), Dialect::StrictBody | Dialect::LenientBody);
         match &mut self.node.value {
@@ -216,6 +218,7 @@ impl Field<'_> {
         }
     }
 
+    /// Takes the keys and values out of a map, which the journal stores as a list of pairs.
     fn pairs(&mut self) -> Option<Vec<(String, Node)>> {
         if self.dialect() == Dialect::Journal {
             return self.list(|pair| match &mut pair.items()?[..] {
@@ -235,6 +238,7 @@ impl Field<'_> {
         }
     }
 
+    /// Takes the members out of an object, so that they can be read by name.
     fn open<'r>(&mut self, report: &'r Report) -> Fields<'r> {
         Fields {
             report,
@@ -280,6 +284,7 @@ pub struct Fields<'a> {
     known: Vec<&'static str>,
     /// Pairs of a name and its alias.
     aliases: Vec<(&'static str, &'static str)>,
+    /// The nested objects that `section` has opened, by name.
     sections: Vec<(&'static str, Fields<'a>)>,
 }
 
@@ -429,6 +434,7 @@ fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
     }
+    // Underscores are ignored only for HTTP API names, which start with a capital letter.
     let is_loose = dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
     let lower = |byte: u8| byte.to_ascii_lowercase();
     let letters = key.bytes().filter(|byte| *byte != b'_');

@@ -56,6 +56,8 @@ macro_rules! keys {
         keys!(@new $name { $($field: keys!(@default $kind $(= $default)?),)* } $($constructor)*);
         keys!(@documented $name $($field: $kind, [$($doc),*] $(=> $key)?,)*);
     };
+    // Internal rules. `@documented` drops the fields that have no key, `@default` yields a field's
+    // initial value, `@new` generates the constructor, and `@keys` implements `Keys`.
     (@documented $name:ident $($field:ident: $kind:ty, $doc:tt $(=> $key:expr)?,)*) => {
         keys!(@keys $name $($($field: $kind, $doc => $key,)?)*);
     };
@@ -76,6 +78,7 @@ macro_rules! keys {
         const _: () = {
             use $crate::document::keys::*;
 
+            // Holds one function per field, which returns that field's `Key`.
             struct KeyOf;
             impl KeyOf {
                 $(fn $field() -> Key<$kind> { $key })*
@@ -264,6 +267,8 @@ impl<T: 'static> Key<T> {
     }
 }
 
+/// Returns a setter that overwrites the field if a value is configured, and otherwise leaves the
+/// default.
 fn setter<T: 'static>(configured: Option<T>) -> Setter<T> {
     Box::new(|field| configured.into_iter().for_each(|value| *field = value))
 }

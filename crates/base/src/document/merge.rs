@@ -168,6 +168,8 @@ impl Node {
     }
 }
 
+/// Merges the member `other` of a later object into `entries`. With `free_keys`, the keys are
+/// user-defined and case-sensitive.
 fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
     let same = |entry: &&mut Entry| {
         entry.key == other.key || (!free_keys && entry.key.eq_ignore_ascii_case(&other.key))

@@ -1,4 +1,5 @@
-//! Reads typed values out of configuration files, request bodies and the journal of `local`.
+//! Reads typed values out of configuration files, request bodies and the journal in which an agent
+//! persists its registrations.
 //!
 //! - `tree` holds a document with the source location of each value; `json` parses into it.
 //! - `fields` takes values out of a tree and records each error as a [`Problem`].

@@ -38,6 +38,7 @@ fn keys_and_values_in_a_file_record_the_line_they_start_on() {
         .entries()
         .iter()
         .map(|it| format!("{} {}", it.location, it.node.location));
+    // Each pair is the location of a key and that of its value.
     assert_eq!(lines.collect::<Vec<_>>(), ["f:1 f:1", "f:2 f:4", "f:6 f:6"]);
     assert!(json::parse_file("f", "{} junk").is_err());
 }

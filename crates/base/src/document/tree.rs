@@ -13,6 +13,7 @@ pub const MAX_DEPTH: usize = 32;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceLocation(pub(crate) Option<Arc<Origin>>);
 
+/// The details of a known [`SourceLocation`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
     /// A file, or a source without lines such as `flag -bind`.
@@ -21,8 +22,9 @@ pub struct Origin {
     pub(crate) line: Option<usize>,
     /// Orders the values of a JSON file that share a line.
     pub(crate) position: usize,
-    /// Whether the value was the only item of a list that was appended to the list of an earlier
-    /// file during a merge.
+    /// Whether the value was the only item of a list that a merge appended to the list of an
+    /// earlier file. If the setting expects a single value, such an item overrides the earlier
+    /// ones.
     pub was_singleton: bool,
 }
 

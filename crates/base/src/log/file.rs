@@ -33,6 +33,7 @@ keys! {
         /// Number of rotated log files to retain. 0 retains all of them, and -1 retains none.
         /// Default: `0`.
         max_rotated_files: Option<usize>
+            // In the field, `None` means no limit, and the setting -1 becomes `Some(0)`.
             => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
                 0 => None,
                 count => Some(count.max(0).try_into().ok()),
@@ -262,6 +263,8 @@ mod tests {
         for line in ["one\n", "two\n", "three\n", "4\n", "5\n"] {
             log.write(line.as_bytes()).unwrap();
         }
+        // A file is full after four bytes, so the first three lines each get their own. Only the
+        // current file and one rotated file remain, along with the unrelated file.
         assert_eq!(directory.contents(), ["three\n", "4\n5\n", "not ours"]);
     }
 
@@ -295,9 +298,11 @@ mod tests {
         assert!(message.starts_with("log_file: cannot write "), "{message}");
         assert!(message.contains("No such file"), "{message}");
         let mut log = LogFile::create(directory.config("a.log")).unwrap();
+        // Every write to `/dev/full` fails.
         log.file = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let full = log.write(b"one\n").unwrap_err().to_string();
         assert!(full.contains("No space left"), "{full}");
+        // This write fails too, but an error was reported less than a minute ago.
         log.write(b"two\n").unwrap();
     }
 }

@@ -95,6 +95,7 @@ impl Event<'_> {
 /// cursor, breaks the line or changes the text direction.
 pub fn is_terminal_control(ch: char) -> bool {
     ch.is_control()
+        // Unicode's bidirectional controls, and its line and paragraph separators.
         || matches!(
             ch,
             '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'

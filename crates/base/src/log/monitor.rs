@@ -37,7 +37,8 @@ pub struct Monitor {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The rank of the most verbose level that a listener wants; 0 while there is no listener.
+    /// The `rank` of the most verbose level that a listener wants, from 1 (error) to 5 (trace); 0
+    /// while there is no listener.
     max_rank: AtomicU8,
     listeners: Mutex<Vec<Arc<Queue>>>,
 }
@@ -250,6 +251,7 @@ mod tests {
     fn slow_listener_loses_lines_and_gets_a_count() {
         let monitor = Monitor::default();
         let mut slow = monitor.listen(Level::INFO, Format::Plain).unwrap();
+        // Two of these lines fit in the queue, and the other three are dropped.
         let long = "x".repeat(100_000);
         for _ in 0..5 {
             emit(&monitor, Level::INFO, &long);

@@ -91,14 +91,14 @@ mod tests {
     #[test]
     fn many_names_flood_neither_log_nor_memory() {
         let mut once = OncePerMinute::default();
-        let logged_at = |once: &mut OncePerMinute, now| {
+        let count_logged = |once: &mut OncePerMinute, now| {
             let names = 0..2_000;
             names
                 .filter(|n| once.should_log(now, &format!("n{n}")))
                 .count()
         };
-        assert_eq!(logged_at(&mut once, at(0)), MAX_NAMES);
+        assert_eq!(count_logged(&mut once, at(0)), MAX_NAMES);
         assert_eq!(once.last_logged.len(), MAX_NAMES);
-        assert_eq!(logged_at(&mut once, at(59)), 0);
+        assert_eq!(count_logged(&mut once, at(59)), 0);
     }
 }

@@ -32,6 +32,7 @@ macro_rules! metrics {
             }
         }
     };
+    // Internal rules: `@type` yields a field's type, and `@first` its initial value.
     (@type $kind:ty) => { $kind };
     (@type $kind:ty $(, $label:ident)+) => {
         $crate::metrics::Labelled<$kind, { [$(stringify!($label)),+].len() }>

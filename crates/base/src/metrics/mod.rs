@@ -36,6 +36,7 @@ pub struct Metrics {
 struct Shared {
     naming: Naming,
     registry: Mutex<Registry>,
+    /// The metric sets that `get_or_register` has created, by type.
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
     start: Instant,
     #[cfg(feature = "test-support")]

@@ -1,4 +1,7 @@
 //! Decodes consecutive values from a byte slice.
+//!
+//! The first byte of a value, its marker, gives its type. The hexadecimal numbers in this file are
+//! the markers of the `MessagePack` specification; for example, `0xc0` is nil.
 
 /// Maximum nesting depth of a skipped value. Deeper input is rejected.
 pub(super) const MAX_DEPTH: usize = 16;
@@ -230,6 +233,7 @@ impl<'a> Reader<'a> {
         self.take(self.rest.len() - after.rest.len())
     }
 
+    /// Skips one value, within which containers may nest `depth` levels deep.
     fn skip_nested(&mut self, depth: usize) -> Result<(), ReadError> {
         let values = match self.peek()? {
             0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
@@ -319,7 +323,8 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
         return Ok(None);
     };
     let fixed = |bytes| Ok(Some((bytes, 0)));
-    // Values of fixed size return here. The others have a length field of `width` bytes.
+    // Values of fixed size return here. The others have a length field of `width` bytes, followed
+    // by `extra` more header bytes.
     let (width, extra) = match marker {
         0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
         0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),

@@ -1,4 +1,9 @@
 //! Tests of reading, writing and scanning msgpack, in both the old and the new dialect.
+//!
+//! The first byte of an encoded value is its type marker. The markers used here are `c0` nil, `c1`
+//! invalid, `c2` and `c3` booleans, `8x` small map, `9x` small array, `a0`–`bf` short string,
+//! `d9`–`db` longer string, `c4`–`c6` binary, `dd` large array, `df` large map, and `c7`–`c9` and
+//! `d4`–`d8` extensions.
 
 use proptest::prelude::*;
 
@@ -36,6 +41,7 @@ fn encodings(number: i64) -> Vec<Vec<u8>> {
     width!(0xd1, i16);
     width!(0xd2, i32);
     width!(0xd3, i64);
+    // From -32 to 127, a number can also be a single byte without a marker.
     if let Ok(number @ -32..) = i8::try_from(number) {
         forms.push(number.to_be_bytes().to_vec());
     }
@@ -102,6 +108,7 @@ fn out_of_range_integer_is_rejected() {
     assert_eq!(Reader::new(&number).unsigned::<u8>(), Err(ReadError::Range));
     assert_eq!(Reader::new(&number).unsigned(), Ok(256_u16));
     assert_eq!(Reader::new(&number).signed::<i8>(), Err(ReadError::Range));
+    // `0xff` encodes -1.
     assert_eq!(
         Reader::new(&[0xff]).unsigned::<u32>(),
         Err(ReadError::Range)
@@ -158,6 +165,7 @@ fn strings_and_binary_decode_from_either_dialect() {
             assert!(reader.remaining().is_empty());
         }
     }
+    // A string of the one byte `0xff`, which is not UTF-8.
     assert_eq!(Reader::new(b"\xa1\xff").string(), Err(ReadError::Utf8));
     assert_eq!(Reader::new(b"\xa1\xff").bytes(), Ok(&[0xff][..]));
 }
@@ -166,6 +174,7 @@ fn strings_and_binary_decode_from_either_dialect() {
 fn lengths_of_every_width_round_trip() {
     for count in [0, 15, 16, 65_535, 65_536] {
         let mut map = encode_old(|writer| writer.map(count));
+        // Fill the containers with nil values.
         map.resize(map.len() + 2 * count, 0xc0);
         assert_eq!(Reader::new(&map).map(), Ok(count));
         let mut array = encode_old(|writer| writer.array(count));
@@ -182,6 +191,7 @@ fn lengths_of_every_width_round_trip() {
 #[test]
 fn length_beyond_input_is_rejected_immediately() {
     let truncated = Some(ReadError::Truncated);
+    // Each input declares more items or bytes than follow its header.
     let padded_array =
         |count, pad: usize| [encode_old(|writer| writer.array(count)), vec![0; pad]].concat();
     assert_eq!(Reader::new(&padded_array(3, 2)).array().err(), truncated);
@@ -221,12 +231,15 @@ fn wrong_type_error_names_expected_type() {
 fn float_decodes_from_floats_and_integers() {
     let written = encode_old(|writer| writer.float(-0.25));
     assert_eq!(Reader::new(&written).float(), Ok(-0.25));
+    // 1.0 as a 32-bit float, and then the integer -1.
     assert_eq!(Reader::new(b"\xca\x3f\x80\x00\x00").float(), Ok(1.0));
     assert_eq!(Reader::new(&[0xff]).float(), Ok(-1.0));
 }
 
 #[test]
 fn extensions_are_skipped() {
+    // Extensions of fixed size: the marker, and the number of bytes after it. The 7 is the next
+    // value, which must still be readable.
     for (marker, bytes) in [(0xd4, 2), (0xd5, 3), (0xd6, 5), (0xd7, 9), (0xd8, 17)] {
         let value = [vec![marker], vec![0; bytes]].concat();
         let input = [value.clone(), vec![7]].concat();
@@ -234,6 +247,8 @@ fn extensions_are_skipped() {
         assert_eq!(reader.raw(), Ok(value.as_slice()));
         assert_eq!(reader.unsigned(), Ok(7_u8));
     }
+    // Extensions with a length field of 3. The four bytes of "type" serve as the type byte and the
+    // data.
     for head in [&b"\xc7\x03"[..], b"\xc8\x00\x03", b"\xc9\x00\x00\x00\x03"] {
         let value = [head, b"type".as_slice()].concat();
         assert_eq!(Reader::new(&value).raw(), Ok(value.as_slice()));
@@ -244,6 +259,7 @@ fn extensions_are_skipped() {
 
 #[test]
 fn deep_nesting_is_rejected() {
+    // `depth` arrays of one item each, around a nil.
     let nested = |depth| [vec![0x91; depth], vec![0xc0]].concat();
     assert_eq!(Reader::new(&nested(16)).skip(), Ok(()));
     assert_eq!(Reader::new(&nested(17)).skip(), Err(ReadError::Depth));
@@ -317,6 +333,7 @@ proptest! {
         let mut reader = Reader::new(&input);
         prop_assert_eq!(reader.raw(), Ok(value.as_slice()));
         prop_assert_eq!(reader.remaining(), &[rest]);
+        // No proper prefix of the value can be skipped.
         for bytes in (0..value.len()).step_by(1 + value.len() / 32) {
             prop_assert!(Reader::new(&value[..bytes]).skip().is_err());
         }

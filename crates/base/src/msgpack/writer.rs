@@ -1,4 +1,6 @@
 //! Encodes consecutive values into a buffer.
+//!
+//! The hexadecimal numbers are the type markers of the `MessagePack` specification.
 
 use std::net::IpAddr;
 

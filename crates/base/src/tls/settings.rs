@@ -53,7 +53,8 @@ fn from_sections<T: FromField + PartialEq>(
     found.or(top)
 }
 
-/// Returns the form of the key `name` that the configuration uses.
+/// Returns the spelling of the key `name` that the configuration `tree` uses, such as
+/// `tls.defaults.ca_file` for `ca_file`.
 pub fn configured_key(tree: &Node, name: &str) -> String {
     let keys = SECTIONS.map(|section| format!("{section}.{name}"));
     let mut keys = keys.into_iter().chain([format!("{name}_rpc")]);

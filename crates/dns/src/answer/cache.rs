@@ -1,4 +1,6 @@
-//! A per-worker cache of catalog slots, so that a repeated query costs one atomic load.
+//! A per-worker cache of catalog slots, so that a repeated query costs one atomic load. A slot
+//! holds the current view (an immutable snapshot) of one service or node. The catalog replaces the
+//! view on each change, and empties the slot when the name is removed.
 //!
 //! Nonexistent names are never cached, so a flood of them cannot evict real ones.
 //!
@@ -35,6 +37,7 @@ struct Entry<V> {
 pub(crate) struct SlotCache<V> {
     entries: Vec<Option<Entry<V>>>,
     seed: u64,
+    /// The position within a set that was evicted last.
     victim: usize,
 }
 
@@ -91,6 +94,7 @@ impl<V> SlotCache<V> {
         view.is_some().then_some((view, ttl))
     }
 
+    /// Returns the index of the first entry of the set that `hash` belongs to.
     fn set_start(&self, hash: u64) -> usize {
         let sets = self.entries.len() / WAYS;
         // `sets` is a power of two or zero.
@@ -143,6 +147,7 @@ impl<V> SlotCache<V> {
 /// A keyed hash of short names: multiply and fold, eight bytes at a time.
 fn hash(seed: u64, key: &[u8]) -> u64 {
     let mix = |state: u64, chunk: u64| {
+        // The multiplier is 2^64 divided by the golden ratio, as in Fibonacci hashing.
         let product = u128::from(state ^ chunk) * 0x9e37_79b9_7f4a_7c15_u128;
         let (high, low) = (product >> 64, product & u128::from(u64::MAX));
         u64::try_from(high).unwrap_or(0) ^ u64::try_from(low).unwrap_or(0)

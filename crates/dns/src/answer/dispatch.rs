@@ -1,5 +1,6 @@
-//! Decides which queries go to the recursors, which answers the alias resolver must complete, and
-//! which queries are requests of secondary name servers.
+//! Decides which queries go to the recursors, which answers end in a CNAME that the slow path (the
+//! tasks that may wait for I/O) must follow, and which queries are requests of secondary name
+//! servers.
 
 use super::Exchange;
 use crate::answer::state::{PendingAlias, WorkerState};
@@ -23,8 +24,9 @@ pub(super) fn deny_recursion(buffer: &mut [u8], action: Action) {
 }
 
 impl Exchange<'_> {
-    /// Returns whether this server is the primary for the queried zone. Until a leader has
-    /// published the zone, SOA queries are answered as on any other agent.
+    /// Returns whether the query names `domain` itself and this server can serve that zone to
+    /// secondaries. Until a leader has published a first version of the zone, SOA queries are
+    /// answered as on any other agent.
     #[cold]
     pub(super) fn is_for_primary(&self, state: &WorkerState, zone_match: ZoneMatch<'_>) -> bool {
         let is_published = || state.catalog.peek(|it| it.zone.version().is_some());

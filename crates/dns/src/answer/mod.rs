@@ -1,5 +1,6 @@
-//! Answers queries in place from the catalog's views. This module routes each query, and sets the
-//! RCODE and flags.
+//! Answers queries in place from the catalog's views, which are immutable snapshots of one service
+//! or node each. This module routes each query, and sets the RCODE and flags. A query that needs
+//! waiting or a long scan is handed to the slow path, which runs on tokio.
 //!
 //! `wire::question` decodes the query and `query_name` parses its name. `instances` finds a
 //! service's instances, and `records` writes the answer over the query. Nothing here locks or
@@ -76,7 +77,8 @@ pub struct Sources {
 }
 
 /// Answers the queries of one worker or connection. It is cheap to create, and owns what it needs
-/// to answer without locking or allocating: cached slots, a random generator and scratch space.
+/// to answer without locking or allocating: caches of catalog lookups, a random generator and
+/// scratch space.
 #[derive(Debug)]
 pub struct Responder {
     latest_settings: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
@@ -223,6 +225,7 @@ struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
+    /// Routes the query by its type and its zone, and answers it if that is possible here.
     fn reply(
         &self,
         state: &mut WorkerState,
@@ -291,6 +294,7 @@ impl Exchange<'_> {
         self.finish(state, &mut message, Outcome::failed(code), Duration::ZERO)
     }
 
+    /// Answers with the error `rcode` and no records.
     fn reject(&self, buffer: &mut [u8], rcode: Rcode) -> Action {
         let mut message = self.message(buffer, self.settings.primary());
         Action::Send(message.finish(error_header(rcode), self.edns, &[]))
@@ -405,6 +409,7 @@ impl Exchange<'_> {
         Some(outcome)
     }
 
+    /// Answers a name below `arpa.` from the catalog, or forwards it to the recursors.
     fn answer_reverse(&self, state: &mut WorkerState, buffer: &mut [u8], zone: &Zone) -> Action {
         let may_recurse = self.may_recurse();
         if may_recurse && reverse::is_for_recursors(self.name, zone, self.query.qtype) {
@@ -448,6 +453,7 @@ impl Exchange<'_> {
         }
     }
 
+    /// Starts the reply in `buffer`, directly after the question.
     fn message<'b>(&'b self, buffer: &'b mut [u8], zone: &'b Zone) -> Message<'b> {
         let end = self.query.end;
         let max_bytes = self.max_bytes;

@@ -7,7 +7,8 @@ use super::instances::lookup::ServiceMatch;
 use super::instances::select::RecordKind;
 use super::state::{ClientKind, Context, Coverage, WorkerState};
 
-/// Size of the shortest extended error that reports a partial answer.
+/// Size of the shortest extended error that reports a partial answer: 6 bytes for the option code,
+/// option length and error code, and the text.
 const MIN_EDE_BYTES: usize = 6 + "1 of 2 instances".len();
 
 /// A limit that can cause instances to be omitted from an answer.
@@ -75,6 +76,7 @@ fn log_partial_answer(
     coverage: Coverage,
     limit: AnswerLimit,
 ) {
+    // The line ends with the setting to change or, over TCP, with the reason why none helps.
     let setting = match (limit, client) {
         (AnswerLimit::Addresses, _) => "dns_config.a_record_limit",
         (AnswerLimit::Answers, _) => "dns_config.udp_answer_limit",

@@ -48,6 +48,7 @@ impl PartialAnswerLog {
         // Count from 1, because 0 marks an unused entry.
         let now = since_start.as_secs() + 1;
         let entry = (hash & !u64::from(u32::MAX)) | (now & u64::from(u32::MAX));
+        // The lower half of the hash selects a group of `WAYS` entries.
         let start =
             usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) % (TABLE_SIZE / WAYS) * WAYS;
         let slots = self.entries.get(start..start + WAYS).unwrap_or_default();
@@ -90,6 +91,7 @@ impl LogThrottle {
         }
     }
 
+    /// Counts a partial answer, and returns whether to log a line about `service` now.
     pub(crate) fn is_due(&mut self, service: &ServiceName) -> bool {
         let Some(log) = &self.log else {
             return false;
@@ -115,6 +117,7 @@ mod tests {
         assert!(log.is_due(&web, minutes(0)));
         assert!(!log.is_due(&web, minutes(0)));
         assert!(log.is_due(&db, minutes(1)));
+        // Service names are case-insensitive.
         assert!(!log.is_due(&"WEB".parse().unwrap(), minutes(59)));
         assert!(log.is_due(&web, minutes(60)));
         assert!(!log.is_due(&web, minutes(61)));
@@ -124,12 +127,15 @@ mod tests {
     #[test]
     fn worker_checks_all_initial_answers_then_samples() {
         let mut throttle = LogThrottle::new(Some(Arc::default()));
+        // Counts the log lines due for one partial answer of each service in the range.
         let mut due = |names: std::ops::Range<u32>| {
             let names =
                 names.map(|number| -> ServiceName { format!("web-{number}").parse().unwrap() });
             names.filter(|name| throttle.is_due(name)).count()
         };
+        // At first every answer is checked. A few services may find their table entries taken.
         assert!(due(0..100) > 90);
+        // Use up the initial credit. Afterwards only 10 of 640 answers are checked.
         due(100..2000);
         assert!(due(2000..2640) <= 10);
     }

@@ -1,5 +1,5 @@
-//! Answers prepared query names. The slow path executes the query on a server, and the answer keeps
-//! the result's order.
+//! Answers prepared query names. The slow path (the tasks that may wait for I/O) executes the query
+//! on a server, and the answer keeps the result's order.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,6 +25,7 @@ pub(crate) struct PreparedQuestion<'a> {
     pub(crate) labels: usize,
     /// The client's address, which replaces `_ip` in the query's `Near` field.
     pub(crate) client: IpAddr,
+    /// What the slow path has fetched so far, including the query's result once it has run.
     pub(crate) results: &'a UpstreamResults,
 }
 
@@ -42,7 +43,8 @@ pub(crate) fn answer(
     if !results.has_run_query
         && let Some(name) = prepared_query_name(name, labels)
     {
-        // Stale reads are not allowed here, so the query must run on the leader's state.
+        // `fresh` requires the query to run on the leader's state. That is needed if the local data
+        // is too stale, or if `allow_stale` is off and the datacenter is remote.
         let fresh = state.catalog_mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
         let call = PreparedQueryCall::new(name, question.client, context.settings, fresh);
@@ -62,13 +64,15 @@ pub(crate) fn answer(
         let owner = NameParts::question_suffix(name, labels);
         return Some(zone::write_negative(message, rcode, owner));
     };
-    // A view sorts its instances by address, so the query's order is a list of positions.
+    // A `ServiceView` sorts its instances by address. So express the query's order as a list of
+    // positions in the view.
     let view = ServiceView::untagged(service, selected.views.clone());
     let sorted = view.all.eligible(false).instances().iter();
     let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
     let position = |instance| positions.get(&Arc::as_ptr(instance)).copied();
     let order: Vec<_> = selected.views.iter().filter_map(position).collect();
     let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
+    // `false`: the name is not of the form that has only SRV records.
     let truncated = service::write_records(context, state, message, &found, false);
     Some(zone::finish_answer(
         context, message, name, labels, truncated,

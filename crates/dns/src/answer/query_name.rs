@@ -115,7 +115,7 @@ impl QueryName {
         }
     }
 
-    /// Returns whether the answer comes from the view of a node or service.
+    /// Returns whether the answer comes from the catalog's snapshot (view) of a node or service.
     pub(crate) fn needs_views(&self) -> bool {
         matches!(self, Self::Node { .. } | Self::Service { .. })
     }
@@ -271,6 +271,8 @@ mod tests {
         QueryName::parse(&name, name.label_count() - 1, &settings)
     }
 
+    /// Returns a service name with `labels` labels before the keyword. `implied` means that the
+    /// `service` keyword is omitted.
     fn service(labels: usize, implied: bool) -> QueryName {
         QueryName::Service { labels, implied }
     }
@@ -418,6 +420,7 @@ mod tests {
             parse_local("20010db8000000000000000000000001.addr.dc1.consul"),
             QueryName::Address("2001:db8::1".parse().unwrap())
         );
+        // Too short, too long, not hexadecimal, signed, and with an extra label.
         for text in ["0a00001", "0a0000012", "0a00000g", "+a000001", "x.0a000001"] {
             assert_eq!(
                 parse_local(&format!("{text}.addr.consul")),

@@ -1,7 +1,9 @@
 //! Answers from a remote datacenter: names that carry its label, and local names that fail over to
 //! it.
 //!
-//! The code for local names does the work, using that datacenter's views and settings.
+//! The code for local names does the work, using that datacenter's settings and its views: the
+//! local copies of those of its services and nodes that have been queried. A worker cannot wait, so
+//! it leaves anything that must be fetched to the slow path.
 
 use herald_types::{Datacenter, Failover};
 
@@ -67,6 +69,7 @@ impl Exchange<'_> {
             (_, None) if self.results.is_none() => Action::SlowPath,
             (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
             (_, Some(remote)) => {
+                // `false`: this is not a failover.
                 match self.try_datacenter(state, remote, buffer, (zone, query_name), false) {
                     Attempt::Done(action) => action,
                     _ => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
@@ -144,6 +147,7 @@ impl Exchange<'_> {
         failover: &Failover,
     ) -> Action {
         let (mut has_unreachable, mut has_stale) = (false, false);
+        // One round without stale datacenters, then one with them.
         let rounds = [false, true].into_iter();
         for (allows_stale, datacenter) in
             rounds.flat_map(|stale| failover.iter().map(move |it| (stale, it)))
@@ -190,6 +194,7 @@ impl Exchange<'_> {
     }
 
     /// Answers from the views of `remote`. Misses and the flags for metrics are copied to `state`.
+    /// `is_failover` is false if the name itself carries the datacenter's label.
     #[inline]
     fn try_datacenter(
         &self,

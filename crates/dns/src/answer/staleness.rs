@@ -1,4 +1,5 @@
-//! Decides whether memory is fresh enough to answer from.
+//! Decides whether the in-memory catalog is fresh enough to answer from. If it is not, the query
+//! goes to the slow path, which can wait for the leader.
 
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ impl Exchange<'_> {
             return Staleness::Usable(age);
         }
         match self.results.map(|results| results.leader) {
+            // There are no results on a worker, which cannot wait.
             None => Staleness::NeedsLeader,
             Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
             // A server holds the whole catalog, so one catch-up with the leader refreshes every
@@ -44,6 +46,7 @@ impl Exchange<'_> {
                 state.query.miss = Some(LookupMiss::Freshness);
                 Staleness::NeedsLeader
             }
+            // A client agent refreshes only the names that this query looks up.
             Some(LeaderSync::NotAttempted) => {
                 state.catalog_mode = CatalogMode::Outdated;
                 Staleness::Usable(Duration::ZERO)

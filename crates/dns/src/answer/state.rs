@@ -1,5 +1,8 @@
-//! The state shared by the record writers: a worker's caches and scratch space ([`WorkerState`]), the
-//! parameters of one query ([`Context`]), and its result ([`Outcome`]).
+//! The state shared by the record writers: a worker's caches and scratch space ([`WorkerState`]),
+//! the parameters of one query ([`Context`]), and its result ([`Outcome`]).
+//!
+//! A view is the catalog's immutable snapshot of one service or node. A `folded` name is in lower
+//! case.
 //!
 //! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that
 //! `answer` queries a server before it reports the name as missing.
@@ -261,6 +264,7 @@ impl WorkerState {
             return None;
         }
         let dns = self.catalog.dns();
+        // The cache also stores a TTL, which is used only for services, so nodes store 0.
         let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
         if found.is_none() && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Node));
@@ -381,6 +385,7 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
     std::str::from_utf8(folded).ok()?.parse().ok()
 }
 
+/// Returns whether a server has resolved, for this query, a name that satisfies `predicate`.
 fn is_known(known: &[(ViewKey, Presence)], predicate: impl Fn(&ViewKey) -> bool) -> bool {
     known.iter().any(|(key, _)| predicate(key))
 }

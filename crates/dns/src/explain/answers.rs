@@ -1,5 +1,6 @@
 //! Finds the current answers for three kinds of client, by sending the question down the same path
-//! as a real query.
+//! as a real query: first to a responder, which answers from memory, and then if necessary to the
+//! slow path, which may wait for other servers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ const EDNS_BYTES: u16 = 1232;
 pub(super) const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// Maximum wait for the upstream.
 pub(super) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Index of the client whose records are shown.
+/// Index in [`CLIENTS`] of the client whose records are shown.
 const SHOWN_CLIENT: usize = 1;
 
 /// A kind of client.

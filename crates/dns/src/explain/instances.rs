@@ -1,7 +1,8 @@
 //! Explains why each instance of a service is included in the answer or excluded from it.
 //!
-//! Eligibility comes from the catalog, which builds the views that DNS answers from. Everything
-//! else is derived from the fields of those views.
+//! Eligibility comes from the catalog, which builds a view of each eligible instance: the
+//! precomputed data that DNS answers from. Everything else is derived from the fields of those
+//! views.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,7 +21,7 @@ use crate::wire::encode::rtype;
 /// Maximum number of checks listed for one instance.
 const MAX_CHECKS: usize = 8;
 
-/// The reason shown for a node that is marked unreachable.
+/// The reason shown for an instance whose node the servers have marked as unreachable.
 const UNREACHABLE_REASON: &str = "the servers cannot reach the agent of its node";
 
 /// A question about the instances of a service.
@@ -33,6 +34,7 @@ pub(super) struct ServiceQuestion<'a> {
 
 /// Returns the number of records that the answer would have if no limit applied.
 pub(super) fn record_count(instances: &Instances) -> usize {
+    // A name can have only one CNAME.
     if instances.aliases {
         instances.included.min(1)
     } else {
@@ -196,15 +198,15 @@ impl ServiceQuestion<'_> {
     }
 
     /// Returns the record that an eligible instance produces for the query type, or the reason why
-    /// it has none.
+    /// it has none. `has_addresses` is whether any eligible instance has an IP address.
     fn record(&self, view: &InstanceView, has_addresses: bool) -> Result<Record, String> {
-        let question = &self.type_name;
+        let type_name = &self.type_name;
         if self.qtype == rtype::SRV {
             return Ok(service_record(view));
         }
         if self.service.implied {
             return Err(format!(
-                "only SRV records have this name, {question} was queried"
+                "only SRV records have this name, {type_name} was queried"
             ));
         }
         let ip = match self.qtype {
@@ -228,7 +230,7 @@ impl ServiceQuestion<'_> {
             (_, None, Some(_)) if self.qtype == rtype::A => {
                 Err("address is IPv6 but A was queried".to_owned())
             }
-            _ => Err(format!("instances have no {question} records")),
+            _ => Err(format!("instances have no {type_name} records")),
         }
     }
 }

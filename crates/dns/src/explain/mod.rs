@@ -2,8 +2,8 @@
 //!
 //! `answers` runs the question through the real answering code, as three kinds of client. `rule`
 //! determines what the name refers to, using the same name parsers. `instances` derives from the
-//! catalog's state and views why each instance is included or excluded. This is not on the hot
-//! path: it allocates, and scans all instances of a service.
+//! catalog why each instance is included or excluded. This is not on the hot path: it allocates,
+//! and scans all instances of a service.
 //!
 //! **Invariant**: wherever the answering code exposes a decision, this module calls it and does not
 //! reimplement it. If the catalog changes during an explanation, the parts of the explanation may
@@ -48,6 +48,7 @@ const PARTIAL_CATALOG_NOTE: &str = "this client agent caches the names that have
 #[derive(Clone)]
 pub struct Explainer {
     sources: Sources,
+    /// The sources for answers that do not come from memory, such as the servers and the recursors.
     slow_sources: SlowPathSources,
 }
 
@@ -174,8 +175,9 @@ impl Explainer {
             };
             instances::report(&state.catalog, &service_question)
         });
-        let possible = instances.as_ref().map(instances::record_count);
-        let (answers, records) = answers::describe(&replies, &settings, question.qtype(), possible);
+        let unlimited_records = instances.as_ref().map(instances::record_count);
+        let (answers, records) =
+            answers::describe(&replies, &settings, question.qtype(), unlimited_records);
         // RFC 2308 §5: the SOA record determines how long a negative answer may be cached.
         let is_negative = records.answer.is_empty() && !records.authority.is_empty();
         let ttl = match rule.ttl {
@@ -207,6 +209,7 @@ impl Explainer {
     }
 }
 
+/// Returns a note on how current the data is, or `None` on the leader.
 fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
     let freshness = &sources.freshness;
     if !freshness.is_loaded() {

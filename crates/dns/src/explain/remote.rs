@@ -38,11 +38,12 @@ pub(super) fn remote_sources(
     failed_over: Option<Datacenter>,
 ) -> Option<Sources> {
     let (query_name, datacenter_match, label) = parse_name(sources, name)?;
+    // The RCODE is the lower four bits of the fourth byte.
     let mut rcodes = replies.iter().filter_map(|it| Some(*it.get(3)? & 0xf));
     let is_answered = rcodes.any(|rcode| rcode != Rcode::ServFail as u8);
     let is_named =
         datacenter_match == DatacenterMatch::Remote && sources.datacenters.contains(label);
-    // If the named datacenter only produced SERVFAIL, there are no views to explain from.
+    // If the named datacenter only produced SERVFAIL, none of its data is available to explain.
     let datacenter = match failed_over {
         None if is_named && is_answered => str::from_utf8(label).ok()?.parse().ok()?,
         other => other?,
@@ -52,7 +53,7 @@ pub(super) fn remote_sources(
         settings: Arc::new(ArcSwap::from_pointee(settings)),
         ..sources.clone()
     };
-    // Only node and service names are answered from that datacenter's views.
+    // Only node and service names are answered from the local copy of that datacenter's catalog.
     if query_name.needs_views() {
         let label = datacenter.as_str().as_bytes();
         let watched = sources.datacenters.watched(label)?;
@@ -62,7 +63,8 @@ pub(super) fn remote_sources(
     Some(sources)
 }
 
-/// Describes where the name fails over to, if it has a failover.
+/// Describes where the name fails over to, if it has a failover. `answering` is the datacenter that
+/// it has currently failed over to, if any.
 pub(super) fn failover_note(
     sources: &Sources,
     name: &Name,

@@ -1,4 +1,5 @@
-//! Determines which rule a name falls under, and what the name refers to.
+//! Determines which rule a name falls under, and what the name refers to. A rule is one of the
+//! forms of name that DNS answers, such as a service name or a reverse name.
 
 use itertools::Itertools;
 
@@ -25,7 +26,9 @@ const NOT_LOADED: &str = "not known: this agent has not loaded the catalog yet";
 /// The rule that matched a name, with its details.
 #[derive(Debug, Default)]
 pub(super) struct Rule {
+    /// The rule's short name, such as "service".
     pub(super) keyword: &'static str,
+    /// What the name refers to, in words.
     pub(super) meaning: String,
     pub(super) service: Option<NamedService>,
     pub(super) node: Option<String>,
@@ -103,6 +106,7 @@ pub(super) fn find(
     }
 }
 
+/// Finds the rule for a name below `domain` or `alt_domain`.
 fn catalog_name(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
@@ -175,6 +179,7 @@ pub(super) async fn run_prepared_query(rule: &mut Rule, settings: &Settings, ups
     let Some(name) = rule.query.take() else {
         return;
     };
+    // `false`: a stale result is acceptable.
     let call = PreparedQueryCall::new(name.clone(), CLIENT_ADDRESS.ip(), settings, false);
     let deadline = clock::now() + UPSTREAM_TIMEOUT;
     rule.meaning = match upstream.execute_prepared(&call, deadline).await {
@@ -216,6 +221,7 @@ fn describe_error(error: QueryNameError, settings: &Settings) -> String {
     }
 }
 
+/// Finds the rule for a node name. `wire` holds the labels before `node`.
 fn node_name(
     settings: &Settings,
     worker_state: &mut WorkerState,
@@ -256,6 +262,7 @@ fn node_name(
     rule
 }
 
+/// Finds the rule for a service name, which consists of the first `labels` labels of `name`.
 fn service_name(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
@@ -353,6 +360,7 @@ fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
     describe_ttl(entry.ttl, format!("dns_config.service_ttl[{key:?}]"))
 }
 
+/// Finds the rule for a name below `arpa.`.
 fn reverse_name(
     settings: &Settings,
     worker_state: &mut WorkerState,

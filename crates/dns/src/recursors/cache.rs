@@ -138,6 +138,7 @@ mod tests {
 
     use super::*;
 
+    /// Caches an address for `name` with a TTL of 10 s, and returns the request that finds it.
     fn store(cache: &Cache, name: &str) -> Request {
         let question = Query::query(name.parse().unwrap(), RecordType::A);
         let mut response = Message::response(0, OpCode::Query);

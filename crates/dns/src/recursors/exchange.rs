@@ -134,8 +134,10 @@ pub(super) async fn send_query(
     first
 }
 
+/// The parameters that all attempts of one query share.
 struct Exchange {
     server: SocketAddr,
+    /// The transport on which the client's query arrived.
     transport: Transport,
     /// Time between two datagrams.
     interval: Duration,
@@ -158,6 +160,8 @@ impl Exchange {
         }
     }
 
+    /// Queries over UDP with retransmission, and over TCP if the response is truncated or
+    /// undecodable.
     async fn over_udp(&self, request: &Request) -> io::Result<Message> {
         // All attempts share one socket and id, so a delayed response to an earlier one still
         // counts.

@@ -1,4 +1,5 @@
-//! Resolves names outside herald's zones through the recursors. All of it runs on the slow path.
+//! Resolves names outside herald's zones through the recursors. All of it runs on the slow path,
+//! that is, in tokio tasks and not on the UDP worker threads.
 //!
 //! `resolver` picks the recursor, `cache` stores the answers, `server` tracks whether a recursor is
 //! responsive, and `exchange` does the socket I/O.
@@ -68,6 +69,7 @@ impl Recursors {
         resolver.resolve(request, transport, &self.in_flight).await
     }
 
+    /// Returns the resolver for `options`, and creates it if necessary.
     fn resolver(&self, options: &RecursorOptions) -> Arc<Resolver> {
         let mut current = self.resolver.lock();
         // The cached answers and the health state belong to the old recursors, so a change of the

@@ -30,7 +30,7 @@ use crate::config::options::{RecursorOptions, Strategy};
 use crate::wire::edns::EdeCode;
 use crate::wire::response;
 
-/// Maximum TTL of a negative answer from a fallback.
+/// Maximum TTL of a negative answer from a fallback, which is any recursor but the first.
 const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
 /// Maximum TTL of a fallback's records, which may be the external view of an internal name.
 const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
@@ -130,6 +130,8 @@ impl Resolver {
         (lookup, None)
     }
 
+    /// Queries the recursors one by one until one returns NOERROR or NXDOMAIN, and caches that
+    /// answer. Returns SERVFAIL if none does.
     async fn query_in_order(&self, request: &Request, transport: Transport) -> Message {
         let mut failure = response::servfail(EdeCode::NoReachableAuthority);
         for (position, server) in self.order() {

@@ -44,6 +44,7 @@ struct Health {
     /// The last client question that got a response.
     answered: Option<Query>,
     is_unresponsive: bool,
+    /// Whether a probe task is running.
     is_probed: bool,
 }
 
@@ -105,6 +106,7 @@ impl Server {
         }
     }
 
+    /// Marks the recursor as unresponsive after the failure of a query that was sent at `since`.
     fn record_no_response(&self, since: Instant, error: &io::Error) {
         let mut health = self.health.lock();
         // A response to any query since this one was sent proves that the recursor is alive.
@@ -115,6 +117,7 @@ impl Server {
         }
     }
 
+    /// Starts a probe task, unless one is running or the recursor has responded after `since`.
     fn start_probing(self: &Arc<Self>, since: Instant, unanswered: &Query) {
         let mut health = self.health.lock();
         if health.responded_at < Some(since) && !health.is_probed {

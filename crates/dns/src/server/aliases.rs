@@ -42,6 +42,7 @@ pub(crate) struct AliasResolver<'a> {
     pub(crate) received: &'a ReceivedQuery,
 }
 
+/// Where a response came from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Catalog,
@@ -52,6 +53,7 @@ enum Source {
 /// The aliases from the query name to the name that is looked up next.
 struct Chain {
     aliases: Vec<Record>,
+    /// The question for the name that is looked up next.
     end: Query,
     /// Whether the catalog contributed, in which case `enable_truncate` controls TC.
     has_catalog: bool,
@@ -81,6 +83,7 @@ impl AliasResolver<'_> {
             // Unless the chain leads back into herald's zones, the recursor's answer is already
             // complete.
             if !(has_local_target && response::follows_aliases(question.query_type)) {
+                // `true` lets a recursor's answer set TC, whatever `enable_truncate` says.
                 return response::encode(first, max_bytes, true, settings);
             }
             (first, Source::Recursors, max_bytes)
@@ -180,6 +183,7 @@ impl AliasResolver<'_> {
         Some((Source::Recursors, self.query_recursors(query).await))
     }
 
+    /// Answers `query` from the catalog, asking the servers for whatever is missing from memory.
     async fn query_memory(&self, query: &Message) -> Result<(Action, Vec<u8>), EdeCode> {
         let query = query.to_vec().map_err(|_| EdeCode::Other)?;
         let received = ReceivedQuery {
@@ -226,6 +230,7 @@ impl Chain {
             || found.answers.iter().any(|it| self.is_wanted(it))
     }
 
+    /// Returns whether `record` answers the question at the end of the chain.
     fn is_wanted(&self, record: &Record) -> bool {
         record.name == self.end.name && record.record_type() == self.end.query_type
     }

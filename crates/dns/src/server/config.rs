@@ -64,7 +64,7 @@ keys! {
     }
 }
 
-/// Limits of the slow path.
+/// Limits of the slow path: the pool of tasks for queries that memory cannot answer.
 #[derive(Clone, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct SlowPathConfig {
     /// Maximum number of queries queued or in progress. Further queries get SERVFAIL immediately.

@@ -1,8 +1,8 @@
 //! DNS metrics, laid out so that no two workers write to the same cache line.
 //!
 //! The counters are grouped into rows ([`MetricsRow`]). Each worker is the only writer of its own
-//! row. TCP and the slow path each have one shared row. The rows are summed when the metrics are
-//! read.
+//! row. TCP and the slow path (the tasks for queries that memory cannot answer) each have one
+//! shared row. The rows are summed when the metrics are read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -65,6 +65,7 @@ pub(crate) struct MetricsRow {
     questions: [RowCounter; TYPES.len()],
     answers: [RowCounter; RCODES],
     latency_buckets: [RowCounter; BUCKETS],
+    /// The sum of all latencies.
     nanoseconds: RowCounter,
 }
 
@@ -77,9 +78,9 @@ metrics! {
         pub(crate) accept_errors: Counter
             = "dns_tcp_accept_errors", "Failed attempts to accept a TCP connection";
         pub(crate) slow_path_rejected: Counter
-            = "dns_slow_path_rejected", "Queries rejected because the slow path was full";
+            = "dns_slow_path_rejected", "Queries rejected because the slow path's task pool was full";
         pub(crate) slow_path_timeouts: Counter
-            = "dns_slow_path_timeouts", "Queries that timed out on the slow path";
+            = "dns_slow_path_timeouts", "Queries that timed out in the slow path's task pool";
     }
 }
 
@@ -196,6 +197,7 @@ fn rcode(message: &[u8]) -> usize {
     message.get(3).map_or(0, |byte| usize::from(byte & 0x0f))
 }
 
+/// Returns the index of the latency bucket for a duration.
 fn bucket(nanoseconds: u64) -> usize {
     let micros = nanoseconds.div_ceil(1_000);
     // Subtracting 1 puts an exact power of two into its own bucket, since the bounds are inclusive.
@@ -245,7 +247,7 @@ impl DnsMetrics {
         register_sum("dns_dropped", help, |row| &row.dropped);
         let help = "Answers that the kernel failed to send";
         register_sum("dns_send_errors", help, |row| &row.send_errors);
-        let help = "Queries handed to the slow path";
+        let help = "Queries that memory could not answer, handed to a task pool (the slow path)";
         register_sum("dns_slow_path_queries", help, |row| &row.slow);
         let help = "Queries dropped because answering them panicked, which indicates a bug";
         register_sum("dns_panics", help, |row| &row.panics);
@@ -278,6 +280,7 @@ impl DnsMetrics {
         }
     }
 
+    /// Sums the value that `pick` reads over all rows of `transport`.
     fn sum(&self, transport: Transport, pick: impl Fn(&MetricsRow) -> u64) -> u64 {
         match transport {
             Transport::Udp => self.workers.iter().chain([&self.slow]).map(pick).sum(),
@@ -399,6 +402,7 @@ mod tests {
     fn rows_are_summed_by_transport_and_rcode() {
         let metrics = Metrics::new();
         let counters = DnsMetrics::new(2, Vec::new(), &metrics);
+        // The start of a header: id 0, the QR flag, and RCODE 3.
         let nxdomain = [0, 0, 0x80, 3];
         for worker in 0..2 {
             let row = counters.worker(worker).unwrap();
@@ -413,6 +417,7 @@ mod tests {
                 },
                 RowCounter::add,
             );
+            // 65,280 is a private-use type, so it counts as "other".
             row.record_query(
                 QuerySummary {
                     qtype: Some(65_280),
@@ -420,6 +425,7 @@ mod tests {
                 },
                 RowCounter::add,
             );
+            // A message without a question is not counted under any type.
             row.record_query(QuerySummary::default(), RowCounter::add);
         }
         counters

@@ -1,5 +1,6 @@
 //! Starts the DNS engine, which consists of the sockets, the UDP workers, the TCP server and the
-//! slow path.
+//! slow path. The slow path is a bounded pool of tasks for the queries that cannot be answered
+//! quickly from memory.
 
 pub(crate) mod aliases;
 pub(crate) mod config;
@@ -32,7 +33,7 @@ use self::udp::Worker;
 use super::handler::{Handler, HandlerFactory};
 use crate::upstream::freshness::Freshness;
 
-/// Maximum time that workers wait for the initial state before they start answering.
+/// Maximum time that workers wait for the catalog to be loaded before they start answering.
 const INITIAL_STATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why DNS failed to start. Nothing is listening afterwards.
@@ -141,6 +142,7 @@ async fn wait_for_initial_state(freshness: Arc<Freshness>, stopping: Cancellatio
     stopping.run_until_cancelled(loaded).await;
 }
 
+/// Returns the sockets of the worker with this index, one per address.
 fn worker_sockets(bound: &[BoundSockets], worker: usize) -> Vec<Arc<DnsSocket>> {
     let sockets = bound.iter().filter_map(|it| it.udp_sockets.get(worker));
     sockets.cloned().collect()

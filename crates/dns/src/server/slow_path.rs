@@ -6,9 +6,9 @@
 //! recursors and unfinished alias chains have their own capacity and deadlines, so that a dead
 //! recursor does not delay other names.
 //!
-//! Until the initial state is loaded, queries that need the catalog wait here. A delay of a second
-//! does less harm than SERVFAIL: resolvers cache a SERVFAIL for 5 to 60 s, and a stub resolver that
-//! gets one may not try its next server.
+//! Until the initial state (the catalog) is loaded, queries that need it wait here. A delay of a
+//! second does less harm than SERVFAIL: resolvers cache a SERVFAIL for 5 to 60 s, and a stub
+//! resolver that gets one may not try its next server.
 //!
 //! **Invariant**: an accepted query gets a reply within its deadline, even if only SERVFAIL. A
 //! rejected query gets SERVFAIL immediately, or no reply if the initial state is not loaded yet.
@@ -126,8 +126,11 @@ impl SlowPathSources {
 impl From<StaticZones> for SlowPathSources {
     /// Creates sources with only static zones, default settings and nothing to wait for.
     fn from(zones: StaticZones) -> Self {
-        let name = "the datacenter and node names are valid";
-        let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
+        let why_valid = "the datacenter and node names are valid";
+        let mut options = Options::new(
+            "dc1".parse().expect(why_valid),
+            "n1".parse().expect(why_valid),
+        );
         options.static_zones = zones.origins().to_vec();
         let settings = Settings::new(options).expect("the defaults are valid");
         let max_forwarded = SlowPathConfig::default().max_forwarded;
@@ -221,6 +224,7 @@ impl SlowPath {
     }
 }
 
+/// Spawns a task for each queued job.
 async fn dispatch(mut jobs: mpsc::Receiver<(Job, ReplyTarget)>, pool: Arc<Pool>, tasks: Tasks) {
     while let Some((job, reply_to)) = jobs.recv().await {
         // The permit that each job holds bounds the number of tasks.
@@ -238,6 +242,7 @@ impl Pool {
         Arc::clone(permits).try_acquire_owned().ok()
     }
 
+    /// Carries a job through its remaining actions, and sends the answer.
     async fn run_job(self: Arc<Self>, mut job: Job, reply_to: ReplyTarget) {
         if job.action == Action::SlowPath {
             // The query may turn out to need another datacenter, which gets extra time.
@@ -388,6 +393,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCod
         0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
     ];
     let questions = u8::from(question.is_some());
+    // The question, answer, authority and additional counts, two bytes each.
     let header = [0, questions, 0, 0, 0, 0, 0, u8::from(edns)];
     for (byte, value) in counts.iter_mut().zip(header) {
         *byte = value;
@@ -403,6 +409,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCod
 
 /// Returns the offset at which the single question ends, or `None` if the query is malformed.
 fn question_end(query: &[u8]) -> Option<usize> {
+    // Bytes 4 and 5 are the question count. The question starts after the 12-byte header.
     if query.get(4..6)? != [0, 1] {
         return None;
     }
@@ -425,5 +432,6 @@ fn question_end(query: &[u8]) -> Option<usize> {
 fn has_opt(query: &[u8], question_end: usize) -> bool {
     let counts = query.get(6..12);
     let record = query.get(question_end..question_end + 3);
+    // No answer or authority records, and one additional record with the root name and type 41.
     counts == Some(&[0, 0, 0, 0, 0, 1]) && record == Some(&[0, 0, 41])
 }

@@ -62,6 +62,7 @@ pub(crate) struct DnsSocket {
     socket: UdpSocket,
     #[cfg(target_os = "linux")]
     address: SocketAddr,
+    /// Identifies the socket in `/proc/net/udp`, where the kernel counts its drops.
     inode: Option<u64>,
 }
 
@@ -353,6 +354,7 @@ pub(crate) mod system {
         }
     }
 
+    /// Asks the kernel for receive timestamps and, on a wildcard socket, destination addresses.
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
         let stamps = setsockopt(socket, sockopt::ReceiveTimestampns, &true);
         let feature = "receive timestamps, which DNS needs for load shedding";
@@ -458,6 +460,7 @@ mod tests {
         assert_one_port(&["127.0.0.1", "127.0.0.2", "::1"]);
     }
 
+    /// Binds `addresses` to port 0 for two workers, and asserts that all sockets get the same port.
     fn assert_one_port(addresses: &[&str]) {
         let bound = bind(&config(addresses, 0), 2).unwrap();
         let port = bound[0].address.port();
@@ -465,8 +468,8 @@ mod tests {
         for address in &bound {
             assert_eq!(address.listener.local_addr().unwrap().port(), port);
             assert_eq!(address.udp_sockets.len(), 2);
-            for udp_sockets in &address.udp_sockets {
-                assert_eq!(udp_sockets.socket().local_addr().unwrap(), address.address);
+            for socket in &address.udp_sockets {
+                assert_eq!(socket.socket().local_addr().unwrap(), address.address);
             }
         }
     }
@@ -499,6 +502,7 @@ mod tests {
             1: 0100007F:2198 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 41 2 0000000000000000 7\n\
             2: 0100007F:2198 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 42 2 0000000000000000 5\n\
             3: 0100007F:2199 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 43 2 0000000000000000 100\n";
+        // Inodes 41 and 42 have 7 and 5 drops. Inode 43 is another program's socket.
         assert_eq!(sum_drops(table, &[41, 42]), 12);
     }
 

@@ -1,8 +1,8 @@
 //! DNS over TCP: any number of length-prefixed messages per connection (RFC 7766).
 //!
 //! This module handles framing, timeouts and connection limits. Answers come from the same
-//! [`Handler`] as for UDP. Later answers may overtake one that is waiting for a recursor
-//! (§6.2.1.1).
+//! [`Handler`] as for UDP, or from the slow path, whose tasks may wait for other servers. Later
+//! answers may overtake one that is waiting for a recursor (§6.2.1.1).
 //!
 //! **Invariants**: a connection buffers at most one incomplete query as input, and at most
 //! [`FLUSH_BYTES`] plus one answer as output. A peer that stalls in either direction is
@@ -76,6 +76,7 @@ struct Connection<H> {
 enum NextStep {
     /// The message was not a query.
     Nothing,
+    /// The answer has been added to the output buffer.
     Answered,
     /// Wait for the slow path before handling the next query, for at most [`IN_ORDER_WAIT`].
     Wait(oneshot::Receiver<Vec<u8>>),
@@ -133,6 +134,7 @@ impl<H: Handler> Server<H> {
         }
     }
 
+    /// Starts serving a new connection, or closes it if too many are open.
     fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
         let Ok(permit) = self.clients.try_acquire(peer.ip()) else {
             self.metrics.engine.tcp_rejected.inc();
@@ -176,6 +178,7 @@ impl<H: Handler> Connection<H> {
         server.metrics.engine.connections.dec();
     }
 
+    /// Reads and answers queries until there is a reason to close the connection.
     async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let limits = self.server.limits.clone();
         // The time at which the connection is closed if it stays idle.
@@ -243,6 +246,7 @@ impl<H: Handler> Connection<H> {
             if length < HEADER_BYTES {
                 break Err(CloseReason::TooShort(length));
             }
+            // Skip the two bytes of the length prefix.
             let range = offset + 2..offset + 2 + length;
             offset = range.end;
             answered |= self.answer(range).await?;
@@ -284,6 +288,8 @@ impl<H: Handler> Connection<H> {
                     row.slow.add_shared(1);
                     let (sender, answer) = oneshot::channel();
                     let reply_to = || ReplyTarget::Connection(sender);
+                    // `submit` returns 0 if no answer is to be sent now, or else the length of a
+                    // SERVFAIL.
                     match server.slow_path.submit(action, &received, buffer, reply_to) {
                         // Do not wait for a PTR query: a client agent learns only on the slow
                         // path that the address is unknown, and may then forward the query.

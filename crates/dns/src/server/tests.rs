@@ -1,6 +1,10 @@
 //! Tests the engine (the UDP and TCP server that calls a `Handler`) through real sockets, with
 //! handlers that need no catalog.
 //!
+//! In a DNS header, bytes 0 and 1 are the id, the bit `0x80` of byte 2 (QR) marks a response, and
+//! the low four bits of byte 3 are the RCODE: 2 is SERVFAIL and 6 is YXDOMAIN. The slow path is the
+//! pool of tasks for the queries that a handler cannot answer at once.
+//!
 //! Long, since the UDP, TCP, slow path and zone tests share one engine fixture and its clients.
 
 use std::io::{ErrorKind, Read, Write};
@@ -450,6 +454,7 @@ async fn non_queries_are_dropped_and_next_query_is_answered() {
     with_and_without_batching(|config| {
         let engine = start_echo(&config);
         let client = engine.client();
+        // Twelve datagrams that are shorter than a header, and one response, are dropped.
         for length in 0..12 {
             client.send(&query(9)[..length]).unwrap();
         }
@@ -469,8 +474,10 @@ async fn non_queries_are_dropped_and_next_query_is_answered() {
 async fn datagram_of_any_length_is_echoed_intact() {
     let engine = start_echo(&config());
     let client = engine.client();
+    // 65,507 bytes is the largest UDP payload over IPv4.
     for length in [12, 512, 4_096, 9_000, 65_507] {
         let mut bytes = vec![0x5a; length];
+        // Clear the flags, so that the filler is a query.
         bytes[2] = 0;
         assert_eq!(exchange_udp(&client, &bytes).len(), length);
     }
@@ -487,6 +494,7 @@ async fn queued_queries_are_answered_on_shutdown() {
         client.send(&query(id)).unwrap();
     }
     let tasks = engine.tasks.clone();
+    // Stop the engine while 99 queries are still queued. All 100 must be answered.
     let stop = async { assert!(tasks.stop(Duration::from_secs(10)).await) };
     let answers = tokio::task::spawn_blocking(move || {
         for _ in 0..100 {
@@ -556,6 +564,7 @@ mod tcp {
     #[tokio::test(flavor = "multi_thread")]
     async fn short_message_closes_connection_after_earlier_answers() {
         let engine = start_echo(&config());
+        // Both lengths are shorter than the 12-byte header.
         for length in [0, 11] {
             let mut stream = engine.connect();
             stream.write_all(&framed(&query(4))).unwrap();
@@ -637,6 +646,7 @@ mod tcp {
         let mut bytes = vec![0; 60_000];
         bytes[2] = 0;
         let framed = framed(&bytes);
+        // The unread answers fill the socket buffers. A write fails once the server has hung up.
         while stream.write_all(&framed).is_ok() {}
         engine.stop().await;
     }
@@ -680,6 +690,7 @@ mod slow_path {
 
     use super::*;
 
+    /// Loads the example zone that ships with herald, `zones/example.zone`.
     fn zones() -> StaticZones {
         StaticZones::load(Path::new("../../zones")).unwrap()
     }
@@ -834,6 +845,7 @@ mod slow_path {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn timed_out_or_rejected_query_gets_servfail() {
+        // With no concurrency, a query waits until its deadline.
         let timing_out = SlowPathConfig {
             max_concurrent: 0,
             deadline: Duration::from_millis(20),
@@ -863,6 +875,7 @@ mod slow_path {
                 assert_failure(&read_framed(&mut stream), edns.is_some());
             }
             let text = engine.metrics.to_openmetrics();
+            // Two transports, each with and without EDNS.
             assert!(text.contains(&format!("herald_{metric}_total 4")), "{text}");
             engine.stop().await;
         }
@@ -884,6 +897,7 @@ mod slow_path {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn cname_answer_gets_servfail_if_the_slow_path_is_full() {
+        /// Answers from the static zones, and leaves the CNAME for the slow path to follow.
         struct Aliasing;
         impl Handler for Aliasing {
             fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
@@ -924,6 +938,7 @@ mod slow_path {
     async fn unanswered_malformed_query_gets_header_only_servfail() {
         let engine = start_engine(&config(), zones(), || AlwaysSlow);
         let mut bytes = query(77);
+        // Announce one question, whose first label claims 60 bytes but has only two.
         bytes[5] = 1;
         bytes.extend_from_slice(&[60, 1, 2]);
         let answer = exchange_udp(&engine.client(), &bytes);
@@ -949,6 +964,7 @@ mod initial_state {
     #[tokio::test(flavor = "multi_thread")]
     async fn query_waits_for_initial_state() {
         let (engine, freshness) = start_unloaded(&config());
+        // `AlwaysSlow` answers only queries of at least 20 bytes.
         let mut long = query(1);
         long.resize(30, 0);
         let client = engine.client();
@@ -990,6 +1006,7 @@ mod initial_state {
         }
         freshness.set_loaded();
         let answer = exchange_udp(&client, &query(3));
+        // The first reply is a SERVFAIL, and not for query 1, which was rejected silently.
         assert_eq!(answer[3] & 0x0f, 2);
         assert_ne!(answer[..2], [0, 1]);
         engine.stop().await;

@@ -1,4 +1,5 @@
-//! Static zones: RFC 1035 §5 master files, loaded at startup and served on the slow path.
+//! Static zones: RFC 1035 §5 master files, loaded at startup. They are served on the slow path,
+//! that is, by tokio tasks and not by the UDP worker threads.
 //!
 //! A directory holds one file per zone, `<origin>.zone`. `entries` splits a file into directives
 //! and records, `records` parses them, and `zone` looks up names.
@@ -145,6 +146,7 @@ impl StaticZones {
             };
             return Some((action, bytes));
         }
+        // `true` lets the answer set TC, whatever `enable_truncate` says.
         let bytes = response::encode(answer, max_bytes, true, settings)?;
         Some((Action::Send(bytes.len()), bytes))
     }
@@ -179,6 +181,7 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
     Ok((origin, zone))
 }
 
+/// Derives the zone's name from the name of its file.
 fn origin_of(path: &Path) -> Result<Name, String> {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
     let stem = stem.ok_or("the file name is not valid UTF-8")?;

@@ -98,6 +98,7 @@ impl ZoneBuilder<'_> {
         Ok(())
     }
 
+    /// Adds a record to the zone, or returns why it conflicts with the zone.
     fn insert(&mut self, record: Record) -> Result<(), String> {
         let (name, record_type, apex) = (record.name.clone(), record.record_type(), self.apex);
         if !apex.zone_of(&name) {

@@ -10,6 +10,7 @@ use super::*;
 /// Lines 1 to 3 of most files here.
 const HEAD: &str = "$TTL 60\n@ IN SOA ns host 1 2 3 4 5\nwww IN A 192.0.2.1\n";
 
+/// Parses `bytes` as the zone `example.`.
 fn read(bytes: &[u8]) -> Result<Zone, ZoneFileError> {
     records::parse_zone(&Name::from_str("example.").unwrap(), bytes)
 }
@@ -30,6 +31,7 @@ fn sorted<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<String> {
     records
 }
 
+/// Parses a valid zone file, and returns its records as sorted strings.
 fn records_of(text: &str) -> Vec<String> {
     sorted(read(text.as_bytes()).unwrap().records())
 }
@@ -177,6 +179,7 @@ fn at_sign_in_data_is_the_origin() {
 #[test]
 fn line_number_is_correct_at_the_end_of_a_large_file() {
     let mut text = HEAD.to_owned();
+    // `HEAD` has three lines, so each host is on the line with its number.
     for host in 4..100_000 {
         writeln!(text, "h{host} A 192.0.2.1").unwrap();
     }

@@ -1,6 +1,6 @@
 //! One static zone, and name lookup in it (RFC 1034 §4.3.2, RFC 2308, RFC 4592).
 //!
-//! A lookup stops at a CNAME. `aliases` follows it, wherever its target is.
+//! A lookup stops at a CNAME. `server::aliases` follows it, wherever its target is.
 
 use std::collections::HashMap;
 
@@ -96,6 +96,7 @@ impl Zone {
         self.nodes.values().flatten()
     }
 
+    /// Returns the records of exactly this name, ignoring wildcards and delegations.
     fn node(&self, name: &Name) -> &[Record] {
         self.nodes.get(name).map_or(&[], Vec::as_slice)
     }

@@ -1,6 +1,12 @@
 //! Tests the cases in which herald's answers deliberately differ from Consul's, with one module per
 //! difference. A test's name often continues the name of its module.
 //!
+//! `instance(node, id, change)` registers the service named by `id` up to its first hyphen, and
+//! `check(node, id, instance, status)` sets a check, on the node itself if `instance` is `None`.
+//! `send` answers as a UDP worker thread does. `Action::SlowPath` means that the worker hands the
+//! query to a task that may wait, and `send_without_upstream` answers as that task would if it
+//! could reach no server. `errors` returns the extended errors; code 0 is "Other".
+//!
 //! Long, since all differences are kept in one file, so that each is easy to find.
 
 use std::time::Duration;
@@ -207,6 +213,7 @@ mod classes {
     #[test]
     fn other_than_in_and_any_are_refused() {
         let mut fixture = single_instance();
+        // Reserved, CSNET, CH, HS, an unassigned class, and NONE. 255, below, is ANY.
         for class in [0, 2, 3, 4, 77, 254] {
             let mut question = new_query("n1.node.consul", "A");
             question.class = class;
@@ -232,10 +239,12 @@ mod operations {
                 let mut question = new_query("n1.node.consul", "A");
                 question.edns = edns;
                 let mut bytes = question.encode();
+                // The opcode is in bits 3 to 6 of byte 2. RCODE 4 is NOTIMP.
                 bytes[2] |= opcode << 3;
                 let reply = fixture.send_raw(&bytes, Transport::Udp).unwrap();
                 assert_eq!(reply[3] & 0x0f, 4, "{opcode}");
                 assert_eq!(reply[2] & 0x78, opcode << 3);
+                // The reply has only the header and, with EDNS, an OPT record.
                 let length = if edns.is_some() { 12 + 11 } else { 12 };
                 assert_eq!(reply.len(), length);
             }
@@ -290,6 +299,7 @@ mod rfc6891 {
             let mut question = new_query(name, "A");
             question.version = 1;
             let answer = fixture.send(&question);
+            // BADVERS is 16: 0 in the header, and 1 in the upper bits, which are in the OPT record.
             assert_eq!(answer.bytes[3] & 0x0f, 0);
             let edns = answer.message.edns.unwrap();
             assert_eq!((edns.rcode_high(), edns.version()), (1, 0));
@@ -302,9 +312,11 @@ mod rfc6891 {
     fn two_opt_records_are_malformed() {
         let mut fixture = single_instance();
         let mut bytes = new_query("n1.node.consul", "A").encode();
+        // Raise the additional count to 2, and append a second OPT record.
         bytes[11] = 2;
         bytes.extend(b"\0\0\x29\x04\xd0\0\0\0\0\0\0");
         let reply = fixture.send_raw(&bytes, Transport::Udp).unwrap();
+        // FORMERR (1), with only the header and one OPT record.
         assert_eq!((reply[3] & 0x0f, reply.len()), (1, 12 + 11));
     }
 
@@ -317,6 +329,7 @@ mod rfc6891 {
             bytes[11] = 0;
             bytes[count_offset] = 1;
             let reply = fixture.send_raw(&bytes, Transport::Udp).unwrap();
+            // FORMERR (1), with only the header.
             assert_eq!((reply[3] & 0x0f, reply.len()), (1, 12));
         }
     }
@@ -326,6 +339,8 @@ mod rfc6891 {
         let mut fixture = single_instance();
         for name in ["n1.node.consul", "no.service.consul", "com"] {
             let mut question = new_query(name, "A");
+            // A cookie (option 10), and the client subnet 10.1.2.0/24 (option 8). Only the subnet
+            // is echoed.
             question.options = b"\0\x0a\0\x08cookie12\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02".to_vec();
             let answer = fixture.send(&question);
             let option = b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02";
@@ -353,6 +368,7 @@ mod addresses {
         let v6 = "00000000000000000000ffff0a000001.addr.consul";
         assert!(fixture.send(&new_query(v6, "A")).is_nodata());
         assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers().len(), 1);
+        // Too long, too short, and not hexadecimal.
         for digits in ["0a0000011", "0a00", "0a00000z"] {
             assert!(
                 fixture
@@ -418,6 +434,7 @@ mod name_servers {
     #[test]
     fn have_addresses() {
         let mut fixture = single_instance();
+        // Without servers, `ns.consul` resolves to the agent's own node.
         let answer = fixture.send(&new_query("NS.consul", "A"));
         assert_eq!(answer.answers(), ["NS.consul. A 10.0.0.1"]);
         assert!(fixture.send(&new_query("ns.consul", "MX")).is_nodata());
@@ -507,6 +524,7 @@ mod unencodable_records {
         fixture.reload(|options| options.domain = format!("{}.consul", "d".repeat(60)));
         fixture.node_with(&long, "10.0.0.2", |node| node.meta = meta(&[("k", "v")]));
         fixture.instance(&long, "web-2", |_| {});
+        // A label of 64 bytes makes this host name invalid.
         fixture.node("bad", &format!("{}.example", "h".repeat(64)));
         fixture.instance("bad", "web-3", |_| {});
         let zone = format!("{}.consul", "d".repeat(60));
@@ -532,6 +550,7 @@ mod unencodable_records {
         let answer = fixture.send(&new_query("n1.node.consul", "TXT"));
         assert_eq!(answer.answers().len(), 1);
         assert!(answer.bytes.len() > 512);
+        // Metadata that does not fit must not displace the SRV record.
         assert_eq!(
             fixture
                 .send(&new_query("web.service.consul", "SRV").without_edns())
@@ -598,6 +617,7 @@ mod chains {
             ("d", "e.service.consul"),
             ("e", "n1.node.consul"),
         ]);
+        // From `a`, the worker stops after four CNAMEs. From `c`, three CNAMEs and the address fit.
         assert_eq!(
             fixture
                 .send(&new_query("a.service.consul", "A"))
@@ -667,6 +687,8 @@ mod rfc8914 {
     use super::*;
     use crate::{Freshness, Handler, QuerySummary};
 
+    /// Builds [`single_instance`] with this state of leader contact. `Freshness::new()` is not
+    /// loaded yet.
     fn with_freshness(freshness: Freshness) -> Fixture {
         let mut fixture = single_instance();
         fixture.sources.freshness = std::sync::Arc::new(freshness);
@@ -1251,6 +1273,7 @@ mod partial_answer {
         let name = "web.service.consul";
         let text = |answered: usize| vec![(0, format!("{answered} of 200 instances"))];
         let mut reported = 0;
+        // Try many sizes, so that the space left after the last record varies.
         for size in 4000..4100 {
             let answer = fixture.send(&new_query(name, "SRV").with_edns_size(size));
             assert!(fixture.responder.summary().partial);

@@ -102,11 +102,14 @@ impl TestQuery {
 
     /// Encodes the query.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        // The header: id 0x1234, RD set, and one question.
         let mut packet = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         packet.extend(wire(&self.name));
         packet.extend(self.qtype.to_be_bytes());
         packet.extend(self.class.to_be_bytes());
         if let Some(size) = self.edns {
+            // Add one additional record: the root name, type OPT, the size, the version and the DO
+            // flag.
             packet[11] = 1;
             packet.extend([0, 0, 41]);
             packet.extend(size.to_be_bytes());
@@ -196,6 +199,7 @@ impl Answer {
         };
         let options = edns.options().as_ref().iter();
         let errors = options.filter_map(|(code, option)| match (u16::from(*code), option) {
+            // Option 15 is an extended error: a two-byte code, and a text.
             (15, hickory_proto::rr::rdata::opt::EdnsOption::Unknown(_, data)) => {
                 let code = u16::from_be_bytes([data[0], data[1]]);
                 Some((code, String::from_utf8(data[2..].to_vec()).unwrap()))
@@ -249,6 +253,7 @@ impl Fixture {
         self.sources.settings.store(Arc::new(settings));
     }
 
+    /// Applies `operations` to the catalog as the next log entry.
     pub(crate) fn apply(&mut self, operations: Vec<Operation>) {
         let index = Index(self.writer.applied().0 + 1);
         let command = Command::new(0, operations);
@@ -390,8 +395,8 @@ impl Fixture {
         Answer::decode(&self.buffer[..length])
     }
 
-    /// Sends arbitrary bytes and decodes the answer. If the responder writes no answer, its `Action`
-    /// (such as `Drop` or `Slow`) is returned as the error.
+    /// Sends arbitrary bytes and decodes the answer. If the responder writes no answer, its
+    /// `Action` (such as `Drop` or `SlowPath`) is returned as the error.
     pub(crate) fn send_bytes(
         &mut self,
         bytes: &[u8],
@@ -400,7 +405,8 @@ impl Fixture {
         self.send_raw(bytes, transport).map(Answer::decode)
     }
 
-    /// Returns the answer that the slow path gives when it has no results from other servers.
+    /// Returns the answer that the slow path (the tasks that may wait for other servers) gives when
+    /// it has no results from them.
     pub(crate) fn send_without_upstream(&mut self, bytes: &[u8]) -> Answer {
         self.buffer[..bytes.len()].copy_from_slice(bytes);
         let received = received(bytes, Transport::Udp);

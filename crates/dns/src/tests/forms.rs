@@ -1,4 +1,7 @@
 //! Tests the forms of query names and what they resolve to.
+//!
+//! `Action::SlowPath` means that a UDP worker hands the query to a task that may wait for other
+//! servers. `send_without_upstream` answers as that task would if it could reach no server.
 
 use hickory_proto::op::ResponseCode;
 
@@ -184,6 +187,7 @@ fn nodes_answer_address_and_metadata() {
         fixture.send(&new_query(name, "A")).answers(),
         [format!("{name}. A 10.0.0.9")]
     );
+    // As in Consul, a key that starts with `rfc1035-` yields only its value.
     let texts = [format!("{name}. TXT plain"), format!("{name}. TXT rack=7")];
     assert_eq!(fixture.send(&new_query(name, "A")).additionals(), texts);
     assert_eq!(fixture.send(&new_query(name, "TXT")).answers(), texts);
@@ -213,6 +217,7 @@ fn critical_node_still_resolves() {
             .len(),
         1
     );
+    // The node's service instance is excluded, though.
     assert_eq!(
         fixture
             .send(&new_query("web.service.consul", "A"))
@@ -246,6 +251,7 @@ fn addr_names_resolve_to_their_address() {
 #[test]
 fn reverse_lookup_prefers_nodes_to_services() {
     let mut fixture = web();
+    // `N0` shares its address with `n1`.
     fixture
         .node("N0", "10.0.0.1")
         .instance("n2", "db", |service| {
@@ -306,6 +312,7 @@ fn with_recursors_ra_is_set_and_unknown_reverse_names_are_forwarded() {
     });
     fixture.node("n1", "10.0.0.1");
     let answer = fixture.send(&new_query("n1.node.consul", "A"));
+    // The RA flag is set.
     assert!(answer.flag(3, 0x80) && answer.is_authoritative());
     let unknown = new_query("9.9.9.9.in-addr.arpa", "PTR").encode();
     assert_eq!(
@@ -348,6 +355,7 @@ fn only_private_and_listed_networks_may_use_the_recursors() {
             Action::Alias { .. }
         ));
     }
+    // Public addresses. Two of them lie just past the end of a private range.
     for client in ["192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
         for (question, code) in [
             (&external, ResponseCode::Refused),
@@ -415,6 +423,7 @@ fn labels_and_names_are_accepted_up_to_their_limits() {
     let name = format!("{}.{label}.{label}.{label}.service.consul", "b".repeat(46));
     assert_eq!(wire(&name).len(), 255);
     assert!(fixture.send(&new_query(&name, "A")).is_nxdomain());
+    // A label may contain any bytes.
     let answer = fixture.send(&new_query("\u{0}\u{7f}\u{e9} .service.consul", "A"));
     assert!(answer.is_nxdomain());
 }

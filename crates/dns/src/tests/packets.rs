@@ -30,6 +30,7 @@ const FORMERR: (u8, usize) = (1, 12);
 fn responses_and_short_packets_are_dropped() {
     let mut fixture = single_node();
     let mut response = query();
+    // Set the QR flag.
     response[2] |= 0x80;
     assert_eq!(
         fixture.send_raw(&response, Transport::Udp),
@@ -41,6 +42,7 @@ fn responses_and_short_packets_are_dropped() {
             Err(Action::Drop)
         );
     }
+    // A valid query still gets NOERROR.
     assert_eq!(outcome(&mut fixture, &query()).0, 0);
 }
 
@@ -52,6 +54,7 @@ fn any_number_of_questions_but_one_is_malformed() {
     assert_eq!(outcome(&mut fixture, &none), FORMERR);
     for edns in [None, Some(1232)] {
         for count in [0, 2] {
+            // A header with all counts 0. Each question is for type A and class IN.
             let mut packet = b"\x12\x34\0\0\0\0\0\0\0\0\0\0".to_vec();
             packet[5] = count;
             for _ in 0..count {
@@ -60,6 +63,7 @@ fn any_number_of_questions_but_one_is_malformed() {
             }
             if edns.is_some() {
                 packet[11] = 1;
+                // An OPT record, which adds 11 bytes to the FORMERR reply.
                 packet.extend(b"\0\0\x29\x04\xd0\0\0\0\0\0\0");
             }
             let length = if edns.is_some() { 23 } else { 12 };
@@ -75,6 +79,7 @@ fn too_many_records_are_malformed() {
         let mut packet = query();
         packet[count_offset] = max + 1;
         for _ in 0..=max {
+            // An A record for the root name.
             packet.extend(b"\0\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         }
         assert_eq!(outcome(&mut fixture, &packet), FORMERR);
@@ -89,6 +94,7 @@ fn extra_records_in_a_query_are_ignored_but_must_be_complete() {
     for count_offset in [7, 9, 11] {
         let mut packet = query();
         packet[count_offset] = 1;
+        // An A record whose name is a pointer to the question.
         packet.extend(b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         assert_eq!(outcome(&mut fixture, &packet).0, 0);
         packet.pop();
@@ -110,6 +116,7 @@ fn truncated_question_is_parsed_as_far_as_possible() {
     let mut fixture = single_node();
     let packet = query();
     let end = packet.len();
+    // A bare header gets REFUSED (5).
     assert_eq!(outcome(&mut fixture, &packet[..12]), (5, 12));
     for length in 13..end - 4 {
         assert_eq!(
@@ -124,11 +131,13 @@ fn truncated_question_is_parsed_as_far_as_possible() {
         .unwrap();
     assert!(answer.is_nodata());
     assert_eq!(outcome(&mut fixture, &packet[..end - 3]), FORMERR);
+    // A question that lacks only its class is answered.
     let answer = fixture
         .send_bytes(&packet[..end - 2], Transport::Udp)
         .unwrap();
     assert_eq!(answer.answers().len(), 1);
     assert_eq!(outcome(&mut fixture, &packet[..end - 1]), FORMERR);
+    // A cut-off question is malformed if the header announces a record after it.
     let mut overcounted = packet[..end - 4].to_vec();
     overcounted[11] = 1;
     assert_eq!(outcome(&mut fixture, &overcounted), FORMERR);
@@ -145,6 +154,7 @@ fn invalid_names_are_malformed() {
         b"\xc0\x40",            // forward pointer
         b"\xc0\x00",            // pointer into the header
         b"\x01a\xc0\x0c",       // pointer to the start of the same name
+        // Two reserved label types, and a label that is longer than the packet.
         b"\x40a\0",
         b"\x80a\0",
         b"\x3fab",
@@ -159,6 +169,7 @@ fn invalid_names_are_malformed() {
 #[test]
 fn record_pointers_must_point_backwards() {
     let mut fixture = single_node();
+    // Builds a query with an additional A record of this owner name.
     let with_owner = |owner: &[u8]| {
         let mut packet = query();
         packet[11] = 1;
@@ -170,6 +181,7 @@ fn record_pointers_must_point_backwards() {
     let itself = [0xc0, u8::try_from(offset).unwrap()];
     let forward = [0xc0, u8::try_from(offset + 4).unwrap()];
     let loops = [1, b'a', 0xc0, u8::try_from(offset).unwrap()];
+    // The last two owners point into the header and past the end of the packet.
     for owner in [&itself[..], &forward, &loops, b"\xc0\x02", b"\xff\xff"] {
         assert_eq!(
             outcome(&mut fixture, &with_owner(owner)),
@@ -177,6 +189,8 @@ fn record_pointers_must_point_backwards() {
             "{owner:02x?}"
         );
     }
+    // Valid owners: a pointer to the question, a label and a pointer into the question, and the
+    // root.
     for owner in [&b"\xc0\x0c"[..], b"\x01a\xc0\x0f", b"\0"] {
         assert_eq!(
             outcome(&mut fixture, &with_owner(owner)).0,
@@ -207,9 +221,11 @@ fn invalid_opt_record_is_malformed() {
 fn rd_and_cd_are_echoed_but_ad_and_z_are_not() {
     let mut fixture = single_node();
     let mut packet = query();
+    // Set RD, and every bit of byte 3 except RA.
     packet[2] = 0x01;
     packet[3] = 0x7f;
     let reply = fixture.send_raw(&packet, Transport::Udp).unwrap();
+    // The reply has QR, AA and RD in byte 2, and only CD in byte 3.
     assert_eq!((reply[2], reply[3]), (0x85, 0x10));
     packet[2] = 0;
     packet[3] = 0;

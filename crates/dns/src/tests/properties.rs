@@ -78,11 +78,13 @@ const NAMES: [&str; 26] = [
     "example.com",
     "www.static.example",
 ];
+/// Query types: 0, A, NS, CNAME, SOA, PTR, MX, TXT, AAAA, SRV, AXFR and ANY.
 const TYPES: [u16; 12] = [0, 1, 2, 5, 6, 12, 15, 16, 28, 33, 252, 255];
 
 /// Sends arbitrary bytes, and asserts that a query gets a well-formed reply with the same id or is
-/// deferred to the slow path, and that anything else is dropped.
+/// deferred to the slow path (the tasks that may wait), and that anything else is dropped.
 fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport) {
+    // A query has a complete header, without the QR flag.
     let is_query = packet.len() >= 12 && packet[2] & 0x80 == 0;
     match fixture.send_raw(packet, transport) {
         Ok(reply) => {
@@ -116,6 +118,7 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
         _ => Some(u16::try_from(random.below(2000)).unwrap()),
     };
     if random.below(4) == 0 {
+        // The client subnet 10.1.2.0/24.
         question.options = b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02".to_vec();
     }
     let mut packet = question.encode();
@@ -177,6 +180,7 @@ proptest! {
         let mut question = new_query(&format!("{}.ConSuL", labels.join(".")), "A");
         question.qtype = qtype;
         let packet = question.encode();
+        // The question follows the header, and ends with four bytes of type and class.
         let end = 12 + wire(&question.name).len() + 4;
         let reply = fixture.send_raw(&packet, Transport::Udp).unwrap();
         prop_assert_eq!(&reply[12..end], &packet[12..end]);
@@ -221,6 +225,7 @@ proptest! {
             });
         }
         let question = new_query("web.service.consul", ["A", "SRV", "ANY"][qtype]);
+        // The smallest sizes stand for a client without EDNS.
         let sized = if size < 12 { question.without_edns() } else { question.with_edns_size(size) };
         let reply = fixture.send(&sized);
         let max = usize::from(size.max(512));
@@ -269,6 +274,7 @@ fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
         if *critical {
             fixture.check(&nodes[0], &id, Some(&id), Status::Critical);
         }
+        // Each tag alone, and each pair of tags.
         let forms = service_tags.iter().chain(service_tags).flat_map(|tag| {
             let all: Vec<String> = service_tags
                 .iter()

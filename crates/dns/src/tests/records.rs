@@ -24,10 +24,12 @@ fn records_use_the_configured_node_or_service_ttl() {
     fixture
         .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")]))
         .instance("n1", "web", |_| {});
+    // The address and the TXT record of the metadata.
     assert_eq!(
         ttls(&fixture.send(&new_query("n1.node.consul", "A"))),
         [7, 7]
     );
+    // The SRV record, the target's address and the TXT record.
     assert_eq!(
         ttls(&fixture.send(&new_query("WEB.service.consul", "SRV"))),
         [9, 9, 9]
@@ -71,7 +73,7 @@ fn srv_weight_depends_on_check_status() {
                 warning: 3,
             };
         });
-    let weight = |fixture: &mut Fixture| match &fixture
+    let priority_and_weight = |fixture: &mut Fixture| match &fixture
         .send(&new_query("web.service.consul", "SRV"))
         .message
         .answers[0]
@@ -80,9 +82,9 @@ fn srv_weight_depends_on_check_status() {
         RData::SRV(srv) => (srv.priority, srv.weight),
         other => panic!("{other}"),
     };
-    assert_eq!(weight(&mut fixture), (1, 10));
+    assert_eq!(priority_and_weight(&mut fixture), (1, 10));
     fixture.check("n1", "disk", None, Status::Warning);
-    assert_eq!(weight(&mut fixture), (1, 3));
+    assert_eq!(priority_and_weight(&mut fixture), (1, 3));
 }
 
 #[test]
@@ -437,6 +439,7 @@ fn compression_can_be_turned_off() {
         ("1.0.0.10.in-addr.arpa", "PTR"),
         ("9.0.0.10.in-addr.arpa", "PTR"),
     ];
+    // Returns the size and the records of each answer. SOAs are left out: their serial is the time.
     let query_all = |fixture: &mut Fixture| {
         questions.map(|(name, qtype)| {
             let answer = fixture.send(&new_query(name, qtype));
@@ -456,6 +459,7 @@ fn compression_can_be_turned_off() {
         assert!(compressed.0 < uncompressed.0);
     }
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
+    // Between the header and the OPT record there is no pointer to the question name.
     let records = &answer.bytes[12..answer.bytes.len() - 11];
     assert!(!records.windows(2).any(|pair| pair == [0xc0, 0x0c]));
 }

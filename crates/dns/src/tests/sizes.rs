@@ -59,6 +59,7 @@ fn client_without_edns_gets_three_answers_and_no_tc() {
             .len(),
         3
     );
+    // Limits above 8 are treated as 8.
     fixture.reload(|options| options.udp_answer_limit = 100);
     assert_eq!(
         fixture.send(&big_query("A").without_edns()).answers().len(),
@@ -113,6 +114,7 @@ fn records_that_do_not_fit_are_dropped_in_order() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
         let additionals = answer.additionals();
         let addresses = additionals.iter().filter(|r| r.contains(" A ")).count();
+        // The numbers of SRV (`.0`), A (`.1`) and TXT (`.2`) records at this size.
         let counts = (
             answer.answers().len(),
             addresses,
@@ -127,6 +129,7 @@ fn records_that_do_not_fit_are_dropped_in_order() {
         assert!(counts.0 <= before.0 && counts.2 <= before.2, "{size}");
         before = counts;
     }
+    // Ten SRV records still fit in 512 bytes.
     assert_eq!(before.0, 10);
 }
 
@@ -216,6 +219,7 @@ fn largest_datagram_is_65000_bytes() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
         let limit = usize::from(size.min(65_000));
         assert!(answer.bytes.len() <= limit);
+        // The answer is full: less than 60 bytes, about one record, remain.
         assert!(answer.bytes.len() + 60 > limit);
     }
     fixture.reload(|options| options.max_udp_size = Some(1400));
@@ -337,6 +341,7 @@ fn answer_in_which_nothing_fits_sets_tc_instead_of_nodata() {
 
 #[test]
 fn answers_are_spread_evenly() {
+    // Each case is whether some instances have a warning, and the EDNS size.
     for (warn, size) in [(false, None), (true, None), (false, Some(4096))] {
         let mut fixture = large_service(if size.is_some() { 200 } else { 20 });
         if warn {

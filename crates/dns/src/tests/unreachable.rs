@@ -1,4 +1,5 @@
-//! Tests answers for instances on nodes that are marked unreachable.
+//! Tests answers for instances on nodes that are marked unreachable, which means that the servers
+//! cannot reach the node's agent.
 
 use herald_store::catalog::Operation;
 use herald_types::{Address, Status};
@@ -18,7 +19,8 @@ fn answer_count(fixture: &mut Fixture, name: &str, qtype: &str) -> usize {
     answer.answers().len()
 }
 
-/// Registers `web` on n1 (IPv4), n2 (IPv4) and n3 (IPv6).
+/// Registers `web` on n1 (IPv4), n2 (IPv4) and n3 (IPv6). Each instance has the tag `all`, and its
+/// node's name as a tag.
 fn three_instances() -> Fixture {
     let mut fixture = Fixture::new();
     for (node, address) in [

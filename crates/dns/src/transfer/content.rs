@@ -66,6 +66,7 @@ impl Content<'_> {
     /// Computes the difference from `serial`. Returns `None` if that serial is unknown, or the
     /// difference is larger than the zone.
     pub(super) fn difference(&self, serial: Serial, summary: &Summary) -> Option<Difference> {
+        // `revision` holds what the journal has recorded of the changes since `serial`.
         let (revision, origin) = (self.zone.since(serial)?, self.origin);
         let mut difference = Difference::default();
         for (name, before) in revision.nodes() {
@@ -78,6 +79,7 @@ impl Content<'_> {
         let mut references = BTreeMap::<IpAddr, (usize, usize)>::new();
         for name in revision.services() {
             let instances = origin.settings.instances(self.catalog, name);
+            // `undo` reconstructs the instances as they were at `serial`.
             let old = origin.service(name, &revision.undo(name, &instances));
             let new = origin.service(name, &instances);
             for ip in old.targets {
@@ -88,10 +90,11 @@ impl Content<'_> {
             }
             difference.add(old.records, new.records);
         }
-        for (ip, (then, now)) in references {
+        for (ip, (before, now)) in references {
             // An unchanged service that targets the address keeps it in the zone.
             let by_others = summary.targets.get(&ip).is_some_and(|all| *all > now);
-            match (by_others || then > 0, by_others || now > 0) {
+            // Whether the address was in the zone before, and whether it is now.
+            match (by_others || before > 0, by_others || now > 0) {
                 (true, false) => difference.removed.extend(origin.address(ip)),
                 (false, true) => difference.added.extend(origin.address(ip)),
                 _ => {}
@@ -102,6 +105,7 @@ impl Content<'_> {
         (difference.removed.len() + difference.added.len() <= zone_size).then_some(difference)
     }
 
+    /// Builds the current records of a service.
     fn service(&self, name: &ServiceName) -> ServiceRecords {
         let instances = self.origin.settings.instances(self.catalog, name);
         self.origin.service(name, &instances)
@@ -173,6 +177,7 @@ impl Summary {
         self.services.insert(name, service);
     }
 
+    /// Removes a service from the totals, and returns its summary, which is empty if it had none.
     fn remove(&mut self, name: &ServiceName) -> ServiceSummary {
         let service = self.services.remove(name).unwrap_or_default();
         for ip in &service.targets {

@@ -63,6 +63,7 @@ pub struct Primary(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     reader: Reader,
+    /// The sizes and SRV targets of the services, as of the last transfer.
     summary: Mutex<Summary>,
     permits: Arc<Semaphore>,
     last_warning: Mutex<Option<Instant>>,
@@ -136,6 +137,7 @@ impl Primary {
         messages
     }
 
+    /// Authorizes a request, and decides how to respond to it.
     fn plan(
         &self,
         request: &Message,
@@ -232,6 +234,7 @@ impl Primary {
         }
     }
 
+    /// Counts a request for the zone in the metrics, by outcome.
     fn count(&self, outcome: &'static str) {
         self.0.metrics.transfers.with([outcome]).inc();
     }
@@ -247,7 +250,8 @@ impl Primary {
     }
 }
 
-/// Returns the zone's serial and origin, or `None` until a leader has published it.
+/// Returns the zone's serial and its [`Origin`] (name and settings), or `None` until a leader has
+/// published the zone.
 fn origin(state: &State, settings: &Settings) -> Option<(Serial, Origin)> {
     let version = state.zone.version()?;
     let zone = &settings.primary().wire;

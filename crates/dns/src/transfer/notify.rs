@@ -59,6 +59,7 @@ impl Primary {
 
     /// Notifies one secondary, forever.
     async fn notify_loop(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
+        // `scope` selects what to watch: every change of the zone's version.
         let (reader, scope) = (&self.0.reader, Versions::prefix_scope("").into());
         // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
         let mut retry: Option<Duration> = None;
@@ -159,6 +160,7 @@ mod tests {
 
     #[test]
     fn notify_is_sent_from_a_dns_address_that_reaches_the_secondary() {
+        // The agent's DNS addresses, the secondary, and the expected source address.
         for (local, to, expected) in [
             ("127.0.0.1 10.0.0.1", "10.0.0.53:53", "10.0.0.1"),
             ("10.0.0.1 127.0.0.2", "127.0.0.1:53", "127.0.0.2"),

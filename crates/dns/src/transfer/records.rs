@@ -89,6 +89,7 @@ impl Origin {
         self.records(name, &[address(ip)], self.settings.node_ttl)
     }
 
+    /// Builds the records of `<node>.node`, with and without the datacenter.
     pub(super) fn node(&self, node: &NodeView) -> Vec<Record> {
         let mut data: Vec<_> = zone::addresses(node).map(address).collect();
         // A CNAME is allowed only if the name has no addresses.
@@ -100,6 +101,7 @@ impl Origin {
         self.records(names, &data, self.settings.node_ttl)
     }
 
+    /// Builds the records of all names of a service: untagged, by tag, and in RFC 2782 form.
     pub(super) fn service(
         &self,
         name: &ServiceName,
@@ -168,6 +170,8 @@ impl Origin {
         [format!("{name}.{}", self.datacenter), name]
     }
 
+    /// Derives what an instance contributes. `own_names` are the service's two untagged names, in
+    /// wire format.
     fn endpoint<'a>(
         &self,
         view: &'a InstanceView,
@@ -270,6 +274,7 @@ impl Origin {
         format!("{hex}.addr.{}", self.datacenter)
     }
 
+    /// Encodes a name below the zone, with the zone appended.
     fn full_name(&self, dotted: &str) -> Option<Vec<u8>> {
         Some([&self.labels(dotted)?, &*self.zone].concat())
     }
@@ -316,8 +321,8 @@ fn by_tag<'a, 'v>(
     groups
 }
 
-/// Collects the distinct values of the instances, sorted. Instances on unreachable nodes are used
-/// only if no other has a value.
+/// Collects the distinct values of the instances, sorted. Instances on nodes that the servers
+/// cannot reach are used only if no other instance has a value.
 fn reachable_first<'v, T: Ord>(
     group: &[&Endpoint<'v>],
     value: impl Fn(&Endpoint<'v>) -> Option<T>,

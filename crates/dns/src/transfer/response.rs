@@ -107,6 +107,7 @@ impl Response {
         Some(message)
     }
 
+    /// Appends the TSIG record, if the request was signed.
     fn sign(&mut self, mut message: Vec<u8>) -> Option<Vec<u8>> {
         if let Some(signer) = &mut self.signer {
             message.extend(signer.sign(&message)?);
@@ -116,6 +117,7 @@ impl Response {
     }
 }
 
+/// Adds `amount` to the record count that is at `offset` in the header.
 fn add_to_count(message: &mut [u8], offset: usize, amount: u16) -> Option<()> {
     let count = message.get_mut(offset..)?.first_chunk_mut()?;
     *count = (u16::from_be_bytes(*count) + amount).to_be_bytes();

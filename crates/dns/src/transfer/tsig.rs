@@ -46,6 +46,7 @@ impl Signer {
             // hickory subtracts the fudge from the time, which would underflow here. No real clock
             // is this early.
             Some(_) if tsig.time < tsig.fudge.into() => (None, Some(TsigError::BadSig)),
+            // There is no previous MAC (`None`), because this is the first message (`true`).
             Some(key) if key.verify_message_byte(bytes, None, true).is_err() => {
                 (None, Some(TsigError::BadSig))
             }
@@ -107,6 +108,7 @@ pub(super) fn now() -> u64 {
     clock::since_epoch().as_secs()
 }
 
+/// Encodes a time in the 48 bits of a TSIG record.
 fn encode_time(seconds: u64) -> [u8; 6] {
     let [_, _, low @ ..] = seconds.to_be_bytes();
     low

@@ -96,6 +96,7 @@ impl Freshness {
     }
 }
 
+/// Converts to milliseconds, saturating just below the sentinel [`LEADING`].
 fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(LEADING - 1)
 }

@@ -1,4 +1,5 @@
 //! The upstream that the slow path queries when this agent's memory is not enough, and its results.
+//! The slow path is the pool of tasks for the queries that a worker thread cannot answer at once.
 //!
 //! A server asks the leader whether its own memory is up to date. A client agent also fetches names
 //! from the servers, because its memory holds only the names that have been queried before. Both
@@ -51,7 +52,7 @@ pub enum Upstream {
     Absent,
     /// The leader, through this server's API, once the server has joined the cluster.
     Leader(Arc<OnceLock<Api>>, PreparedQueryLimiter),
-    /// The servers, through the client agent's views and API.
+    /// The servers, through the client agent's API and its views (its cache of the queried names).
     Servers(Views, Arc<Api>, PreparedQueryLimiter),
 }
 
@@ -152,6 +153,7 @@ impl PreparedQueryCall {
     reason = "each is an independent result"
 )]
 pub struct UpstreamResults {
+    /// The names that servers have looked up, each with whether it exists.
     pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: LeaderSync,
     /// Whether there is no upstream to fetch names from.
@@ -379,6 +381,7 @@ impl Upstream {
         }
     }
 
+    /// Waits until this server has caught up with the leader, or until `deadline`.
     async fn catch_up(&self, deadline: Instant) -> LeaderSync {
         if let Self::Leader(api, _) = self
             && let Some(api) = api.get()
@@ -389,6 +392,8 @@ impl Upstream {
         LeaderSync::Unreachable
     }
 
+    /// Fetches a name of this datacenter into a client agent's memory, and returns whether it
+    /// exists.
     async fn fetch_name(
         &self,
         datacenters: &Datacenters,

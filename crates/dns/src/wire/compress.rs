@@ -129,6 +129,7 @@ impl Message<'_> {
         self.buffer.get(range).unwrap_or_default()
     }
 
+    /// Returns a compression pointer to the offset `at`, if compression is on and can reach it.
     #[inline]
     fn pointer_to(&self, at: usize) -> Option<[u8; 2]> {
         let at = u16::try_from(at).ok();
@@ -246,6 +247,9 @@ impl Message<'_> {
         Ok(())
     }
 
+    /// Writes `node.<datacenter>.<zone>`, or a pointer to it if the message already has it. The two
+    /// high bits, `0xc000`, mark a pointer. The next three methods do the same for the other
+    /// suffixes.
     fn write_node_suffix(&mut self) -> Result<(), WriteError> {
         if let Some(at) = self.suffixes.node {
             return self.put(&(0xc000 | at).to_be_bytes());
@@ -330,6 +334,7 @@ mod tests {
 
     #[test]
     fn addresses_encode_as_lower_case_hex() {
+        // Each label starts with its length: 8 and 32 (`\x20`).
         assert_eq!(&hexadecimal_v4([10, 0, 159, 255].into()), b"\x080a009fff");
         let ip = "2001:db8::abcd:ef01".parse().unwrap();
         assert_eq!(&hexadecimal_v6(ip), b"\x2020010db80000000000000000abcdef01");

@@ -68,6 +68,7 @@ impl Edns {
 
     /// Returns the size of the answer's OPT record, excluding extended errors.
     pub(crate) fn encoded_len(&self) -> usize {
+        // The fixed fields take 11 bytes, and an option's code and length take 4.
         11 + self.subnet.map_or(0, |subnet| 4 + subnet.as_bytes().len())
     }
 }
@@ -77,6 +78,7 @@ impl Edns {
 /// location; they use [`Edns::scoped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
+    /// The family (two bytes), the prefix length, the scope, and the address.
     data: [u8; MAX_SUBNET_BYTES],
     length: usize,
 }
@@ -116,6 +118,7 @@ impl Subnet {
         match self.data {
             // A prefix length of 0 means that the client opts out (RFC 7871 §7.1.2).
             [_, _, 0, ..] => None,
+            // Family 1 is IPv4.
             [_, 1, _, _, a, b, c, d, ..] => Some([a, b, c, d].into()),
             [_, _, _, _, bytes @ ..] => Some(bytes.into()),
         }
@@ -158,6 +161,7 @@ mod tests {
 
         #[test]
         fn unknown_options_are_ignored() {
+            // A cookie (option 10), and an empty option 65,535.
             let parsed = edns(b"\0\x0a\0\x08cookie12\xff\xff\0\0").unwrap();
             assert_eq!(
                 (parsed.size, parsed.version, parsed.subnet),
@@ -168,12 +172,14 @@ mod tests {
 
         #[test]
         fn options_that_do_not_fill_the_rdata_are_malformed() {
+            // An option that is one byte shorter than it claims, and a cut-off option header.
             assert!(edns(b"\0\x0a\0\x09cookie12").is_none());
             assert!(edns(b"\0\x0a\0").is_none());
         }
 
         #[test]
         fn options_of_later_version_are_skipped() {
+            // The second byte of the TTL field is the version.
             let parsed = Edns::parse(1232, [0, 1, 0, 0], b"\xff").unwrap();
             assert_eq!(parsed.version, 1);
         }
@@ -184,6 +190,7 @@ mod tests {
 
         #[test]
         fn subnet_is_echoed_with_scope_zero() {
+            // Option 8: the IPv4 subnet 10.1.2.0/24, with scope 16.
             let parsed = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
             assert_eq!(
                 parsed.subnet.unwrap().as_bytes(),
@@ -198,6 +205,7 @@ mod tests {
             let subnet = parsed.scoped().subnet.unwrap();
             assert_eq!(subnet.as_bytes(), b"\0\x01\x18\x18\x0a\x01\x02");
             assert_eq!(subnet.address(), Some([10, 1, 2, 0].into()));
+            // A prefix length of 0 withholds the address.
             assert_eq!(Subnet::parse(b"\0\x01\0\0").unwrap().address(), None);
         }
 
@@ -213,6 +221,7 @@ mod tests {
             ] {
                 assert_eq!(Subnet::parse(option), None, "{option:?}");
             }
+            // Valid: 10.1.2.0/23, and family 0 with an empty prefix.
             assert!(Subnet::parse(b"\0\x01\x17\0\x0a\x01\x02").is_some());
             assert!(Subnet::parse(b"\0\0\0\0").is_some());
         }
@@ -221,6 +230,7 @@ mod tests {
     #[test]
     fn overlong_text_is_truncated() {
         let text = EdeText::new(format_args!("{}{}", "a", "b".repeat(MAX_TEXT_BYTES)));
+        // The text ends before the first formatted piece that does not fit.
         assert_eq!(text.as_bytes(), b"a");
     }
 }

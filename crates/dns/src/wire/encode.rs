@@ -269,6 +269,7 @@ impl Message<'_> {
         self.patch_length(start)
     }
 
+    /// Writes an EDNS option whose data is `head` followed by `tail`.
     fn write_option(&mut self, code: u16, head: &[u8], tail: &[u8]) -> Result<(), WriteError> {
         let length = u16::try_from(head.len() + tail.len()).map_err(|_| WriteError::Unencodable)?;
         let start = self.offset;
@@ -302,6 +303,7 @@ fn record_header(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
     [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1]
 }
 
+/// Encodes an A record without its owner name.
 fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
     let mut record = [0; 14];
     let (start, rdata) = record.split_at_mut(10);
@@ -310,6 +312,7 @@ fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
     record
 }
 
+/// Encodes an AAAA record without its owner name.
 fn address_v6(ttl: u32, ip: Ipv6Addr) -> [u8; 26] {
     let mut record = [0; 26];
     let (start, rdata) = record.split_at_mut(10);

@@ -112,6 +112,7 @@ impl<'b> Message<'b> {
         self.counts = mark.counts;
     }
 
+    /// Appends `bytes`, or fails with [`WriteError::Full`] if they do not fit.
     #[inline]
     pub(crate) fn put(&mut self, bytes: &[u8]) -> Result<(), WriteError> {
         let end = self.offset + bytes.len();

@@ -295,6 +295,7 @@ mod tests {
     fn length_byte_is_not_mistaken_for_a_dot() {
         let mut dotted = DottedName::default();
         let label = [b'x'; b'.' as usize];
+        // The dot here is the length byte of the 46-byte label.
         let wire = [b"\x01a.", &label[..]].concat();
         assert_eq!(dotted.join(&wire), Some(&wire[1..]));
         assert_eq!(dotted.join(b"\x01a\x03b.c"), None);
@@ -320,6 +321,7 @@ mod tests {
             assert_eq!(read.parse(&name(&[63, 63, 63, 62])), None);
             assert_eq!(read.parse(&name(&[64])), None);
             assert_eq!(read.parse(&name(&[1; 127])), Some(255));
+            // A pointer, a cut-off label, and no bytes at all.
             assert_eq!(read.parse(b"\xc0\x0c"), None);
             assert_eq!(read.parse(b"\x03ab"), None);
             assert_eq!(read.parse(b""), None);

@@ -101,6 +101,7 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
 struct Header {
     is_response: bool,
     opcode: u8,
+    /// The question, answer, authority and additional counts.
     counts: [u16; 4],
 }
 
@@ -259,6 +260,7 @@ impl<'a, 'e> RecordReader<'a, 'e> {
                     self.offset = end.unwrap_or(position);
                     return Some(());
                 }
+                // The two high bits mark a pointer.
             } else if byte >= 0xc0 {
                 let low = *self.packet.get(position + 1)?;
                 let target = usize::from(u16::from_be_bytes([byte & 0x3f, low]));

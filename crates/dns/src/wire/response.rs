@@ -1,4 +1,5 @@
-//! Builds and encodes responses on the slow path, which uses hickory's records and may allocate.
+//! Builds and encodes responses on the slow path, that is, outside the UDP worker threads. It uses
+//! hickory's records and may allocate.
 //!
 //! Static zones, recursors and the alias resolver share this code, so that their flags and size
 //! limits agree.

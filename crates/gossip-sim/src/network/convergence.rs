@@ -24,7 +24,7 @@ impl Network {
             let known = member
                 .swim
                 .nodes()
-                .filter(|node| node.1 == SwimState::Alive)
+                .filter(|(_, state)| *state == SwimState::Alive)
                 .count();
             if known != running {
                 let name = &member.swim.own().name;

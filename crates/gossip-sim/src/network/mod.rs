@@ -127,6 +127,7 @@ fn address_of(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 1, high, low], 8301))
 }
 
+/// Returns the index of the member at `address`.
 fn index_of(address: SocketAddr) -> usize {
     let SocketAddr::V4(v4) = address else {
         panic!("{address} belongs to no member");
@@ -321,6 +322,7 @@ impl Network {
             }
             SimEvent::StreamPing(from, to, sequence) => {
                 if self.is_awake(to) {
+                    // The ack counts as 20 bytes of traffic.
                     self.stream(to, from, 20, SimEvent::StreamAck(from, sequence));
                 }
             }
@@ -421,6 +423,7 @@ impl Network {
         }
     }
 
+    /// Feeds one input to a running member, and sends the resulting packets and streams.
     fn handle(&mut self, index: usize, input: Input<'_>) {
         let member = &mut self.members[index];
         if !member.running {
@@ -442,6 +445,7 @@ impl Network {
             match request {
                 StreamRequest::Ping { to, sequence, .. } => {
                     let to = index_of(to);
+                    // The ping counts as 40 bytes of traffic.
                     self.stream(index, to, 40, SimEvent::StreamPing(index, to, sequence));
                 }
                 StreamRequest::PushPull { to, join } => self.exchange(index, index_of(to), join),
@@ -452,6 +456,7 @@ impl Network {
         self.schedule_tick(index);
     }
 
+    /// Records the deaths that the member `observer` has declared, and counts the false ones.
     fn count_deaths(&mut self, observer: usize, new_deaths: &[SocketAddr]) {
         for &address in new_deaths {
             let index = index_of(address);

@@ -49,6 +49,7 @@ impl Network {
         }
     }
 
+    /// Makes the leader, member 0, watch exactly the members that are marked unreachable.
     pub(super) fn update_watched(&mut self) {
         let unreachable = self.unreachable_marks.active.keys().cloned().collect();
         self.handle(0, Input::FastProbe(FastProbeInput::Watch(unreachable)));

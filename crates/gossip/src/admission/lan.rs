@@ -63,6 +63,7 @@ impl LanAdmission {
         candidate.is_present() && candidate.name != self.name && id.eq_ignore_ascii_case(&self.id)
     }
 
+    /// Whether this agent is a server and the candidate is a live server that does not run herald.
     fn is_incompatible_server(&self, candidate: &Candidate<'_>) -> bool {
         self.is_server && tags::is_non_herald_server(candidate.tags) && candidate.is_present()
     }
@@ -125,7 +126,7 @@ impl Admission for LanAdmission {
     }
 
     fn merge_blockers(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
-        let mut holders: HashMap<_, Vec<usize>> = HashMap::new();
+        let mut indexes_by_id: HashMap<_, Vec<usize>> = HashMap::new();
         let mut blockers = BTreeSet::new();
         for (index, candidate) in candidates.iter().enumerate() {
             if self.is_self(candidate) || !candidate.is_present() {
@@ -136,12 +137,14 @@ impl Admission for LanAdmission {
             }
             let id = tag_value(candidate.tags, "id").to_ascii_lowercase();
             if !id.is_empty() {
-                holders.entry(id).or_default().push(index);
+                indexes_by_id.entry(id).or_default().push(index);
             }
         }
         // Any of the members that share an ID may be the one that has stopped, so all of them are
         // pinged.
-        let duplicated = holders.into_values().filter(|indexes| indexes.len() > 1);
+        let duplicated = indexes_by_id
+            .into_values()
+            .filter(|indexes| indexes.len() > 1);
         blockers.extend(duplicated.flatten());
         blockers.into_iter().collect()
     }

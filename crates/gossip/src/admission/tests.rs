@@ -210,6 +210,7 @@ fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     }
     let suspect = second.clone().with_state(SwimState::Suspect);
     assert_eq!(merged(first.clone(), suspect), Err(conflict.clone()));
+    // IDs are unique only since Consul 0.8.5. An older or unknown build does not claim its ID.
     assert_eq!(
         merged(first.clone().with_tag("build", "0.8.4"), second.clone()),
         Ok(())
@@ -220,6 +221,7 @@ fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     );
     let oldest_checked = first.clone().with_tag("build", "0.8.5");
     assert_eq!(merged(oldest_checked, second.clone()), Err(conflict));
+    // Members without an ID do not conflict.
     assert_eq!(
         merged(first.with_tag("id", ""), second.with_tag("id", "")),
         Ok(())
@@ -263,6 +265,8 @@ fn server_accepts_member_list_with_stopped_consul_servers() {
 
 #[test]
 fn herald_server_replaces_consul_server_with_same_name_and_address() {
+    // The predecessor has the name, ID and address of the local agent, so it is admitted in any
+    // state and with any tags.
     let predecessor = consul_server("n1")
         .with_tag("id", OWN_ID)
         .with_ip([10, 0, 0, 1]);
@@ -341,6 +345,7 @@ fn rejects_other_cluster_with_same_datacenter_name() {
         consul_server("c.dc1"),
     );
     let all = [&own, &new, &consul].map(TestMember::candidate);
+    // Until the predicate is installed, no server counts as a member of another cluster.
     assert_eq!(rules.check_join(&all), Ok(()));
     // From now on, every server except `own` is regarded as a member of another cluster.
     rules.set_foreign_server_predicate(|node| node != "own");
@@ -354,6 +359,7 @@ fn rejects_other_cluster_with_same_datacenter_name() {
     // the unknown herald server. It still rejects the Consul server.
     assert_eq!(rules.check_merge(&all[..2]), Ok(()));
     assert!(rules.check_merge(&all).is_err());
+    // A dead server of another cluster does not block a join.
     assert_eq!(
         rules.check_join(&[consul.with_state(SwimState::Dead).candidate()]),
         Ok(())

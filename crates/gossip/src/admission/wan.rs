@@ -55,6 +55,7 @@ impl WanAdmission {
         })
     }
 
+    /// Checks each candidate, and rejects servers of another cluster with this datacenter's name.
     fn admit(&self, candidates: &[Candidate<'_>], is_joining: bool) -> Result<(), AdmissionError> {
         let mut duplicates = Vec::new();
         for candidate in candidates {

@@ -104,6 +104,8 @@ mod tests {
         })
     }
 
+    /// Pops all messages. Returns the type (`a` for alive, `s` for suspect) and incarnation of
+    /// each.
     fn drain(backlog: &mut Backlog) -> Vec<(char, u32)> {
         let mut popped = Vec::new();
         while backlog.pop(|_, message| {

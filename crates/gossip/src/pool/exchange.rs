@@ -23,6 +23,7 @@ const MAX_REMOTE_ERROR_CHARS: usize = 256;
 /// # Errors
 /// The peer is unreachable, or the pool may not be joined.
 pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
+    // An inspection is not a join, and offers no state.
     let content = local_state(shared, false, false).await?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let mut remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;

@@ -60,6 +60,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
     }
 }
 
+/// Reads one request from `stream` and responds to it.
 async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> StreamOutcome {
     // This only reduces latency, so a failure is harmless.
     let _ = stream.set_nodelay(true);

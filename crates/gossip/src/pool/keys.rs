@@ -85,6 +85,7 @@ fn success_message(operation: &KeyOperation) -> &'static str {
     }
 }
 
+/// Applies `operation` to `keyring`. A change is saved to `file`, if given, before it takes effect.
 async fn perform(
     keyring: &ArcSwapOption<Keyring>,
     file: Option<&PathBuf>,
@@ -155,10 +156,12 @@ mod tests {
 
     use super::*;
 
+    /// Returns a keyring whose only key is the byte `first` repeated 16 times.
     fn keyring_with(first: u8) -> ArcSwapOption<Keyring> {
         ArcSwapOption::from_pointee(Keyring::new(Key::new(&[first; 16]).unwrap()))
     }
 
+    /// Performs the operations in order and returns the message of each, which is empty on success.
     async fn perform_all(
         keyring: &ArcSwapOption<Keyring>,
         operations: Vec<KeyOperation>,

@@ -80,10 +80,12 @@ async fn name_if_unresponsive(
 
 /// Whether a node of this name answers a ping at `address`.
 pub(super) async fn responds_to_ping(shared: &Shared, name: &str, address: SocketAddr) -> bool {
+    // The ping has its own stream, so any sequence number will do.
     let response = ping(shared, address, name, 0, PING_TIMEOUT).await;
     matches!(response, Some(Input::StreamAck { .. }))
 }
 
+/// Converts one node to an admission candidate. Port 0 is replaced by `port`.
 fn candidate<'a>(node: &PushPullNode<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {
     let mut address = node.address;
     if address.port() == 0 {

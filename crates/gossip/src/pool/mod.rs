@@ -249,7 +249,8 @@ impl Pool {
         liveness::responds_to_ping(&self.shared, &member.name, address).await
     }
 
-    /// Subscribes to this server's fast probe results. A receiver that falls behind loses the
+    /// Subscribes to the results of this server's fast prober, which pings a member after a sign of
+    /// failure to find out quickly whether it is reachable. A receiver that falls behind loses the
     /// oldest results.
     pub fn subscribe_reachability(&self) -> broadcast::Receiver<Reachability> {
         self.shared.reachability.subscribe()
@@ -279,10 +280,12 @@ impl Pool {
         numbers.chain([encrypted]).collect()
     }
 
+    /// Passes `input` to the protocol through the driver, and returns the outcome.
     async fn apply(&self, input: Input<'static>) -> Result<Outcome, PoolError> {
         Ok(self.call(|reply| Command::Apply(input, reply)).await??)
     }
 
+    /// Sends a command to the driver and waits for the reply.
     async fn call<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, PoolError> {
         self.shared.call(command).await.ok_or(PoolError::Stopped)
     }

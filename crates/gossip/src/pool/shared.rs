@@ -109,6 +109,7 @@ pub(super) struct Shared {
     pub(super) stream_timeout: Duration,
     /// The last published member list.
     pub(super) members: ArcSwap<Arc<[Member]>>,
+    /// Counts the publications of `members`, to wake their watchers.
     pub(super) changed: watch::Sender<u64>,
     pub(super) events: broadcast::Sender<UserEvent>,
     pub(super) reachability: broadcast::Sender<Reachability>,

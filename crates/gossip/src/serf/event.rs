@@ -104,6 +104,8 @@ mod tests {
 
     use super::*;
 
+    /// Receives an event as the serf layer does. Returns whether it would be delivered to the
+    /// agent.
     fn deliver(
         events: &mut RecentEvents,
         clock: &mut LamportClock,
@@ -131,8 +133,10 @@ mod tests {
     fn an_event_from_before_the_last_512_times_is_dropped() {
         let (mut events, mut clock) = (RecentEvents::new(0), LamportClock::new());
         assert!(deliver(&mut events, &mut clock, 1_000, "a", b""));
+        // The clock is now at 1001, so the oldest retained time is 489.
         assert!(!deliver(&mut events, &mut clock, 488, "a", b""));
         assert!(deliver(&mut events, &mut clock, 489, "a", b""));
+        // This moves the window forward by one, which evicts the slot of time 489.
         assert!(deliver(&mut events, &mut clock, 1_001, "a", b""));
         assert_eq!(events.slots().len(), 2);
     }
@@ -158,6 +162,7 @@ mod tests {
             }
             assert!(events.bytes <= MAX_BYTES);
         }
+        // The events of time 1 have been evicted, but are still not delivered again.
         assert!(!deliver(&mut events, &mut clock, 1, "a", &payload));
         let retained = events.slots().len();
         assert!(retained < 500 && retained > 200, "{retained}");

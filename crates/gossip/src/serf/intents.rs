@@ -37,8 +37,8 @@ pub(super) struct IntentBuffer {
 }
 
 impl IntentBuffer {
-    /// Buffers an intent and returns whether it is newer than the previous one. Evicts the oldest
-    /// entry when full.
+    /// Buffers an intent and returns whether it is newer than the previous one. `members` is the
+    /// size of the pool, which determines the capacity. Evicts the oldest entry when full.
     pub(super) fn insert(
         &mut self,
         node: &str,
@@ -80,9 +80,9 @@ impl IntentBuffer {
     }
 
     fn remove(&mut self, node: &str) -> Option<(LamportTime, Intent, Time)> {
-        let (name, value) = self.newest.remove_entry(node)?;
-        self.by_age.remove(&(value.2, name));
-        Some(value)
+        let (name, (time, intent, received_at)) = self.newest.remove_entry(node)?;
+        self.by_age.remove(&(received_at, name));
+        Some((time, intent, received_at))
     }
 
     fn drop_oldest(&mut self) {
@@ -129,6 +129,7 @@ mod tests {
             let now = NOW + Duration::from_millis(number);
             assert!(intents.insert(&format!("n{number}"), Intent::Leave, number, now, 300));
         }
+        // The capacity is four intents for each of the 300 members.
         assert_eq!(intents.newest.len(), 1_200);
         assert_eq!(intents.by_age.len(), 1_200);
         assert!(intents.newest.contains_key("n4999"));

@@ -51,6 +51,7 @@ pub(super) struct SerfLayer {
     pub(super) members: Members,
     pub(super) intents: IntentBuffer,
     pub(super) former: FormerMembers,
+    /// The member clock, which orders join and leave intents.
     pub(super) clock: LamportClock,
     pub(super) event_clock: LamportClock,
     pub(super) query_clock: LamportClock,
@@ -113,6 +114,7 @@ impl SerfLayer {
         Self {
             name: own.name.clone(),
             gossip_interval: swim.gossip_interval,
+            // Subtract the two-byte header of a compound packet and the header of one part.
             max_broadcast_bytes: swim
                 .max_packet_bytes
                 .saturating_sub(2 + swim::PART_HEADER_BYTES),
@@ -306,6 +308,7 @@ impl SerfLayer {
         }
     }
 
+    /// Starts the wait for propagation, after the departure has been broadcast or has timed out.
     fn on_departure_sent(&mut self, now: Time) {
         if matches!(self.leave, LeaveState::Departing(_)) {
             // The delay lets peers gossip the leave further. A node without peers need not wait.
@@ -419,6 +422,7 @@ impl Delegate for SerfLayer {
 }
 
 impl SerfLayer {
+    /// Updates this node's coordinate from the round-trip `time` of a ping and the ack's `payload`.
     fn on_round_trip(&mut self, node: &Node, time: Duration, payload: &[u8]) {
         // Only measure members, which bounds the number of stored coordinates.
         let member = self.members.get(&node.name);

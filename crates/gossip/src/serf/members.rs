@@ -203,6 +203,8 @@ impl Members {
         });
     }
 
+    /// Applies `change` to a member's record and returns its result, or `None` for an unknown
+    /// member.
     fn modify<R>(&mut self, name: &str, change: impl FnOnce(&mut MemberRecord) -> R) -> Option<R> {
         let record = self.records.get_mut(name)?;
         let previous = record.status;
@@ -315,16 +317,17 @@ impl Members {
     pub(super) fn pop_due_prune(&mut self, now: Time) -> Option<Name> {
         while self.next_prune().is_some_and(|due| due <= now) {
             let (_, name) = self.prunes.pop_front()?;
-            let stays = |record: &MemberRecord| {
+            let has_rejoined = |record: &MemberRecord| {
                 matches!(record.status, MemberStatus::Alive | MemberStatus::Failed)
             };
-            if !self.get(&name).is_none_or(stays) {
+            if !self.get(&name).is_none_or(has_rejoined) {
                 return Some(name);
             }
         }
         None
     }
 
+    /// Returns the name of the member that failed or left the longest time ago.
     fn longest_gone(&self) -> Option<Name> {
         self.iter()
             .filter(|record| matches!(record.status, MemberStatus::Failed | MemberStatus::Left))
@@ -332,6 +335,7 @@ impl Members {
             .map(|record| record.name.clone())
     }
 
+    /// Decrements the number of members at `address`.
     fn release_address(&mut self, address: SocketAddr) {
         if let Some(members) = self.addresses.get_mut(&address) {
             *members -= 1;

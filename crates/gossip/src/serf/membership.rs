@@ -183,6 +183,8 @@ impl SerfLayer {
         }
     }
 
+    /// Applies a push/pull's report that the member `name` left at `time`. A report about this node
+    /// is refuted.
     fn merge_left(&mut self, now: Time, name: &str, time: LamportTime, actions: &mut Actions) {
         if !is_valid_name(name) || !self.clock.witness(time) {
             return;
@@ -336,6 +338,7 @@ impl SerfLayer {
         }
     }
 
+    /// Cleans up after a member was removed from the member table, and reports it as reaped.
     fn on_erased(&mut self, record: &MemberRecord, actions: &mut Actions) {
         let name = &record.name;
         self.former.insert(name, MAX_FORMER_MEMBERS);
@@ -369,6 +372,7 @@ impl SerfLayer {
         }
     }
 
+    /// Emits a notice of `change` with the current state of the member `name`.
     pub(super) fn notify(&mut self, change: MemberChange, name: &str, actions: &mut Actions) {
         if let Some(record) = self.members.get(name) {
             let notice = Notice::Member(change, record.to_member());
@@ -376,7 +380,8 @@ impl SerfLayer {
         }
     }
 
-    /// Broadcasts an intent, if there is another live member.
+    /// Broadcasts an intent, if there is another live member. It replaces a queued intent with the
+    /// same `key`.
     fn broadcast_intent(&mut self, key: Option<Name>, intent: &Message<'_>) {
         // With nobody to send it to, the intent would stay queued and delay a leave until its
         // timeout.

@@ -355,6 +355,7 @@ mod tests {
     #[test]
     fn empty_filter_is_rejected() {
         let read = |list: &[u8]| read_filters(&mut Reader::new(list)).map(|filters| filters.len());
+        // A MessagePack array with one filter, first of one byte and then empty.
         assert_eq!(read(b"\x91\xa1\x01"), Ok(1));
         assert_eq!(read(b"\x91\xa0"), Err(MessageError::Field("empty filter")));
     }

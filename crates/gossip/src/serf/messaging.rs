@@ -150,6 +150,7 @@ impl SerfLayer {
             payload: &query.payload,
         };
         let packet = Message::Query(wire_query.clone()).to_packet();
+        // The limit counts the message without memberlist's type byte.
         if packet.len() - 1 > self.config.max_query_bytes {
             return Err(SerfError::QueryTooLarge);
         }
@@ -186,6 +187,7 @@ impl SerfLayer {
         true
     }
 
+    /// Acknowledges a query if that is requested, and responds to serf's internal queries.
     fn execute_query(
         &mut self,
         now: Time,
@@ -277,6 +279,7 @@ impl SerfLayer {
             tracing::trace!(%to, "ignoring a query from a non-member");
             return;
         }
+        // `false` sends the packet without a checksum.
         actions.send(to, false, |out| {
             out.push(USER);
             out.extend_from_slice(&bytes);

@@ -49,6 +49,7 @@ pub(super) fn encode(tags: &Tags) -> Result<Vec<u8>, usize> {
 pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
     let mut rest = tags.get("rc_tm")?.as_str();
     let mut total = Duration::ZERO;
+    // Each iteration parses one number and its unit, such as `30m`.
     while !rest.is_empty() {
         let digits =
             rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
@@ -108,6 +109,8 @@ mod tests {
 
     #[test]
     fn malformed_tags_are_rejected() {
+        // Three truncated maps, a value that is not a string, a map that declares 2^32 - 1 entries,
+        // and a role that is not UTF-8.
         for meta in [
             b"\xff".as_slice(),
             b"\xff\x81",
@@ -144,6 +147,8 @@ mod tests {
 
     #[test]
     fn tags_of_512_bytes_fit_and_one_more_does_not() {
+        // Two bytes go to the magic byte and the map header, two to the key, and three to the
+        // value's header.
         let fits = tags(&[("k", &"v".repeat(512 - 2 - 2 - 3))]);
         assert_eq!(encode(&fits).unwrap().len(), 512);
         let long = tags(&[("k", &"v".repeat(512 - 2 - 2 - 2))]);

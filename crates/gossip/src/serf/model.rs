@@ -149,7 +149,7 @@ pub struct SavedMember {
     pub address: SocketAddr,
     /// Its tags.
     pub tags: Tags,
-    /// Its protocol versions.
+    /// Its protocol versions: the minimum, maximum and current version of memberlist, then of serf.
     pub versions: [u8; 6],
     /// When it failed, in seconds since 1970; `None` if it was alive.
     pub failed_at: Option<u64>,

@@ -70,6 +70,7 @@ pub(super) fn filters_match(filters: &[&[u8]], local_name: &str, tags: &Tags) ->
         && all.all(|filter| matches(filter, local_name, tags).unwrap_or(false))
 }
 
+/// Whether one encoded filter matches this node.
 fn matches(filter: &[u8], local_name: &str, tags: &Tags) -> Result<bool, MessageError> {
     let (kind, body) = filter.split_first().ok_or(MessageError::Empty)?;
     let mut reader = Reader::new(body);

@@ -14,6 +14,7 @@ type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
 /// A peer's serf state, borrowed from the push/pull.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PushPullState<'a> {
+    /// The peer's member clock. Its event and query clocks follow.
     pub(super) time: LamportTime,
     pub(super) event_time: LamportTime,
     pub(super) query_time: LamportTime,
@@ -52,6 +53,7 @@ fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTim
     pairs.collect()
 }
 
+/// Reads the slots of the peer's event buffer, each a Lamport time with its events.
 fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
     let mut events = Vec::new();
     for _ in 0..reader.array()? {

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::{Name, PacketBudget};
 
-/// The sort key of the queue: transmit count, then length, then age.
+/// The sort key of the queue: transmit count, then length (longest first), then the position in the
+/// order of pushes (newest first).
 type Priority = (u32, Reverse<usize>, Reverse<u64>);
 
 #[derive(Clone, Debug)]
@@ -73,8 +74,8 @@ impl BroadcastQueue {
             let Some((&priority, _)) = self.by_priority.range(cursor..).next() else {
                 break;
             };
-            // The entry has a higher transmit count and is too long. Search again within that
-            // count.
+            // `priority.1.0` is the entry's length. An entry that is too long here has a higher
+            // transmit count, so search again within that count.
             if priority.1.0 > max_len {
                 cursor = (priority.0, Reverse(max_len), Reverse(u64::MAX));
                 continue;
@@ -135,8 +136,9 @@ impl BroadcastQueue {
 mod tests {
     use super::*;
 
-    /// Fills one packet of the given size. Returns its messages in order, and the keys that reached
-    /// the limit.
+    /// Fills one packet of `bytes` bytes, of which two go to the compound header and two to the
+    /// length of each message. Returns its messages in order, and the keys that reached the
+    /// retransmit limit `limit`.
     fn fill_packet(
         queue: &mut BroadcastQueue,
         bytes: usize,
@@ -155,6 +157,7 @@ mod tests {
         (messages, finished)
     }
 
+    /// Queues `message` under `key`, or without a key if `key` is empty.
     fn push(queue: &mut BroadcastQueue, key: &str, message: &str) {
         let key = (!key.is_empty()).then(|| key.into());
         queue.push(key, message.as_bytes().into());

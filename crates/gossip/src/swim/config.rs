@@ -91,7 +91,8 @@ impl SwimConfig {
         if self.push_pull_interval.is_zero() {
             return None;
         }
-        // The factor grows by one each time the pool doubles beyond 32 nodes.
+        // The factor grows by one each time the pool doubles beyond 32 nodes. This is
+        // `ceil(log2(nodes)) - log2(32) + 1`.
         let factor = match nodes {
             0..=32 => 1,
             _ => (nodes - 1).ilog2() + 1 - 5 + 1,

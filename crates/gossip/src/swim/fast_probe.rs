@@ -157,6 +157,7 @@ impl FastProber {
     }
 }
 
+/// Notifies the layer above whether `target` is reachable.
 fn report(step: &mut StepContext<'_>, target: Target, reachable: bool) {
     let node = target.name;
     step.notify(Event::Reachability(&Reachability { node, reachable }));
@@ -290,6 +291,7 @@ impl Swim {
         beat < LAST_BEAT
     }
 
+    /// Chooses the helpers of a round for `target`, normally the other probers.
     fn choose_helpers(&mut self, now: Time, target: Slot) -> Vec<Helper> {
         let mut slots = self.other_probers(target);
         // A single server has no other prober to query, but still needs nacks to show that it is
@@ -311,9 +313,12 @@ impl Swim {
     /// Replaces the watched nodes. Those that remain keep their position and sequence number.
     fn set_watched(&mut self, now: Time, names: Vec<Name>) {
         let prober = &mut self.fast_prober;
-        let mut new: HashSet<Name> = names.iter().cloned().collect();
-        prober.watched.retain(|target| new.remove(&target.name));
-        for name in names.into_iter().filter(|name| new.contains(name)) {
+        let mut unwatched: HashSet<Name> = names.iter().cloned().collect();
+        // This keeps the nodes that are still wanted, and leaves only the new names in `unwatched`.
+        prober
+            .watched
+            .retain(|target| unwatched.remove(&target.name));
+        for name in names.into_iter().filter(|name| unwatched.contains(name)) {
             let sequence = self.probes.next_sequence();
             // Newly watched nodes go first, so that they are pinged on the next beat.
             prober.watched.push_front(Target { name, sequence });
@@ -390,6 +395,7 @@ impl Swim {
         others.map(|(slot, _)| slot).collect()
     }
 
+    /// Returns the address of the node at index `turn` in `slots`, wrapping around.
     fn round_robin_address(&self, slots: &[Slot], turn: usize) -> Option<SocketAddr> {
         let slot = slots.get(turn.checked_rem(slots.len())?)?;
         Some(self.members.get(*slot)?.node.address)

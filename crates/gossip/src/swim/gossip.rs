@@ -20,6 +20,7 @@ pub(super) struct Recipient {
 }
 
 impl Recipient {
+    /// Returns a recipient whose packets also carry broadcasts.
     pub(super) fn member(address: SocketAddr) -> Self {
         let is_member = true;
         Self { address, is_member }
@@ -44,6 +45,7 @@ impl Swim {
         if to.is_member {
             self.collect_broadcasts(step, self.buffers.message.len());
         }
+        // `false` sends the packet without a checksum.
         self.emit(step, to.address, false);
     }
 

@@ -87,7 +87,9 @@ pub(super) struct NodeTable {
     /// The probe order, starting at `cursor`. Includes dead nodes.
     ring: Vec<Slot>,
     cursor: usize,
+    /// The dead and left nodes, ordered by when they entered that state.
     gone: BTreeSet<(Time, Slot)>,
+    /// The suspect nodes, ordered by the deadline of their suspicion.
     suspicions: BTreeSet<(Time, Slot)>,
 }
 
@@ -341,6 +343,8 @@ impl NodeTable {
         self.by_name.insert_unique(hash(&slot), slot, hash);
     }
 
+    /// Starts a probe round: removes the nodes that have been gone for longer than `dead_for`, and
+    /// shuffles the probe order.
     fn start_round(&mut self, random: &mut SmallRng, now: Time, dead_for: Duration) {
         while let Some(&(since, slot)) = self.gone.first()
             && now.saturating_sub(since) > dead_for
@@ -442,6 +446,8 @@ mod tests {
         }
     }
 
+    /// Returns a table with `others` alive peers named `n0`, `n1` and so on, and a random
+    /// generator.
     fn table(others: usize) -> (NodeTable, SmallRng) {
         let mut members = NodeTable::new(node("own"), NOW);
         let mut random = SmallRng::seed_from_u64(1);
@@ -531,6 +537,7 @@ mod tests {
     #[test]
     fn single_node_has_no_probe_or_gossip_target() {
         let (mut members, mut random) = table(0);
+        // `choose` must clear what the vector held before.
         let mut chosen = vec![7];
         assert_eq!(
             members.next_probe_target(&mut random, NOW, DEAD_RETENTION),
@@ -564,6 +571,7 @@ mod tests {
             assert_eq!(chosen.len(), 3);
             all.extend(chosen);
         }
+        // Of the eight peers, one has left and the predicate rejects the one in slot 3.
         assert_eq!(all.len(), 6);
         assert!(!all.contains(&left) && !all.contains(&3));
     }

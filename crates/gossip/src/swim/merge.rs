@@ -163,6 +163,8 @@ impl Swim {
             .filter(|node| node.versions.0 != [0; 6])
             .map(|node| (node.name, SwimState::from_repr(node.state), node.versions));
         let ours = (self.nodes()).map(|(node, state)| (&*node.name, Some(state), node.versions));
+        // The range that all alive nodes support. Index 0 is memberlist's protocol, and index 1 is
+        // the delegate protocol (serf).
         let (mut min, mut max) = ([0; 2], [u8::MAX; 2]);
         let all: Vec<_> = theirs.chain(ours).collect();
         for (_, state, Versions([protocol_min, protocol_max, _, delegate_min, delegate_max, _])) in

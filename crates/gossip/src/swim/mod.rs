@@ -273,6 +273,7 @@ impl Swim {
         };
         // Announce this node. The peer that it joins gossips about it too, but only a few times,
         // and those packets may go to dead nodes.
+        // This sets the incarnation to one above 0.
         swim.broadcast_alive(0);
         swim
     }

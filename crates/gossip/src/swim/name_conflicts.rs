@@ -220,6 +220,7 @@ impl Swim {
         let Some(key) = self.name_claims.find_by_ping(|sent, _| sent == sequence) else {
             return;
         };
+        // The key is the claimed name and the claimant's address.
         let known = self.members.by_name(&key.0);
         let known = known.map(|(_, record)| record.clone());
         // Peers may still gossip the node's previous address, which is not a conflict.

@@ -70,8 +70,9 @@ impl<'b> PacketBudget<'b> {
     }
 }
 
-/// Appends a packet's payload: `first` (empty for none), then the piggybacked messages. More than
-/// one message is framed as a compound.
+/// Appends a packet's payload: `first` (empty for none), then the piggybacked messages, which are
+/// concatenated in `bytes` and have the sizes in `lengths`. More than one message is framed as a
+/// compound.
 pub(super) fn write_payload(out: &mut Vec<u8>, first: &[u8], bytes: &[u8], lengths: &[u16]) {
     let parts = lengths.len() + usize::from(!first.is_empty());
     // A single message needs no compound header.
@@ -114,6 +115,7 @@ mod tests {
 
     #[test]
     fn a_compound_has_lengths_before_bodies() {
+        // Type 7, two parts, their two-byte lengths (4 and 3), then the parts.
         assert_eq!(
             filled(16, b"ping", b"abc"),
             (1, b"\x07\x02\x00\x04\x00\x03pingabc".to_vec())
@@ -125,6 +127,8 @@ mod tests {
         for limit in 10..200 {
             let (_, out) = filled(limit, b"ping", b"abc");
             assert!(out.len() <= limit, "{} of {limit}", out.len());
+            // Either the packet holds only `ping`, or the rest is too small for `abc` and its
+            // length.
             assert!(
                 out.len() == 4 || limit - out.len() < 5,
                 "{} of {limit}",

@@ -67,6 +67,8 @@ pub(super) struct Probes {
 }
 
 impl Probes {
+    /// Creates a schedule whose first probe is at `first`. Sequence numbers continue after
+    /// `sequence`.
     pub(super) fn new(first: Time, sequence: u32) -> Self {
         Self {
             running: None,
@@ -249,6 +251,7 @@ impl Swim {
             });
             self.send(step, Recipient::member(address), &request);
         }
+        // If this node is itself a fast prober, it checks the target's reachability at once.
         self.request_probe_round(step.now, &name);
         if let Some(probe) = &mut self.probes.running {
             probe.nacks_expected = expected;

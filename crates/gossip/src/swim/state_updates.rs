@@ -101,7 +101,7 @@ impl Swim {
 
     /// Handles an alive message about this node. Unless it repeats this node's own announcement, it
     /// comes from an earlier run or from another node with the same name, and is refuted or
-    /// reported as a conflict.
+    /// reported as a conflict. `moved` is true if the message has another address than this node.
     fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>, moved: bool) {
         let own = self.members.own();
         if moved {
@@ -134,6 +134,8 @@ impl Swim {
         Some(self.members.insert(node.clone(), now, &mut self.random))
     }
 
+    /// Stores `node` as alive in `slot`, rebroadcasts `alive`, and notifies the layer above of a
+    /// join or an update.
     pub(super) fn accept_alive(
         &mut self,
         step: &mut StepContext<'_>,

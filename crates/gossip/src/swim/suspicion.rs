@@ -103,6 +103,7 @@ impl Suspicion {
 mod tests {
     use super::*;
 
+    /// Returns the number of confirmations, and the minimum and maximum timeout in seconds.
     fn seconds(bounds: SuspicionBounds) -> (u32, f64, f64) {
         let (shortest, longest) = (bounds.min.as_secs_f64(), bounds.max.as_secs_f64());
         (bounds.confirmations, shortest, longest)

@@ -254,6 +254,7 @@ fn build_version_is_found_anywhere_in_the_text_and_ordered_numerically() {
         ("7 and 1.2.3", build(1, 2, 3)),
         ("1.2.3.4", build(1, 2, 3)),
         ("1.2. 3.4.5", build(3, 4, 5)),
+        // U+0663 is the Arabic-Indic digit three, which is not an ASCII digit.
         ("\u{663}.1.2", None),
         ("1..2.3", None),
         ("1.2", None),

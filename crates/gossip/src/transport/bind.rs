@@ -84,6 +84,7 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
+/// Binds TCP to `address`, then UDP to the same port.
 fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let listener = socket(address, Type::STREAM, Protocol::TCP)?;
     // Lets a restarted agent bind while old streams linger in TIME_WAIT; it does not let two
@@ -111,6 +112,7 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     })
 }
 
+/// Creates an unbound, non-blocking socket for the address family of `address`.
 fn socket(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     if address.is_ipv6() {

@@ -122,6 +122,7 @@ struct BudgetShare {
 }
 
 impl BudgetShare {
+    /// Charges `bytes` to this stream and to the pool. Fails if the pool is then over its budget.
     fn add(&mut self, bytes: usize) -> Result<(), StreamError> {
         let before = self.pool_total.fetch_add(bytes, Ordering::Relaxed);
         // Record the bytes even if they exceed the limit, so that `drop` subtracts them again.

@@ -75,6 +75,8 @@ pub struct Assembler {
     is_final: bool,
 }
 
+/// The layer that the assembler is reading. `bytes` is the length of the ciphertext in `Encrypted`,
+/// and of the plaintext content in `Complete`.
 #[derive(Debug)]
 enum Stage {
     Label,
@@ -167,6 +169,8 @@ impl Assembler {
         }
     }
 
+    /// Removes the label header. Like the other steps, returns the next stage, or `None` if more
+    /// input is needed.
     fn strip_label(&mut self) -> Result<Option<Stage>, DropReason> {
         let mut head = Vec::new();
         append_label(&self.settings.label, &mut head);
@@ -219,6 +223,7 @@ impl Assembler {
         Ok(Some(Stage::Encrypted { bytes }))
     }
 
+    /// Decrypts the ciphertext of `bytes` bytes, once all of it has arrived.
     fn decrypt(&mut self, bytes: usize) -> Result<Option<Stage>, DropReason> {
         let Some((head, rest)) = self.buffer.split_at_checked(ENCRYPTED_HEADER_BYTES) else {
             return Ok(None);
@@ -234,6 +239,7 @@ impl Assembler {
         Ok(Some(Stage::Content))
     }
 
+    /// Decompresses the compression message, whose map takes `bytes` bytes after the type byte.
     fn inflate(&mut self, bytes: usize) -> Result<Stage, DropReason> {
         let body = self.buffer.get(1..=bytes).unwrap_or_default();
         let compressed = read_compressed(body)?;
@@ -247,6 +253,7 @@ impl Assembler {
 }
 
 /// Chooses the next stage from the first byte of `content`, if it has arrived.
+/// `Scanner::new(count, limit)` finds the end of `count` `MessagePack` values within `limit` bytes.
 fn stage_for_content(content: &[u8], allow_compression: bool) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);

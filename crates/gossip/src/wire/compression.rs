@@ -173,6 +173,7 @@ mod tests {
     /// Compresses as for a packet and checks the round trip. Returns the output if it was
     /// compressed.
     fn pack(payload: &[u8]) -> Option<Vec<u8>> {
+        // The buffer already holds a byte, which must stay in place.
         let mut out = vec![42];
         let packed = Compressor::new().append_packet(payload, &mut out);
         assert_eq!(out[0], 42);
@@ -217,6 +218,7 @@ mod tests {
         append_stream(&[7; 10_000], &mut out);
         let compressed = read_compressed(&out[1..]).unwrap();
         let mut decompressor = Decompressor::new();
+        // The result does not depend on the initial size of the output buffer.
         for space in [0, 5, 20_000] {
             let bytes = decompressor.decompress(compressed, &mut vec![0; space], 10_000);
             assert_eq!(bytes, Ok(10_000));
@@ -243,6 +245,8 @@ mod tests {
 
     #[test]
     fn unknown_algorithm_is_rejected() {
+        // The first map has no `Algo`, which then defaults to LZW. The second has `Algo` 1, and the
+        // third is truncated.
         assert_eq!(read_compressed(b"\x81\xa3Buf\xa1x"), Ok(&b"x"[..]));
         assert_eq!(
             read_compressed(b"\x82\xa4Algo\x01\xa3Buf\xa1x"),

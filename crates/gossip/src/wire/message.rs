@@ -184,6 +184,7 @@ impl<'a> Ping<'a> {
         read_map!(reader {
             b"SeqNo" => sequence = reader.unsigned()?,
             b"Node" => node = name_or_empty(reader)?,
+            // `..source` passes the remaining keys to `SourceFields::read`.
             ..source
         });
         Ok(Self {

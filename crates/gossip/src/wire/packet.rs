@@ -111,6 +111,7 @@ impl PacketCodec {
         // limit.
         self.decompression.bytes_left = MAX_DECOMPRESSED_BYTES;
         let content = strip_checksum(content)?;
+        // `true` allows a compound at the top level.
         open_layer(content, Some(&mut self.decompression), true, handle)
     }
 
@@ -243,6 +244,8 @@ fn open_compound(
     outcome
 }
 
+/// Appends `payload`, compressed if there is a compressor and that helps, and preceded by its
+/// checksum if `checksum` is set.
 fn append_content(
     payload: &[u8],
     checksum: bool,

@@ -118,6 +118,7 @@ mod tests {
     #[test]
     fn alias_cycle_output_is_bounded() {
         let mut output = Box::<str>::default();
+        // Feed the output back in until it stops changing, as a cycle of aliases would.
         for _ in 0..1_000 {
             let quoted = AliasedCheck {
                 output: output.clone(),

@@ -140,7 +140,8 @@ mod tests {
 
     #[tokio::test]
     async fn name_resolving_to_blocked_address_is_rejected() {
-        // The resolver accepts an IPv4 address written as one integer.
+        // The resolver accepts an IPv4 address written as one integer: 2852039166 is
+        // 169.254.169.254.
         for host in ["169.254.169.254", "2852039166"] {
             let target = parse_target(&format!("{host}:80")).unwrap();
             let error = Dialer::default()

@@ -119,6 +119,7 @@ impl OutputDecoder {
                 let (head, rest) = bytes.split_at(missing.min(bytes.len()));
                 self.header.extend_from_slice(head);
                 bytes = rest;
+                // This matches only once all eight header bytes are there.
                 if let [_, _, _, _, length @ ..] = self.header.as_slice()
                     && let Ok(length) = <[u8; 4]>::try_from(length)
                 {
@@ -142,6 +143,7 @@ mod tests {
 
     #[test]
     fn decodes_frames_split_at_any_point() {
+        // Three frames: "ab" on stdout (1), then an empty frame and "cde" on stderr (2).
         let sent = [
             &[1, 0, 0, 0, 0, 0, 0, 2, b'a', b'b'][..],
             &[2, 0, 0, 0, 0, 0, 0, 0],

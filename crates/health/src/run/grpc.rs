@@ -146,6 +146,8 @@ fn decode_serving_status(bytes: &[u8]) -> Option<u64> {
         let key = read_varint(&mut rest)?;
         // The low three bits are the protobuf wire type, the rest the field number.
         match key & 7 {
+            // The wire types: 0 is a varint, 1 has eight bytes, 2 has a length prefix, and 5 has
+            // four bytes. The status is field 1.
             0 if key >> 3 == 1 => status = read_varint(&mut rest)?,
             0 => _ = read_varint(&mut rest)?,
             1 => rest = rest.get(8..)?,
@@ -181,11 +183,14 @@ mod tests {
 
     #[test]
     fn the_request_names_the_service() {
+        // The five-byte prefix ends with the message length. The message is the field key 0x0a, the
+        // length of the name, and the name.
         assert_eq!(&*encode_request("").unwrap(), [0, 0, 0, 0, 0]);
         assert_eq!(
             &*encode_request("web").unwrap(),
             [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']
         );
+        // The length 200 takes two bytes as a varint: 0xc8, 1.
         let long = encode_request(&"x".repeat(200)).unwrap();
         assert_eq!(long.get(..8), Some(&[0, 0, 0, 0, 203, 0x0a, 0xc8, 1][..]));
         assert!(encode_request(&"x".repeat(5_000)).is_err());
@@ -193,11 +198,15 @@ mod tests {
 
     #[test]
     fn status_decoding_skips_unknown_fields() {
+        // After the five-byte prefix, 8 is the key of the status field.
         assert_eq!(decode_serving_status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
         // A missing field means the default, UNKNOWN.
         assert_eq!(decode_serving_status(&[0, 0, 0, 0, 0]), Some(0));
-        let later = [0, 0, 0, 0, 7, 0x12, 1, b'x', 0x18, 5, 8, 2];
-        assert_eq!(decode_serving_status(&later), Some(2));
+        // Unknown fields 2 (a string) and 3 (a varint) precede the status.
+        let with_unknown_fields = [0, 0, 0, 0, 7, 0x12, 1, b'x', 0x18, 5, 8, 2];
+        assert_eq!(decode_serving_status(&with_unknown_fields), Some(2));
+        // In order: no prefix, a compressed message, a wrong length, a key without a value, a field
+        // longer than the message, and an invalid wire type.
         for bad in [
             &[][..],
             &[1, 0, 0, 0, 2, 8, 1],

@@ -87,6 +87,8 @@ async fn send(
     run.await_response(sent).await
 }
 
+/// Turns the final response into the check's result. Its status code decides, and its body becomes
+/// part of the output.
 async fn evaluate(
     run: RunContext<'_>,
     check: &HttpCheck,
@@ -343,6 +345,7 @@ mod tests {
         assert_eq!(value("user-agent"), Some("Consul Health Check"));
         assert_eq!(value("content-length"), None);
         assert_eq!(headers.get_all("x-a").iter().count(), 2);
+        // A header name with a space is invalid.
         http_check.header = vec![("a b".to_owned(), vec![])];
         assert!(CheckRequest::new(&http_check).is_err());
     }
@@ -352,6 +355,7 @@ mod tests {
         let url = "http://us%65r:p%40ss@web/x";
         let value = build_headers(&check(url), &Url::parse(url).unwrap()).unwrap();
         let value = value.get(AUTHORIZATION).unwrap();
+        // `user:p@ss` in base64.
         assert_eq!(value, "Basic dXNlcjpwQHNz");
         assert!(!redact_url(url).contains("p%40ss"), "{}", redact_url(url));
         assert_eq!(redact_url("http://web/a b"), "http://web/a b");

@@ -31,6 +31,8 @@ pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
     Ok(passing(format!("UDP connect {target}: Success")))
 }
 
+/// Sends an empty datagram. Fails if the socket reports an error, such as "port unreachable",
+/// before the wait ends.
 async fn probe(address: SocketAddr, deadline: Deadline) -> io::Result<()> {
     // Only a connected UDP socket receives ICMP errors.
     let socket = connect_udp(address).await?;

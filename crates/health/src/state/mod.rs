@@ -94,7 +94,9 @@ pub struct CheckMachine {
     limits: CheckLimits,
     /// Output of the last report, without the TTL expiry message.
     last_output: Box<str>,
+    /// When a TTL check turns critical unless a report arrives first.
     expires: Option<Instant>,
+    /// When the check turned critical, if it is critical.
     critical_since: Option<Instant>,
     /// The published status.
     status: Status,

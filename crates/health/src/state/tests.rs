@@ -44,6 +44,7 @@ fn expired_ttl_turns_critical() {
         actions.report,
         Some(report(Status::Critical, "TTL expired"))
     );
+    // The next deadline is the deregistration: 30 s after the expiry at 10 s.
     assert_eq!(check.next_deadline(), Some(start + seconds(40)));
     check.handle(
         start + seconds(11),
@@ -67,6 +68,7 @@ fn a_service_critical_for_too_long_is_removed() {
     assert_eq!(check.next_deadline(), Some(start + seconds(35)));
     assert!(!check.handle(start + seconds(34), CheckInput::Timer).reap);
     assert!(check.handle(start + seconds(35), CheckInput::Timer).reap);
+    // Any status other than critical cancels the deregistration.
     check.handle(
         start + seconds(35),
         CheckInput::Report(report(Status::Warning, "")),
@@ -107,6 +109,7 @@ fn check_without_result_does_not_reap() {
         ..TTL_LIMITS
     };
     assert_eq!(CheckMachine::new(start, no_ttl, None).next_deadline(), None);
+    // A TTL check that never reports does turn critical at 10 s, and is reaped 30 s later.
     let mut check = CheckMachine::new(start, TTL_LIMITS, None);
     check.handle(start + seconds(10), CheckInput::Timer);
     assert_eq!(check.next_deadline(), Some(start + seconds(40)));
@@ -202,6 +205,7 @@ fn runs_do_not_overlap() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(0));
+    // Each run takes 15 s, so every second run is skipped.
     assert_eq!(runs_until(&mut check, start, 60, 15), [0, 20, 40, 60]);
 }
 
@@ -240,6 +244,7 @@ fn run_now_starts_immediately_or_after_run_in_flight() {
     check.start_schedule(start, seconds(9));
     check.run_now(start);
     assert!(check.handle(start, CheckInput::Timer).run.is_some());
+    // While a run is in flight, the request is only remembered. It takes effect when that run ends.
     check.run_now(start + seconds(1));
     assert_eq!(check.next_deadline(), Some(start + seconds(10)));
     check.handle(start + seconds(2), CheckInput::Abandoned);

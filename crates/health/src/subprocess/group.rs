@@ -40,6 +40,7 @@ impl ProcessGroup {
         let processes = procfs::process::all_processes().into_iter().flatten();
         let mut stats = processes.flat_map(|process| process?.stat());
         // The exit code of a stopped process is its signal, or 0 if the kernel does not report it.
+        // State `T` means stopped. A stop by SIGSTOP was not caused by the terminal.
         stats.any(|stat| {
             stat.state == 'T'
                 && stat.pgrp == self.0.as_raw()

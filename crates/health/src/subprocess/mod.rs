@@ -69,6 +69,7 @@ pub struct Subprocess {
     sigchld: Option<unix::Signal>,
     /// Whether anything still holds the pipe open for writing.
     is_open: bool,
+    /// Number of pipe reads since the process exited; see `MAX_READS_AFTER_EXIT`.
     reads_after_exit: usize,
 }
 

@@ -39,6 +39,7 @@ impl Signals {
         let ignored = ignored_mask().unwrap_or(0);
         let mut listeners = Vec::new();
         for signal in Signal::iterator().filter(|signal| !UNCAUGHT.contains(signal)) {
+            // The mask has signal 1 in its lowest bit.
             if ignored & (1 << (signal as i32 - 1)) == 0 || ALWAYS_CAUGHT.contains(&signal) {
                 listeners.push((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
             }

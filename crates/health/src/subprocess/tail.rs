@@ -55,6 +55,7 @@ impl TailBuffer {
 mod tests {
     use super::*;
 
+    /// Pushes `parts` into a buffer that retains `max_bytes`, and returns the resulting output.
     fn tail(max_bytes: usize, parts: &[&[u8]]) -> String {
         let mut tail = TailBuffer::new(max_bytes);
         for part in parts {
@@ -80,7 +81,10 @@ mod tests {
     #[test]
     fn truncation_respects_char_boundaries_and_limit() {
         let long = "a\u{e9}bc".as_bytes();
+        // The last three bytes start in the middle of `é`, whose second byte is dropped.
         assert_eq!(tail(3, &[long]), "Captured 3 of 5 bytes\n...\nbc");
+        // Each invalid byte becomes a replacement character of three bytes, and only one of those
+        // fits the limit.
         assert_eq!(tail(4, &[b"\xff\xff\xff\xff"]), "\u{fffd}");
     }
 }

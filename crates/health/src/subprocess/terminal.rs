@@ -21,6 +21,7 @@ pub(super) fn open() -> Option<File> {
 pub(super) struct TerminalLoan {
     terminal: File,
     borrower: ProcessGroup,
+    /// The terminal's modes at the start of the loan.
     modes: Termios,
 }
 

@@ -208,6 +208,7 @@ mod tests {
     use herald_store::catalog::{Deregistration, Registration};
     use herald_types::{CheckType, Status, Weights};
 
+    /// Field names of registration and deregistration bodies, for generating arbitrary ones.
     const NAMES: &[&str] = &[
         "Datacenter",
         "ID",
@@ -268,6 +269,7 @@ mod tests {
 
     #[test]
     fn misspelt_field_is_reported_but_consul_field_is_not() {
+        // Returns the unknown field that decoding ignored, if any.
         let skipped = |body: &str| {
             let decoded = decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes());
             decoded.unwrap().1

@@ -132,6 +132,7 @@ mod tests {
     use herald_store::coordinate::NodeCoordinate;
     use herald_types::Coordinate;
 
+    /// Decodes and validates an update body. The error is the response's status and text.
     fn parse_update(text: &str) -> Result<NodeCoordinate, (u16, String)> {
         let to_pair = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
         let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(to_pair)?;
@@ -145,12 +146,14 @@ mod tests {
         let location = location.unwrap();
         assert_eq!(location.node.as_str(), "N1");
         let vector = [1.0, 0.5, 0.0, 0.0, 0.0, 0.0, 0.0, -0.002];
+        // The error, adjustment and height default to zero.
         let expected = Coordinate::new(&vector, 0.0, 0.0, 0.0);
         assert_eq!(Ok(location.coordinate), expected);
     }
 
     #[test]
     fn invalid_coordinate_is_rejected() {
+        // Each case: the body, the expected status, and a part of the expected message.
         for (text, status, part) in [
             ("{}", 400, "Must provide node"),
             (r#"{"Node":"a"}"#, 400, "Coord"),

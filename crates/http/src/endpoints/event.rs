@@ -42,6 +42,7 @@ struct EventResponse<'a> {
     service_filter: &'a str,
     tag_filter: &'a str,
     version: u64,
+    /// The event's Lamport time.
     #[serde(rename = "LTime")]
     time: u64,
 }
@@ -170,8 +171,10 @@ mod tests {
 
     #[test]
     fn event_json_has_consul_field_order() {
+        // The arguments are the name, the payload, and the node, service and tag filters.
         let mut event = Event::new("dep", b"hello", "p.*", "web", "x").unwrap();
         event.id = "8564f27e-7537-960e-8a71-51df980b6240".parse().unwrap();
+        // The payload appears in base64: `aGVsbG8=` is "hello".
         let text = json::to_vec(&EventResponse::new(&event)).unwrap();
         assert_eq!(
             String::from_utf8(text).unwrap(),

@@ -62,7 +62,8 @@ async fn explain(call: Call) -> ApiResult<Response> {
 }
 
 /// Adds to each failing check the time at which it started to fail. The times are fetched from a
-/// server, because the DNS cache of a client agent does not have them.
+/// server, because the DNS cache of a client agent does not have them. The return value has no
+/// meaning; it only allows early exits with `?`.
 async fn add_check_times(
     app: &App,
     context: RequestContext,

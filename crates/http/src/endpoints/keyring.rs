@@ -152,7 +152,8 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 async fn list(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let options = query_options(&call.query)?;
     let results = query_keyring(&call, &KeyOperation::List, options).await?;
-    // Only local failures fail the request. Remote ones are reported in `Error`.
+    // Only failures in the local datacenter, whose pools come first in `results`, fail the request.
+    // Failures in remote datacenters are reported in `Error`.
     let local_dc = call.app.api.datacenter();
     let local_count = results.partition_point(|pool| pool.datacenter == *local_dc);
     require_success(&results[..local_count], false)?;
@@ -256,6 +257,8 @@ mod tests {
         String::from_utf8(json::to_vec(&pools).unwrap()).unwrap()
     }
 
+    /// Returns the result for the WAN or LAN pool of `dc1`, in which all members have the same
+    /// single key, `YQ==`.
     fn pool_keys(wan: bool, members: usize) -> PoolKeys {
         PoolKeys {
             wan,
@@ -329,6 +332,7 @@ mod tests {
             };
             body.validate().map_err(|error| error.text().to_owned())
         };
+        // The first key is 16 times `b`, in base64.
         assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg=="), Ok(vec![b'b'; 16]));
         assert_eq!(
             check("AAAA"),

@@ -82,6 +82,8 @@ async fn read(get: Get) -> ApiResult<Response> {
     response.map(reply::without_consistency_header)
 }
 
+/// Responds with the rows as a JSON list. Without rows, the response is 404 unless `may_be_empty`
+/// is set.
 fn list_response(
     rows: impl Iterator<Item: Serialize>,
     may_be_empty: bool,
@@ -172,6 +174,7 @@ async fn delete(call: Call) -> ApiResult<Json<bool>> {
     // Other flags are true whenever they are present, but `?recurse=false` must not delete a whole
     // tree.
     let recurse_disabled = query.get("recurse").and_then(parse_bool) == Some(false);
+    // If `recurse` is disabled, only the first condition (`cas`) is considered.
     let verb = select_verb(query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
     let verb = verb.unwrap_or(Verb::Delete);
     let entry = KeyRecord {

@@ -142,6 +142,7 @@ impl PeerSelector {
 /// # Errors
 /// 500: this is a client agent.
 fn cluster_servers(app: &App) -> ApiResult<Vec<ClusterServer>> {
+    // `members(false)` lists the LAN pool.
     let not_a_server = || ApiError::internal(not_a_server_message(&app.control.members(false)));
     app.control.servers().ok_or_else(not_a_server)
 }
@@ -170,6 +171,7 @@ mod tests {
         }
     }
 
+    /// Selects server 1 or 2 by a query string. The error is the response's status and text.
     fn select(query: &str) -> Result<NodeId, (u16, String)> {
         let to_pair = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
         let selector = PeerSelector::from_query(&Query::parse(query).unwrap()).map_err(to_pair)?;

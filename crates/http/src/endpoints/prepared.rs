@@ -140,7 +140,8 @@ async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
         ..ExecuteRequest::default()
     };
     let consistency = get.reported_consistency();
-    // Copied out here, because the encoder may run on another thread and cannot borrow `app`.
+    // The local datacenter is `Some` only if WAN addresses are translated. It is cloned because the
+    // encoder may run on another thread and cannot borrow `app`.
     let translates = app.api.translates_wan_addresses();
     let local_dc = translates.then(|| app.api.datacenter().clone());
     let outcome = app.api.execute_query(

@@ -226,6 +226,7 @@ async fn list(get: Get) -> ApiResult<Response> {
     let mut time_left = HashMap::new();
     if get.context.consistency != Consistency::Stale {
         let api = &get.app.api;
+        // With an empty key, this returns the remaining TTL of each session, by session ID.
         let session_ttls = api.remaining_lock_delay_or_session_ttls(&get.context, "");
         time_left = session_ttls.await;
     }

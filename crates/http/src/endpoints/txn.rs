@@ -108,6 +108,8 @@ struct ReadReply<'a> {
     consistency_level: &'static str,
 }
 
+/// Builds the response from a transaction's encoded reply. `writes` says whether the transaction
+/// contains a write operation.
 fn respond(reply: &Encoded, writes: bool) -> ApiResult<Response> {
     let reply: TxnReply<'_> = reply.decode().map_err(MethodError::from)?;
     let mut response;
@@ -127,9 +129,10 @@ fn respond(reply: &Encoded, writes: bool) -> ApiResult<Response> {
     if reply.errors.is_some_and(|errors| !errors.is_empty()) {
         *response.status_mut() = StatusCode::CONFLICT;
     } else {
-        // Results can be large, so they count against the response budget. If the budget is
-        // exhausted, the error must say whether the transaction wrote anything. A function pointer
-        // cannot capture `writes`, so there are two closures.
+        // Results can be large, so they count against the memory budget for unsent responses.
+        // `OverBudget` supplies the error for when that budget is exhausted, which must say whether
+        // the transaction wrote anything. It holds a function pointer, which cannot capture
+        // `writes`, so there are two closures.
         response.extensions_mut().insert(if writes {
             OverBudget(|reason| results_unavailable(true, reason).into())
         } else {

@@ -198,6 +198,8 @@ fn describe(operation: &Operation, named: &NamedSchemas) -> Json {
     documented
 }
 
+/// Returns the `OpenAPI` parameters of an operation: its path variable, its own query parameters
+/// and the shared ones.
 fn parameters(operation: &Operation) -> Vec<Json> {
     let variable = operation.variable.iter().map(
         |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),

@@ -76,6 +76,8 @@ impl Operation {
         self.prefix.clone() + &variable.unwrap_or_default() + &self.suffix
     }
 
+    /// Parses a comment whose slashes have been stripped. `signature` is the line of code after it.
+    /// Returns `None` if the comment does not describe an operation.
     fn parse(comment: &str, signature: &str) -> Option<Self> {
         let (head, text) = comment.strip_prefix('`')?.split_once("`:")?;
         // Any comment that does not start with a method and a `/v1` path is not an operation.

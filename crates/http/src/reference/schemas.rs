@@ -64,6 +64,7 @@ pub(super) fn content(type_description: &str, named: &NamedSchemas) -> Json {
     }
 }
 
+/// Translates a type description such as `list of Node` into a JSON schema.
 fn schema(kind: &str, named: &NamedSchemas) -> Json {
     let inner = |rest: &str| schema(rest.trim_start_matches("of "), named);
     match kind.split_once(' ').unwrap_or((kind, "")) {
@@ -89,6 +90,7 @@ fn body<T: ApiBody>() -> Json {
     schema
 }
 
+/// Translates the shape that a body's reader accepts into a JSON schema.
 fn shape_schema(shape: &Shape) -> Json {
     match shape {
         Shape::Any | Shape::Unsupported => json!({}),

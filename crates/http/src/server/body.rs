@@ -116,8 +116,9 @@ pub(crate) async fn discard(mut rest: impl HttpBody<Data = Bytes> + Unpin) -> bo
     read.unwrap_or(false)
 }
 
+/// Reads the frames of a body, and charges them to the memory budget. `read` adds the timeout.
 async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<Vec<u8>> {
-    let held = request.extensions().get::<BodyPermit>().cloned();
+    let permit_slot = request.extensions().get::<BodyPermit>().cloned();
     let mut body = request.into_body();
     let (budget, metrics) = (&app.body_budget, &app.http_metrics);
     let mut bytes = Vec::new();
@@ -146,9 +147,9 @@ async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<V
         })?;
         bytes.extend_from_slice(&data);
     }
-    if let (Some(held), Some(permit)) = (held, permit) {
+    if let (Some(permit_slot), Some(permit)) = (permit_slot, permit) {
         // This cannot fail, because a body is read only once.
-        drop(held.0.set(permit));
+        drop(permit_slot.0.set(permit));
     }
     Ok(bytes)
 }

@@ -381,6 +381,8 @@ mod tests {
         write: Duration::from_secs(30),
     };
 
+    /// Returns the server's and the client's end of an in-memory connection with a 64-byte buffer,
+    /// and the connection's phase.
     fn connect() -> (
         TimeoutStream<tokio::io::DuplexStream>,
         tokio::io::DuplexStream,
@@ -417,10 +419,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn read_times_out_when_idle_but_not_while_serving() {
         let (mut server, _client, phase) = connect();
+        // While a request is in flight, the read outlasts all the timeouts.
         let guard = phase.start_request();
         let mut byte = [0];
         let waiting = tokio::time::timeout(Duration::from_secs(900), server.read(&mut byte));
         assert!(waiting.await.is_err());
+        // Once the request has ended, the idle timeout applies.
         drop(guard);
         let start = clock::now();
         let error = server.read(&mut byte).await.unwrap_err();
@@ -438,6 +442,7 @@ mod tests {
         assert_eq!(server.read(&mut byte).await.unwrap(), 0);
         drop(receiving);
 
+        // If the request is complete, the EOF is reported only after the response.
         let (mut server, mut client, phase) = connect();
         let guard = phase.start_request();
         phase.mark_received();
@@ -451,6 +456,7 @@ mod tests {
         drop(guard);
         assert_eq!(server.read(&mut byte).await.unwrap(), 0);
 
+        // If serving takes too long, the EOF is reported after `HALF_CLOSE_TIMEOUT`.
         let (mut server, mut client, phase) = connect();
         let _serving = phase.start_request();
         phase.mark_received();

@@ -167,9 +167,11 @@ mod tests {
         HostPolicy::new(vec!["consul.example.com".to_owned()])
     }
 
-    fn status(local: [u8; 4], target: &str, fields: &[&str]) -> u16 {
+    /// Returns the status for a GET of `target` that arrives on the address `local`, with one
+    /// `Host` header for each of `hosts`.
+    fn status(local: [u8; 4], target: &str, hosts: &[&str]) -> u16 {
         let mut request = Request::get(target);
-        for host in fields {
+        for host in hosts {
             request = request.header(HOST, *host);
         }
         check_status(&request.body(()).unwrap(), local)

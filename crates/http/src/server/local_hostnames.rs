@@ -25,6 +25,7 @@ const CACHE_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct LocalHostnames {
     hosts_path: PathBuf,
+    /// The names, with the time at which they were loaded.
     cache: Mutex<Option<(Instant, HashSet<String>)>>,
 }
 
@@ -70,6 +71,7 @@ impl LocalHostnames {
 
 /// Returns the names that a hosts file maps to this machine's addresses.
 fn local_names(hosts_file: &str) -> impl Iterator<Item = String> {
+    // The most recent address, and whether it is local.
     let mut last = None;
     hosts_file.lines().flat_map(move |line| {
         let entry = line.split('#').next().unwrap_or_default();

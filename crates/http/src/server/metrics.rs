@@ -147,6 +147,7 @@ fn method_label(method: &Method) -> &'static str {
     }
 }
 
+/// Returns whether the query string has a parameter that makes a request a blocking query.
 fn may_block(query: &str) -> bool {
     let mut pairs = query.split('&');
     pairs.any(|pair| pair.starts_with("index=") || pair.starts_with("hash="))

@@ -121,7 +121,9 @@ struct Server {
     router: Router,
     metrics: HttpMetrics,
     clients: Arc<ConnectionLimiter>,
+    /// Limits how many rejected connections stay open to receive their error.
     rejection_permits: Arc<Semaphore>,
+    /// Rate-limits the warnings about rejected connections, per client address.
     rejection_log: OncePerAddress,
     response_budget: ResponseBudget,
     tasks: Tasks,
@@ -142,6 +144,7 @@ impl Server {
         }
     }
 
+    /// Serves a new connection if the connection limits allow it, and otherwise rejects it.
     fn admit(self: &Arc<Self>, stream: TcpStream, client: SocketAddr) {
         self.metrics.record_accepted();
         match self.clients.try_acquire(client.ip()) {

@@ -89,6 +89,7 @@ struct Console {
 
 /// A static file, precompressed and ready to send.
 struct Asset {
+    /// The path below the console's root. It is empty for `index.html`.
     name: &'static str,
     bytes: Bytes,
     gzipped: Bytes,
@@ -116,6 +117,7 @@ impl Console {
         // The content security policy forbids inline scripts, so the settings are embedded in the
         // HTML as data.
         let settings = json!({
+            // `root` is the relative path from the console to the agent's root, where `/v1` is.
             "root": "../".repeat(self.config.path.matches('/').count() - 1),
             "datacenter": datacenter,
             "readOnly": self.config.read_only,
@@ -178,8 +180,10 @@ fn translate_consul_path(path: &str, local_datacenter: &str) -> Option<String> {
         [datacenter] | [datacenter, ""] if *datacenter == local_datacenter => 1,
         [_, page, ..] if !CONSUL_PAGES.contains(page) => return None,
         [_, "overview", ..] => 1,
+        // Consul's UI shows a key at `kv/<key>/edit`. Drop the `edit`.
         [_, "kv", _, .., "edit"] => segments.len() - 1,
         [_, "kv", ..] => segments.len(),
+        // At most the datacenter, the page, and the name of a service or node.
         [_, _, ..] => segments.len().min(3),
         _ => return None,
     };

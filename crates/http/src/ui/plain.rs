@@ -48,6 +48,7 @@ pub(super) async fn page(LocalCall(call): LocalCall, uri: Uri) -> ApiResult<Resp
         name_filter: query.get("name").unwrap_or_default().to_ascii_lowercase(),
         title: format!("{node} in {}", app.api.datacenter()),
         leader: Some(leader).filter(|address| !address.is_empty()),
+        // `false` selects the LAN pool.
         members: app.control.members(false),
     };
     // Rendering walks the catalog, which may be large, so keep it off the async workers.
@@ -97,6 +98,7 @@ impl Page {
     }
 
     fn services(&self) -> String {
+        // The number of instances that may still be examined.
         let mut budget = MAX_INSTANCES;
         let services = self.state.catalog.services();
         let matching = services.filter(|entry| self.matches_filter(entry.name.as_str()));

@@ -177,6 +177,7 @@ pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Ra
     driver.run().await;
 }
 
+/// Runs `decide` repeatedly and executes its decisions, until this server is in a cluster.
 struct Driver<M> {
     local: LocalServer,
     members: M,
@@ -191,6 +192,7 @@ impl<M: MemberSource> Driver<M> {
     async fn run(mut self) {
         let mut changes = self.members.members_changed();
         let mut status = self.raft.subscribe_status();
+        // The servers of the last `Bootstrap` decision, and since when they have been the same.
         let mut seen = None;
         loop {
             // Mark both as seen first, so that a change during the evaluation triggers another one.

@@ -1,3 +1,6 @@
+//! Tests of the bootstrap decision. `server(number, expect)` is a gossip member and
+//! `local_server(number, expect)` is the deciding server, each with that `bootstrap_expect`.
+
 use super::super::fixture::{as_consul, id, local_server, peer, server, with_status, with_tag};
 use super::*;
 use herald_raft::Server;
@@ -155,6 +158,8 @@ fn fewer_servers_than_expected_wait() {
 
 #[test]
 fn non_voters_do_not_count() {
+    // A Consul server, a server of another datacenter, a read replica, a client agent, and a server
+    // without a valid ID.
     for other in [
         as_consul(server(3, 3)),
         with_tag(server(3, 3), "dc", "dc2"),
@@ -222,6 +227,7 @@ async fn server_set_must_settle_before_bootstrap() {
         remaining_settle_time(&mut seen, &two, later),
         Some(SETTLE_TIME / 2)
     );
+    // A new server restarts the settle time.
     assert_eq!(
         remaining_settle_time(&mut seen, &three, start + SETTLE_TIME),
         Some(SETTLE_TIME)

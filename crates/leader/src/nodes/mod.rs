@@ -65,6 +65,7 @@ enum RoundError {
     },
 }
 
+/// The duty that keeps the catalog's nodes in line with the gossip members.
 pub(super) struct Reconciler<M> {
     config: ReconcilerConfig,
     members: M,

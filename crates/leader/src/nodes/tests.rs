@@ -63,6 +63,7 @@ fn client(name: &str) -> Member {
         port: 8301,
         tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
+        // The minimum, maximum and current protocol versions of memberlist, then of Serf.
         versions: [1, 5, 2, 2, 5, 4],
     }
 }
@@ -188,12 +189,15 @@ async fn new_leader_verifies_failures_and_leaves_gossiped_before_its_term() {
     let members = ["living1", "living2", "dead", "gone"].map(client);
     let leader = start_leader(NEVER, &FakePool::new(&members)).await;
     leader.eventually(|it| it.node("gone").is_some()).await;
+    // Start a second reconciler, as a new leader would, whose pool already reports all four as
+    // absent. Only the `living…` members answer its pings.
     let outdated = FakePool::new(&with_status(&members, &[Failed, Left, Failed, Left]));
     let (reader, started) = (leader.reader.clone(), clock::now());
     start(config(NEVER), outdated, reader, &leader.raft, &leader.tasks);
     leader
         .eventually(|it| it.status("dead") == Some(Status::Critical) && it.node("gone").is_none())
         .await;
+    // Confirming such an absence takes five missed pings, one second apart.
     assert!(started.elapsed() >= Duration::from_secs(4));
     for name in ["living1", "living2"] {
         assert_eq!(leader.status(name), Some(Status::Passing));
@@ -264,6 +268,8 @@ async fn rejection_for_one_node_does_not_block_others() {
         leader.reader.clone(),
         leader.raft.clone(),
     );
+    // Registers a node, optionally with a check of the named service. The catalog rejects a check
+    // of a service that does not exist.
     let node = |name: &str, check: Option<&str>| {
         let service_check = check.map(|service| herald_types::Check {
             service_id: Some(service.parse().unwrap()),
@@ -332,6 +338,7 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
     leader
         .eventually(|leader| leader.node("c1").is_some())
         .await;
+    // A second reconciler sees an empty pool, so `c1` is unknown to it.
     let (members, config) = (FakePool::new(&[]), config(Duration::from_millis(20)));
     let (reader, proposer) = (leader.reader.clone(), leader.raft.clone());
     let mut reconciler = Reconciler::new(
@@ -340,8 +347,10 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
         reader.clone(),
         proposer.clone(),
     );
+    // `false` disables reaping, as during the grace period.
     reconciler.reconcile(false).await.unwrap();
     assert!(leader.node("c1").is_some());
+    // The running duty reaps once its interval of 20 ms has passed.
     start(config, members, reader, &proposer, &leader.tasks);
     leader
         .eventually(|leader| leader.node("c1").is_none())
@@ -400,6 +409,7 @@ fn batches_are_bounded_but_keep_operations_on_one_node_together() {
     assert_eq!(lengths(&many("a", 2)), [2]);
     let singles: Vec<_> = (0..300).map(|n| deregistration(&format!("n{n}"))).collect();
     assert_eq!(lengths(&singles), [128, 128, 44]);
+    // The two operations on `a` would straddle the limit of 128, so both go into the second batch.
     let pair_at_the_edge = [&singles[..127], &many("a", 2), &singles[..1]].concat();
     assert_eq!(lengths(&pair_at_the_edge), [127, 3]);
     assert_eq!(lengths(&many("a", 200)), [200]);
@@ -414,6 +424,7 @@ async fn isolation_ends_a_grace_period_after_gossip_resumes() {
     assert!(isolation.observe(true) && !isolation.observe(true));
     tokio::time::advance(Duration::from_secs(600)).await;
     assert!(!isolation.observe(true));
+    // The steps add up: the grace period ends 35 s after the last silent observation.
     for (seconds, is_isolated) in [(0, true), (34, true), (1, false), (60, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         assert!(!isolation.observe(false));

@@ -142,8 +142,11 @@ struct Planner<'a> {
     config: &'a ReconcilerConfig,
     catalog: &'a Catalog,
     presences: BTreeMap<NodeName, Presence<'a>>,
+    /// For each ID that an alive member advertises, the name that gets it.
     owners: HashMap<NodeId, NodeName>,
+    /// The passing `serfHealth` check.
     alive: Check,
+    /// The critical `serfHealth` check.
     failed: Check,
 }
 
@@ -294,6 +297,7 @@ impl Planner<'_> {
         })
     }
 
+    /// Builds the node of a member. The leader's own node comes from its configuration.
     fn node(&self, name: &NodeName, member: &Member, id: Option<NodeId>) -> Node {
         if *name == self.config.node.name {
             return self.config.node.clone();
@@ -318,6 +322,7 @@ fn is_leader_created(entry: &NodeEntry) -> bool {
     node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()
 }
 
+/// Returns the `consul` service of a member that is a server.
 fn service(member: &Member) -> Option<Service> {
     Server::from_member(member).map(|server| entries::servers_service(member, &server))
 }

@@ -53,6 +53,7 @@ fn server(name: &str, number: u8) -> Member {
 }
 
 fn consul_server(name: &str, number: u8) -> Member {
+    // Only herald agents have the `impl` tag.
     let mut member = server(name, number);
     std::sync::Arc::make_mut(&mut member.tags).remove("impl");
     member
@@ -73,6 +74,7 @@ struct Leader {
     config: ReconcilerConfig,
     writer: Writer,
     reader: Reader,
+    /// The index of the last applied command.
     last: Index,
 }
 
@@ -381,6 +383,8 @@ fn only_agents_of_this_datacenter_have_nodes() {
     let mut leader = Leader::new();
     let mut plain = client("p1", 2);
     std::sync::Arc::make_mut(&mut plain.tags).clear();
+    // None of these gets a node: an agent without tags, an unknown role, another datacenter, a
+    // server with an invalid version tag, and a Consul server.
     leader.reconcile(&[
         server("s1", 1),
         plain,
@@ -450,6 +454,7 @@ fn machines_can_swap_names() {
     leader.reconcile(&[server("s1", 1), client("a", 3), client("b", 2)]);
     let stored = |name| leader.entry(name).unwrap().node.id;
     assert_eq!((stored("a"), stored("b")), (Some(id(3)), Some(id(2))));
+    // Then `a` gets its first ID back, and the other machine is renamed to `c`.
     leader.reconcile(&[server("s1", 1), client("a", 2), client("c", 3)]);
     assert_eq!(leader.names(), ["a", "c", "s1"]);
 }
@@ -458,6 +463,7 @@ fn machines_can_swap_names() {
 fn chained_renames_converge() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("a", 2), client("c", 4)]);
+    // Machine 2 is renamed from `a` to `b`, and machine 4 takes the name `a`.
     leader.reconcile(&[server("s1", 1), client("b", 2), client("a", 4)]);
     let stored = |name| leader.entry(name).unwrap().node.id;
     assert_eq!(leader.names(), ["a", "b", "s1"]);
@@ -537,12 +543,14 @@ fn rename_keeps_services_if_new_name_joins_before_old_name_fails() {
 #[test]
 fn invalid_node_names_are_reported() {
     let leader = Leader::new();
+    // Too long for a node name.
     let long = "n".repeat(181);
     let plan = leader.plan(
         &[
             client("a..b", 2),
             client(&long, 3),
             client("c1", 4),
+            // This member gets no node anyway, so its name is not reported.
             with_tag(client("x..y", 5), "role", "web"),
         ],
         true,

@@ -1,10 +1,10 @@
 //! Marks nodes as unreachable long before gossip declares their agents dead.
 //!
 //! An unreachable node's instances are omitted from answers only while the service has other
-//! healthy instances, so a false mark never leaves a client without an answer. The pool's fast
-//! probe decides which agents are reachable. This module reports closed connections to the pool and
-//! writes the pool's verdicts to the Raft log. On the leader, it also has the pool keep probing the
-//! marked nodes.
+//! healthy instances, so a false mark never leaves a client without an answer. The gossip pool's
+//! fast probe, which pings agents to detect failures early, gives a verdict on whether an agent is
+//! reachable. This module reports closed connections to the pool and writes the pool's verdicts to
+//! the Raft log. On the leader, it also has the pool keep probing the marked nodes.
 //!
 //! **Invariant**: an unreachable mark is cleared only when the agent responds, `serfHealth` is
 //! critical, or the node is no longer a member.
@@ -139,6 +139,7 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
 }
 
 impl<P: ProbingPool> ReachabilityTracker<P> {
+    /// Writes the pool's verdicts to the log, as marks to set or clear.
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Reachability>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
             let mark = |it: &Reachability| Some((it.node.parse().ok()?, !it.reachable));

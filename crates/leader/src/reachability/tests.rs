@@ -31,6 +31,7 @@ fn hold_down_grows_with_repeated_flaps() {
     let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
     let second = Duration::from_secs(1);
     assert!(damping.hold_down_elapsed(&node, start));
+    // The first two flaps have no hold-down. From the third on, it doubles up to 30 s.
     for round in 0..2 {
         let at = start + second * round;
         flap(&mut damping, &node, at);

@@ -151,6 +151,8 @@ mod tests {
 
     const ID: ServerId = ServerId(2);
 
+    /// Returns the Raft contact with server `ID`. `matched` is the last log index that the server
+    /// has, and `silent` the seconds since its last response; with 0, it is responsive.
     fn contact(matched: Option<u64>, silent: Option<u64>) -> BTreeMap<ServerId, Contact> {
         let contact = Contact {
             responsive: silent == Some(0),
@@ -163,11 +165,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn learner_is_caught_up_while_responding_with_small_lag() {
         let (mut history, start) = (ContactHistory::default(), clock::now());
+        // Returns for how many seconds the server has been caught up. `last` is the leader's last
+        // log index, and `second` the current time.
         let mut caught_up = |contact, last, second| {
             let now = start + Duration::from_secs(second);
             let records = history.update([ID].into_iter(), &contact, Index(last), now);
             records[&ID].caught_up_for.as_secs()
         };
+        // A lag of 1,001 entries is too much, so the time counts only from second 2.
         assert_eq!(caught_up(contact(Some(4_000), Some(0)), 5_001, 1), 0);
         assert_eq!(caught_up(contact(Some(5_000), Some(0)), 5_001, 2), 0);
         assert_eq!(caught_up(contact(Some(5_000), Some(0)), 5_001, 9), 7);
@@ -181,11 +186,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silence_is_capped_at_leadership_duration() {
         let (mut history, start) = (ContactHistory::default(), clock::now());
+        // Returns for how many seconds the server counts as silent at the time `second`.
         let mut silent = |contacts, second| {
             let now = start + Duration::from_secs(second);
             let records = history.update([ID].into_iter(), &contacts, Index(1), now);
             records[&ID].silent_for.as_secs()
         };
+        // The 90 s of silence before this leadership do not count.
         assert_eq!(silent(contact(None, Some(90)), 0), 0);
         assert_eq!(silent(BTreeMap::new(), 7), 7);
         assert_eq!(silent(contact(None, Some(3)), 8), 3);

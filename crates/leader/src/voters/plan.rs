@@ -70,6 +70,7 @@ pub(super) struct Plan {
     pub(super) recheck_soon: bool,
 }
 
+/// Returns the herald servers of this datacenter, including the local one.
 fn gossip_servers(own: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
     // The local server's own configuration overrides whatever gossip says about it.
     let others = other_servers(own, members);
@@ -111,6 +112,7 @@ pub(super) fn plan(
     Plan { change, ..plan }
 }
 
+/// A membership change and its reason, or `None` if a rule calls for no change.
 type Decision = Option<(MembershipChange, String)>;
 
 struct Planner<'a> {
@@ -274,10 +276,10 @@ impl Planner<'_> {
         dead.sort_by_key(|it| (!self.is_replaced(it), Reverse(self.silent_for(it.id))));
         dead.truncate(surplus);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
-        let (verb, left) = (if surplus == 1 { "is" } else { "are" }, count - surplus);
+        let (verb, remaining) = (if surplus == 1 { "is" } else { "are" }, count - surplus);
         let text = format!(
-            "{names} {verb} dead and removed: {left} voters remain, of which {} must be alive",
-            left / 2 + 1
+            "{names} {verb} dead and removed: {remaining} voters remain, of which {} must be alive",
+            remaining / 2 + 1
         );
         let ids = dead.iter().map(|server| server.id);
         Some((MembershipChange::Remove(ids.collect()), text))

@@ -147,6 +147,7 @@ impl Core {
     }
 
     /// Assigns a unique ID to each check of the files, and adds the standalone checks to the plan.
+    /// Each of those is given as (file location, requested ID, definition).
     fn assign_ids(
         &self,
         plan: &mut Plan,
@@ -181,7 +182,7 @@ impl Core {
             plan.checks.insert(id, check);
         }
         // A check from the files only moves if the move gives it back the ID that it requested.
-        let moves = |check_move: &CheckMove| {
+        let should_move = |check_move: &CheckMove| {
             let local = self.state.check(&check_move.from);
             let regains_id =
                 local.is_some_and(|local| local.definition.id.as_ref() == Some(&check_move.to));
@@ -191,7 +192,7 @@ impl Core {
         for checks in nested.chain([&plan.checks]) {
             let planned =
                 with_location("checks", self.plan_moves(checks).map_err(RegisterError::Id))?;
-            plan.moves.extend(planned.into_iter().filter(moves));
+            plan.moves.extend(planned.into_iter().filter(should_move));
         }
         Ok(())
     }

@@ -90,6 +90,7 @@ impl Core {
         service.ok_or_else(|| UnknownService { id: id.to_string() })
     }
 
+    /// Returns the record that enables or disables maintenance, or none if nothing changes.
     fn plan_maintenance(&self, (id, check): MaintenanceCheck) -> Vec<Record> {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => vec![Record::Check(id, Arc::new(check))],
@@ -174,6 +175,7 @@ fn service_maintenance_check(
     Ok((id, check))
 }
 
+/// Returns a maintenance check. `what` is "node" or "service", for the default reason.
 fn maintenance_definition(what: &str, name: &str, reason: &str) -> CheckDefinition {
     let notes = match reason {
         "" => format!(

@@ -37,7 +37,9 @@ enum Timer {
     Machine(CheckId),
     /// A changed output is due to be synced to the catalog.
     Output(CheckId),
-    /// The `drain_hold_time` of the drain with this check ID is over.
+    /// The `drain_hold_time` of the drain with this check ID is over. A drain is a service
+    /// maintenance that ends when the service registers again, but not within this time if its
+    /// address and port are unchanged.
     DrainHold(CheckId),
 }
 
@@ -45,6 +47,7 @@ enum Timer {
 #[derive(Debug)]
 pub(super) struct Core {
     limits: Limits,
+    /// Whether this agent is a server.
     server: bool,
     state: LocalState,
     machines: BTreeMap<CheckId, CheckMachine>,
@@ -54,9 +57,12 @@ pub(super) struct Core {
     /// Staggers runs, so that checks that are registered together do not run together.
     random: SmallRng,
     first_runs: FirstRunLimiter,
+    /// The entries that have yet to be synced to the catalog.
     pending: DirtyEntries,
     generation: u64,
+    /// The entries that come from configuration files.
     files: FileEntries,
+    /// The entries that have yet to be written to the journal.
     unsaved: UnsavedChanges,
     /// Drains that end when their hold time is over, because the instance was registered again
     /// during it.
@@ -112,8 +118,8 @@ impl Core {
         let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
-        // Planning the moves is the last step that can fail, so a rejected registration changes
-        // nothing.
+        // If another service's check has one of these IDs, that check moves to a new ID. Planning
+        // the moves is the last step that can fail, so a rejected registration changes nothing.
         for check_move in self.plan_moves(&checks)? {
             self.move_check(now, &check_move);
         }

@@ -115,7 +115,7 @@ impl Core {
         }
     }
 
-    /// Wakes the aliases that watch this check.
+    /// Wakes the alias checks that watch this check, so that they run now.
     pub(super) fn wake_aliases_of_check(&mut self, now: Instant, id: &CheckId) {
         let Some(local) = self.state.check(id) else {
             return;

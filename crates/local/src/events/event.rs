@@ -112,6 +112,7 @@ impl Event {
     /// The pool rejected the event; nothing was sent.
     pub async fn fire(&self, pool: &Pool) -> Result<(), PoolError> {
         let name = format!("{EVENT_PREFIX}{}", self.name);
+        // `false`: receivers must not coalesce events of the same name.
         pool.fire_event(&name, &self.encode(), false).await?;
         Ok(())
     }
@@ -199,7 +200,8 @@ impl Event {
 mod tests {
     use super::*;
 
-    /// An event captured from a Consul agent.
+    /// An event captured from a Consul agent, as `MessagePack` in hex. Its name is `sec` and its
+    /// payload is `top`.
     const CAPTURED: &str = "84a24944d92465303336646566322d323731302d333137622d303363652d653532353\
                             732376335626531a16ea3736563a170c403746f70a17601";
 
@@ -207,6 +209,7 @@ mod tests {
         data_encoding::HEXLOWER.decode(CAPTURED.as_bytes()).unwrap()
     }
 
+    /// Returns why the event is rejected. `filters` are the node, service and tag filters.
     fn error_message(name: &str, payload: &[u8], filters: [&str; 3]) -> String {
         let [node, service, tag] = filters;
         let error = Event::new(name, payload, node, service, tag).unwrap_err();
@@ -241,6 +244,7 @@ mod tests {
         let mut event = Event::new("a", b"", "", "", "").unwrap();
         event.id = "644bd222-a0fb-f654-dc14-b6e4dfff7339".parse().unwrap();
         assert_eq!(event.index(), 13_285_448_229_463_557_485);
+        // The two halves of this ID cancel out, but the index is never 0.
         event.id = "00000000-0000-0001-0000-000000000001".parse().unwrap();
         assert_eq!(event.index(), 1);
     }
@@ -267,6 +271,7 @@ mod tests {
             let text = error_message("a", b"", filters);
             assert!(text.starts_with(&expected), "{text}");
         }
+        // A short expression that exceeds the size limit once it is compiled.
         let huge = r"\pL{1000}";
         assert!(error_message("a", b"", [huge, "", ""]).contains("bytes"));
     }
@@ -274,6 +279,8 @@ mod tests {
     #[test]
     fn size_limit_is_exact() {
         let written = Event::new("a", &[0; 256], "", "", "").unwrap().encode();
+        // The limit, minus the prefix, the 1-byte name, and the encoding's overhead besides the
+        // 256-byte payload.
         let max_payload = MAX_EVENT_BYTES - EVENT_PREFIX.len() - 1 - written.len() + 256;
         assert!(Event::new("a", &vec![0; max_payload], "", "", "").is_ok());
         let more = Event::new("a", &vec![0; max_payload + 1], "", "", "");

@@ -93,6 +93,7 @@ mod tests {
             service("web", "w1", &["v1", "blue"]),
             service("db", "d-1", &[]),
         ];
+        // The node, service and tag filters, and whether they match node `n1` with these services.
         for (filters, expected) in [
             (["", "", ""], true),
             (["n1", "", ""], true),

@@ -138,6 +138,7 @@ mod tests {
     fn latest_events_are_retained_in_order() {
         let mut recent = RecentEvents::from([]);
         for number in 0..MAX_RECENT_EVENTS + 3 {
+            // An event without a payload or filters.
             let event = Event::new(&number.to_string(), &[], "", "", "").unwrap();
             recent = push_bounded(&recent, event);
         }

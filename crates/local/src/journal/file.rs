@@ -26,6 +26,7 @@ const REWRITE_FACTOR: u64 = 4;
 /// The first line.
 #[derive(Debug, Serialize, Deserialize)]
 struct Header {
+    /// The journal's name, such as `registrations`.
     herald: String,
     version: u32,
 }

@@ -57,6 +57,7 @@ fn with_three_services() -> DataDir {
     let (mut files, content) = data_dir.open();
     assert!(content.services.is_empty());
     for id in ["a", "b", "c"] {
+        // `Vec::new` stands in for the snapshot function, which only a compaction would call.
         files
             .append_registrations(vec![vec![web(id)]], Vec::new)
             .unwrap();
@@ -117,12 +118,14 @@ fn torn_line_is_dropped_and_appends_continue() {
 #[test]
 fn damaged_line_is_quarantined_and_others_survive() {
     let data_dir = with_three_services();
+    // Returns the line of `b`, which follows the header and the line of `a`.
     let line = |bytes: &[u8]| {
         let lines: Vec<_> = bytes.split(|byte| *byte == b'\n').collect();
         lines[2].to_vec()
     };
     data_dir.edit_registrations(|bytes| {
         let position = bytes.windows(8).position(|part| part == br#""id":"b""#);
+        // Flip a bit of the ID `b`.
         bytes[position.unwrap() + 6] ^= 1;
     });
     let damaged = line(&fs::read(data_dir.registrations()).unwrap());
@@ -196,6 +199,7 @@ fn compaction_keeps_files_small() {
         let until = None;
         Record::State(check.clone(), SavedHealth { report, until })
     };
+    // Write about 8 MB in total. The file must stay below 2 MiB.
     for number in 0..2_000 {
         let all_records = || vec![state(number - 1)];
         files

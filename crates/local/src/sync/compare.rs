@@ -76,6 +76,8 @@ fn is_same_service(stored: &Service, local_entry: &Service) -> bool {
     }
 }
 
+/// Returns whether the catalog's check matches the agent's. Passthrough fields are treated as in
+/// `is_same_service`.
 fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bool {
     let ignore_passthrough = local_entry.passthrough.is_none() && stored.passthrough.is_some();
     if (ignore_output && stored.output != local_entry.output) || ignore_passthrough {

@@ -164,8 +164,8 @@ impl Syncer {
         let (work, state, generation) = self.collect_work(full_sync).await?;
         match self.send_entries(&work, &state, deferred).await {
             Ok(all_accepted) => {
-                // Release the callers that wait for this generation, even if some entries were
-                // rejected.
+                // Release the callers that wait for this generation (the sequence number of their
+                // change), even if some entries were rejected.
                 self.shared.synced.send_replace(generation);
                 if !all_accepted && !full_sync {
                     // The catalog has probably lost the service that a rejected check belongs to. A

@@ -94,6 +94,7 @@ mod tests {
     #[test]
     fn full_syncs_are_jittered() {
         let (minute, second) = (Duration::from_secs(60), Duration::from_secs(1));
+        // 300 nodes scale the interval by 3, and jitter adds up to 100%.
         let times: Vec<_> = (0..100).map(|_| full_sync_delay(minute, 300)).collect();
         assert!(
             times

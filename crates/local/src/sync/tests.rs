@@ -24,6 +24,7 @@ use crate::{
 
 /// Longer than any test, so a timer with this duration never fires.
 const NEVER: Duration = Duration::from_secs(3600);
+/// A short interval, for timers that a test waits for.
 const SOON: Duration = Duration::from_millis(20);
 
 struct TestAgent {
@@ -107,6 +108,7 @@ fn members(node: &Node) -> Arc<[Member]> {
         port: 8301,
         tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
+        // The minimum, maximum and current protocol versions of memberlist, and then of serf.
         versions: [1, 5, 2, 2, 5, 4],
     };
     [member].into()
@@ -213,6 +215,7 @@ fn name(text: &str) -> NodeName {
 #[tokio::test]
 async fn registration_is_immediately_in_catalog_and_dns() {
     let agent = start(NEVER, Vec::new()).await;
+    // A TTL check of 60 s. It has no ID of its own, so it gets `service:web`.
     let mut passing = ttl("", 60);
     passing.status = Some(Status::Passing);
     agent.register("web", &[passing]).await;
@@ -356,6 +359,7 @@ async fn overridden_tags_are_adopted() {
 #[tokio::test]
 async fn rejected_entry_does_not_block_others() {
     let agent = start(NEVER, Vec::new()).await;
+    // A limit of one byte makes the catalog full.
     agent.api.capacity().catalog.set_max_bytes(1);
     // Both changes are made before the sync task runs, so they share a batch. The full catalog
     // rejects the new service, which comes first.
@@ -392,6 +396,7 @@ async fn full_catalog_defers_new_entries_but_not_removals() {
     let id = "first".parse().unwrap();
     agent.local.deregister_service(&id).await.unwrap();
     assert!(agent.instance("first").is_none() && agent.instance("web").is_none());
+    // Zero removes the limit.
     agent.api.capacity().catalog.set_max_bytes(0);
     eventually(|| {
         agent
@@ -412,6 +417,7 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
         deferred.defer(&registration("n1", "a"), full());
         deferred.defer(&registration("n1", "b"), full());
         let event = deferred.finish_round(&config);
+        // Two services and two checks are deferred.
         assert_eq!(event, (round == 0).then(|| CapacityEvent::Full(4, full())));
         // A sync round that ends before the retry is due changes nothing.
         let retry_at = deferred.retry_at().unwrap();
@@ -436,6 +442,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
     let (writer, reader) = store::open_server();
     let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
+    // Stop Raft, so that no write can succeed.
     assert!(tasks.stop(NEVER).await);
     let api = herald_api::Config {
         datacenter: "dc1".parse().unwrap(),
@@ -461,6 +468,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
         checks: vec![ttl("", 10)],
     };
     local.register_service(definition, false).await.unwrap();
+    // The registration waited for the default `ack_timeout`.
     assert_eq!(started_at.elapsed(), Duration::from_millis(250));
     let check = "service:web".parse().unwrap();
     let passing = CheckResult {
@@ -552,6 +560,7 @@ async fn joining_server_triggers_immediate_retry() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!has_failed_twice());
     local.servers_changed();
+    // The retry starts within 2 s of the join.
     tokio::time::sleep(Duration::from_millis(2_010)).await;
     assert!(has_failed_twice());
 }
@@ -618,6 +627,7 @@ fn checks_are_removed_after_their_service_is_changed_or_removed() {
     }
     core.pending().take();
 
+    // `true` replaces the checks, which removes the existing one.
     core.register_service(clock::now(), definition("changed", Vec::new()), true)
         .unwrap();
     core.deregister_service(clock::now(), &"gone".parse().unwrap())

@@ -111,8 +111,8 @@ impl Core {
     }
 
     /// Appends commands to the log if this server is the leader, and waits for their outcomes up to
-    /// the write timeout. Returns one result per command. `reservation` is dropped once openraft
-    /// has released the commands.
+    /// the write timeout. Returns one result per command. `reservation` accounts for the commands'
+    /// memory, and is dropped once openraft has released them.
     pub(super) async fn submit(
         &self,
         commands: Vec<Bytes>,

@@ -93,6 +93,8 @@ mod tests {
             let factor = u32::from(multiplier.max(5));
             assert_eq!(timers.heartbeat * 5, Duration::from_millis(100) * factor);
             let elections = [config.election_timeout_min, config.election_timeout_max];
+            // Each wait is the time without a heartbeat until an election starts, with the scaling
+            // undone.
             for wait in elections.map(Duration::from_millis) {
                 let wait = (timers.lease + wait) * 5 / factor;
                 assert!((400..=800).contains(&wait.as_millis()), "{wait:?}");

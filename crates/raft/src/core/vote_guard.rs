@@ -161,16 +161,19 @@ mod tests {
 
     const LEADER: ServerId = ServerId(1);
 
+    /// Returns the id of the log entry with this term and index.
     fn at(term: u64, index: u64) -> LogId {
         log_id::<Types>(term, LEADER, index)
     }
 
+    /// Returns whether the guard allows a vote for a candidate whose log ends at `last`.
     fn votes_for(guard: &VoteGuard, last: LogId) -> bool {
         let vote = Vote::new(3, LEADER);
         guard.may_vote(&VoteRequest::new(vote, Some(last)))
     }
 
-    /// Reports the commit index of the leader of term 2, along with the local one.
+    /// Reports the commit index of the leader of term 2, along with the local one. Returns whether
+    /// that made the log complete.
     fn observe(guard: &VoteGuard, committed: LogId, local_committed: LogId) -> bool {
         let vote = Vote::new_committed(2, LEADER);
         guard.observe_commit(&vote, Some(committed), Some(local_committed))
@@ -184,14 +187,18 @@ mod tests {
     #[test]
     fn new_server_votes_only_for_bootstrap_until_caught_up() {
         let directory = TempDir::new();
+        // `true`: the server starts without a log.
         let guard = VoteGuard::open(Some(&directory.0), true).unwrap();
         assert!(votes_for(&guard, at(0, 0)));
         assert!(!votes_for(&guard, at(2, 5)));
-        // A new leader does not know the commit index yet.
+        // The leader of term 2 has not committed an entry of its own yet, so its commit index is
+        // ignored.
         assert!(!observe(&guard, at(1, 5), at(1, 5)));
+        // Now it has, and index 7 becomes the target that this server must reach.
         assert!(!observe(&guard, at(2, 7), at(1, 5)));
         assert!(!votes_for(&guard, at(0, 0)), "there is a cluster");
-        // More has been committed since, but this server cannot have lost that.
+        // The server reaches the target. More has been committed since, but this server cannot have
+        // lost those entries.
         assert!(observe(&guard, at(2, 9), at(2, 7)));
         assert!(guard.is_complete() && votes_for(&guard, at(2, 5)));
         assert!(reopen(&directory).is_complete());

@@ -86,6 +86,7 @@ mod tests {
         directory
     }
 
+    /// Returns the id of the log entry with this term and index.
     fn at(term: u64, index: u64) -> LogId {
         log_id::<Types>(term, ServerId(1), index)
     }
@@ -108,6 +109,7 @@ mod tests {
         committed.write(&at(1, 7));
         let path = directory.0.join(FILE_NAME);
         let whole = std::fs::read(&path).unwrap();
+        // Truncate the file at each offset, then flip a bit at that offset instead.
         for cut in 0..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
             assert_eq!(CommitFile::open(&directory.0).unwrap().1, None);
@@ -126,7 +128,8 @@ mod tests {
         // The log has a different entry at that index, which was about to be overwritten.
         assert_eq!(verify_commit(stored, Some(at(1, 7)), last), None);
         assert_eq!(verify_commit(stored, None, last), None);
-        // The tail is missing.
+        // The stored index is beyond the end of the log. The whole log counts as committed only if
+        // the same leader wrote its last entry.
         assert_eq!(verify_commit(at(2, 12), None, last), last);
         assert_eq!(verify_commit(at(3, 12), None, last), None);
         assert_eq!(verify_commit(stored, None, None), None);

@@ -174,6 +174,8 @@ impl Disk {
         }
     }
 
+    /// Swaps the open database for `database`, and returns the previous one. Fails if the log is
+    /// closed.
     fn replace_database(&self, database: Option<Database>) -> io::Result<Option<Database>> {
         let open = &mut *self.open.write();
         let open = open.as_mut().ok_or_else(closed_error)?;
@@ -235,7 +237,7 @@ fn initialize(database: &Database) -> Result<(), redb::Error> {
     Ok(transaction.commit()?)
 }
 
-/// Reads and verifies the whole log.
+/// Reads and verifies the whole log. `committed` is the commit index from the commit file, if any.
 fn scan(
     database: &Database,
     path: &Path,
@@ -250,6 +252,7 @@ fn scan(
     let entries = entries.map_err(|error| classify(path, error))?;
     // Purged entries may still be in the file, since they are removed gradually.
     let rows = entries.range(window.first..);
+    // The id of the entry at the index of `committed`, once the scan reaches it.
     let mut found = None;
     for row in rows.map_err(|error| classify(path, error))? {
         let (index, value) = row.map_err(|error| classify(path, error))?;
@@ -298,6 +301,7 @@ fn scan_metadata(transaction: &ReadTransaction, path: &Path) -> Result<LogMetada
     }
 }
 
+/// Does the work of `Disk::write`. Returns whether purged entries remain to be removed.
 fn write_transaction(
     database: &Database,
     changes: &[LogChange],

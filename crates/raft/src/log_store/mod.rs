@@ -95,6 +95,7 @@ impl LogStore {
         Self::open_with_cache_size(dir_lock, MAX_RECENT_BYTES, tasks)
     }
 
+    /// Like `open_locked`, caching at most `max_recent_bytes` of recent entries in memory.
     fn open_with_cache_size(
         dir_lock: Option<DirLock>,
         max_recent_bytes: usize,
@@ -113,12 +114,12 @@ impl LogStore {
             let writer = Arc::clone(&shared);
             let spawned = tasks.spawn_thread("herald-log", move || writer.run_writer());
             spawned.map_err(OpenError::Thread)?;
-            let (stopping, stopped) = (tasks.stopping(), Arc::clone(&shared));
+            let (stopping, log) = (tasks.stopping(), Arc::clone(&shared));
             // Notify the writer of shutdown, so that it stops waiting for disk space.
             tasks.spawn_draining(async move {
-                let mut status = stopped.subscribe_status();
+                let mut status = log.subscribe_status();
                 tokio::select! {
-                    () = stopping.cancelled() => stopped.begin_shutdown(),
+                    () = stopping.cancelled() => log.begin_shutdown(),
                     _ = status.wait_for(LogStatus::is_terminal) => {}
                 }
             });
@@ -204,10 +205,10 @@ impl LogStore {
     /// # Errors
     /// The disk fails, or has failed.
     pub(super) async fn append_durably(&self, entry: Entry) -> io::Result<()> {
-        let (sender, settled) = oneshot::channel();
+        let (sender, durable) = oneshot::channel();
         let waiter = Waiter::Durable(sender);
         self.shared().append(vec![entry], waiter).await?;
-        settled.await.map_err(io::Error::other)?
+        durable.await.map_err(io::Error::other)?
     }
 
     /// Returns the server that owns this log.
@@ -238,8 +239,8 @@ impl LogStore {
                 Err(error) => error,
             };
             // The read may have failed before the writer reported the cause.
-            let settled = status.wait_for(|current| *current != LogStatus::Open);
-            match timeout(STATUS_TIMEOUT, settled).await {
+            let no_longer_open = status.wait_for(|current| *current != LogStatus::Open);
+            match timeout(STATUS_TIMEOUT, no_longer_open).await {
                 Ok(Ok(current)) if *current == LogStatus::DiskFull => {}
                 _ => return Err(error),
             }
@@ -401,6 +402,7 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
 /// Decodes an entry and encodes it again, both without the checksum, for `fuzz/`.
 #[cfg(fuzzing)]
 pub fn reencode_entry(body: &[u8]) -> Option<Vec<u8>> {
+    // Any index will do as the key, as long as `decode_entry` gets the same one.
     let key = 1_u64.to_be_bytes();
     let entry = record::decode_entry(1, &record::add_checksum(&key, body.to_vec())).ok()?;
     let sealed = record::encode_entry(&entry).expect("a decoded entry fits the format");

@@ -75,6 +75,7 @@ pub(super) enum RecordError {
 
 /// Returns the approximate size of an entry in memory and on disk, for enforcing limits.
 pub(super) fn approximate_size(entry: &Entry) -> usize {
+    // Allow 128 bytes for each server of a membership, and 96 bytes of overhead for the entry.
     let body = match &entry.payload {
         EntryPayload::Blank => 0,
         EntryPayload::Normal(proposal) => proposal.0.len(),
@@ -147,8 +148,10 @@ pub(super) fn decode<T: Field>(bytes: &[u8]) -> Result<T, RecordError> {
 
 /// A value with a fixed encoding in the log file.
 pub(super) trait Field: Sized {
+    /// Appends the encoded value to `bytes`.
     fn put(&self, bytes: &mut Vec<u8>);
 
+    /// Decodes a value from the start of `body`, and advances past it.
     fn take(body: &mut FieldReader<'_>) -> Result<Self, RecordError>;
 }
 
@@ -226,8 +229,10 @@ pub(super) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
 /// # Errors
 /// [`RecordError::Truncated`] and [`RecordError::Checksum`].
 pub(super) fn verify_checksum<'a>(key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], RecordError> {
-    let short = RecordError::Truncated(bytes.len());
-    let (body, found) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(short)?;
+    let truncated = RecordError::Truncated(bytes.len());
+    let (body, found) = bytes
+        .split_last_chunk::<CHECKSUM_BYTES>()
+        .ok_or(truncated)?;
     let (found, computed) = (u32::from_be_bytes(*found), checksum(key, body));
     if found != computed {
         return Err(RecordError::Checksum { found, computed });
@@ -347,15 +352,15 @@ impl<'a> FieldReader<'a> {
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
-        let short = RecordError::Truncated(self.total_len);
-        let (field, rest) = self.rest.split_at_checked(length).ok_or(short)?;
+        let truncated = RecordError::Truncated(self.total_len);
+        let (field, rest) = self.rest.split_at_checked(length).ok_or(truncated)?;
         self.rest = rest;
         Ok(field)
     }
 
     fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], RecordError> {
-        let short = RecordError::Truncated(self.total_len);
-        let (field, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(short)?;
+        let truncated = RecordError::Truncated(self.total_len);
+        let (field, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(truncated)?;
         self.rest = rest;
         Ok(*field)
     }

@@ -178,6 +178,7 @@ impl Window {
         let mut recent = Vec::new();
         // A limited disk read may stop early, and cached entries after it would leave a gap.
         if on_disk.is_empty() || max_bytes == usize::MAX {
+            // Skip the cached entries before `start`, and take those up to `end`.
             let skipped = start.saturating_sub(recent_first);
             let length = end.saturating_sub(start.max(recent_first));
             let entries = self.recent.iter();

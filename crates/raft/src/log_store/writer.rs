@@ -395,6 +395,8 @@ impl Shared {
         }
     }
 
+    /// Records that a batch is durable. `purged_remain` says whether purged entries are still on
+    /// disk.
     fn finish_batch(&self, purged_remain: bool) {
         let mut state = self.state.lock();
         state.purge_pending |= purged_remain;
@@ -433,6 +435,7 @@ impl Shared {
         }
     }
 
+    /// Queues `change` and wakes the writer thread.
     fn push(&self, mut state: Guard<'_>, change: LogChange, waiter: Waiter) {
         // An in-memory log has nothing to write, so the change is complete.
         if self.disk.is_none() {
@@ -460,7 +463,7 @@ impl State {
         self.closing || self.shutdown_deadline.is_some_and(|at| at <= now)
     }
 
-    /// Takes the queued changes, adding the commit index if it is `due`.
+    /// Takes the queued changes. If `due` is set, also adds a write of the commit index.
     fn take_batch(&mut self, due: bool) -> Queue {
         // `finish_batch` sets this again if purged entries remain.
         self.purge_pending = false;
@@ -484,6 +487,7 @@ impl Queue {
                 && self.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES)
     }
 
+    /// Records that a queued change appends or truncates at `index`.
     fn touch(&mut self, index: u64) {
         self.lowest = Some(self.lowest.map_or(index, |lowest| lowest.min(index)));
     }

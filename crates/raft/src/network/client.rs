@@ -41,6 +41,7 @@ const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 /// The delay between all later attempts.
 const MAX_BACKOFF: Duration = Duration::from_millis(300);
 
+/// The outer error is a network failure; the inner error is a rejection by the other server.
 type AppendOutcome = Result<StreamAppendResult<Types>, RpcFailure>;
 
 /// openraft's client for one server.
@@ -202,6 +203,7 @@ impl RaftNetworkV2<Types> for Client {
 
 /// Pipelined append requests, whose responses are processed in the order sent.
 struct AppendPipeline<S> {
+    /// openraft's requests; `None` once that stream has ended.
     input: Option<S>,
     target: Arc<Target>,
     /// The connection, which is opened only when the first request arrives. If the server was
@@ -211,12 +213,15 @@ struct AppendPipeline<S> {
     /// Unsent parts of a request that was split.
     parts: VecDeque<AppendRequest>,
     in_flight: VecDeque<SentAppend>,
+    /// The total size of the requests in `in_flight`.
     bytes: usize,
     finished: bool,
 }
 
 struct SentAppend {
+    /// The id of the entry that precedes the request's entries.
     previous: Option<LogId>,
+    /// The id of the last entry that a successful response confirms.
     last: Option<LogId>,
     bytes: usize,
     response: PendingResponse,

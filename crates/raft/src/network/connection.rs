@@ -150,6 +150,7 @@ impl Connection {
         }
     }
 
+    /// Answers a ping, or validates any other request and starts it. `bytes` is its encoded size.
     fn start_request(&mut self, number: u64, request: Request, bytes: usize) -> io::Result<()> {
         if let Request::Ping = request {
             // Pings do not count as activity, so a peer that only pings is still idle.
@@ -183,7 +184,8 @@ impl Connection {
             let mut body = dispatch(&*service, request)
                 .await
                 .unwrap_or_else(|NodeFailure(reason)| Response::Failed(reason));
-            // Join only once the sender's entries were accepted, and before acknowledging them.
+            // A server without a cluster joins the sender's cluster only once it has accepted the
+            // sender's entries, and before it acknowledges them.
             if let Some(cluster) = joining.filter(|_| is_append_success(&body))
                 && service.is_initialized()
                 && let Err(NodeFailure(reason)) = service.join_cluster(cluster).await
@@ -244,6 +246,7 @@ impl Connection {
         Err(io::Error::new(io::ErrorKind::TimedOut, reason))
     }
 
+    /// Releases the request's bytes from the in-flight total, and buffers its response.
     fn finish_request(&mut self, (bytes, response): (usize, Envelope<Response>)) -> io::Result<()> {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
         message::encode_into(&mut self.out, &response)

@@ -127,16 +127,16 @@ fn describe_unexpected(response: &Response) -> String {
 /// Splits commands into batches that are limited in both size and count.
 fn split_batches(commands: Vec<Bytes>) -> Vec<Vec<Proposal>> {
     let mut batches: Vec<Vec<Proposal>> = Vec::new();
-    let mut capacity = 0;
+    let mut remaining_bytes = 0;
     for command in commands {
         let bytes = command.len();
         let full = |batch: &Vec<_>| batch.len() == MAX_COMMANDS;
-        if bytes > capacity || batches.last().is_none_or(full) {
+        if bytes > remaining_bytes || batches.last().is_none_or(full) {
             batches.push(Vec::new());
-            capacity = MAX_BATCH_BYTES;
+            remaining_bytes = MAX_BATCH_BYTES;
         }
         // An oversized command leaves no capacity, so it gets a batch to itself.
-        capacity = capacity.saturating_sub(bytes);
+        remaining_bytes = remaining_bytes.saturating_sub(bytes);
         if let Some(batch) = batches.last_mut() {
             batch.push(Proposal(command));
         }

@@ -104,8 +104,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             };
             if read? == 0 {
                 // EOF is clean only between messages.
-                let whole = self.buffer.is_empty().then_some(None);
-                return whole.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
+                let clean_end = self.buffer.is_empty().then_some(None);
+                return clean_end.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
             }
         }
     }
@@ -199,6 +199,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns a reader of `bytes` that accepts messages of up to 10 bytes.
     fn reader(bytes: &[u8]) -> FrameReader<&[u8]> {
         FrameReader::new(bytes, 10)
     }
@@ -216,6 +217,7 @@ mod tests {
         let mut reader = reader(&out);
         assert_eq!(reader.next_frame().await.unwrap().unwrap(), "one");
         assert_eq!(reader.next_frame().await.unwrap().unwrap(), "");
+        // The third frame has been buffered, but not returned yet.
         assert!(reader.has_partial_frame());
         assert_eq!(reader.next_frame().await.unwrap().unwrap(), "three");
         assert!(!reader.has_partial_frame());
@@ -266,8 +268,11 @@ mod tests {
 
     #[tokio::test]
     async fn non_members_share_a_memory_quota() {
+        // Four quota units in total, and two per address.
         let quotas = QuotaPool::new(4, 2);
         let address = |last: u8| std::net::IpAddr::from([127, 0, 0, last]);
+        // Starts a 1 MiB message from 127.0.0.`last`, and sends `chunks` quota units of it. Returns
+        // the reader, the sending end, and the error if the reader rejected the message.
         let begin = async |last: u8, chunks: usize| {
             let (ours, mut theirs) = tokio::io::duplex(1 << 20);
             let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);

@@ -84,6 +84,7 @@ mod tests {
             ServerId(3),
             server_info("s3", 3, false),
         );
+        // 77 is the cluster id.
         let proof = challenge.sign(77, id, &info).unwrap();
         assert!(challenge.verify(&proof, 77, id, &info));
         assert!(!Challenge::random().verify(&proof, 77, id, &info));

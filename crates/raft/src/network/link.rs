@@ -56,6 +56,7 @@ pub(super) struct Link {
 
 #[derive(Debug)]
 struct Shared {
+    /// The calls that await a response, by request number. `None` once the connection has closed.
     pending: Mutex<Option<HashMap<u64, PendingCall>>>,
     next_number: AtomicU64,
     permits: Arc<Semaphore>,
@@ -201,6 +202,8 @@ fn encode(number: u64, body: &Request) -> io::Result<Vec<u8>> {
 }
 
 impl Shared {
+    /// Delivers responses until the connection closes. Pings a server that is silent while a
+    /// response is pending, and fails once the silence has lasted `max_silence`.
     async fn read_loop(
         &self,
         mut frame_reader: LinkReader,

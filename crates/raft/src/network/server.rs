@@ -67,6 +67,7 @@ pub(super) struct Server {
     members: Arc<ConnectionLimiter>,
     non_member_memory: QuotaPool,
     voted_cluster: Arc<VotedCluster>,
+    /// The addresses whose rejection has already been logged as a warning.
     logged: Mutex<HashSet<IpAddr>>,
 }
 
@@ -96,6 +97,7 @@ impl Server {
         }
     }
 
+    /// Performs the handshake, then serves the connection until it closes.
     async fn run(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> Result<(), Rejection> {
         // Taken before reading, so that silent peers cannot hold an unbounded number of tasks.
         let handshake_permit = self.handshakes.try_acquire(peer.ip());

@@ -18,6 +18,7 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     if within_count && request.entries.iter().map(entry_size).sum::<usize>() <= MAX_REQUEST_BYTES {
         return vec![request];
     }
+    // Creates an empty part that follows the entry `previous`.
     let part = |previous: Option<LogId>| AppendRequest {
         vote: request.vote,
         prev_log_id: previous,

@@ -261,6 +261,7 @@ impl Target {
         }
     }
 
+    /// Connects, stores the new state, and publishes the outcome on `done`.
     async fn dial(&self, done: &watch::Sender<Option<DialOutcome>>) {
         let (metrics, tasks) = (&self.dialler.metrics, &self.dialler.tasks);
         let outcome = self.connect().await.map(|(connection, _)| {

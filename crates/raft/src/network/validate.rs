@@ -94,6 +94,7 @@ pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), 
 
 /// Validates the messages of one sender against the local term and last index.
 struct Validator {
+    /// The id of the sender.
     id: ServerId,
     local: LogPosition,
 }

@@ -48,6 +48,8 @@ impl LossDetector {
         // Heartbeats may arrive while entries do not, or cannot be applied.
         let has_advanced = std::mem::replace(&mut self.applied, status.applied) != status.applied;
         let is_stalled = !status.is_leader() && status.applied < status.committed && !has_advanced;
+        // Returns whether `condition` has held continuously for `limit`. `since` tracks when it
+        // began.
         let persists = |since: &mut Option<Instant>, condition: bool, limit| {
             *since = condition.then(|| since.unwrap_or(now));
             since.is_some_and(|since| now >= since + limit)
@@ -66,8 +68,8 @@ mod tests {
     use crate::ServerId;
     use herald_base::clock;
 
-    /// Feeds a detector `(milliseconds, has a leader, applied, committed)` steps, and returns its
-    /// verdicts.
+    /// Feeds a detector `(milliseconds, has a leader, applied, committed)` steps, and returns for
+    /// each step whether the leader counts as lost.
     fn verdicts<const N: usize>(steps: [(u64, bool, u64, u64); N]) -> [bool; N] {
         let (mut detector, start) = (LossDetector::new(Timers::new(1)), clock::now());
         steps.map(|(millis, has_leader, applied, committed)| {

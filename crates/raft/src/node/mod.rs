@@ -34,6 +34,7 @@ pub use storage::Storage;
 /// One server's Raft node.
 pub(super) struct Node {
     pub(super) core: Core,
+    /// The queue for commands that followers forward to this server.
     inbox: ForwardInbox,
     log: LogStore,
     /// Publishes this server's cluster id to the network.

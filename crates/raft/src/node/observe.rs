@@ -215,6 +215,7 @@ impl Observer {
             term: metrics.current_term,
             leader,
             leader_address: address,
+            // Set by `publish`.
             leader_lost: false,
             last_heard,
             servers,

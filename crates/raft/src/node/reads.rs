@@ -27,7 +27,9 @@ type PendingRead = oneshot::Sender<Result<Index, FreshnessError>>;
 /// The queues of reads waiting for a round, by consistency mode.
 #[derive(Debug)]
 pub(super) struct ReadQueues {
+    /// Default reads, which rely on the leader's lease.
     leased: mpsc::Sender<PendingRead>,
+    /// Consistent reads, for which a majority confirms the leadership.
     confirmed: mpsc::Sender<PendingRead>,
 }
 
@@ -116,7 +118,7 @@ impl Node {
             return None;
         }
         let (sender, response) = oneshot::channel();
-        // Any failure falls back to the slow path, which retries and picks the error.
+        // Any failure falls back to `wait_until_fresh`, which retries and picks the error.
         self.reads.leased.try_send(sender).ok()?;
         let index = response.await.ok()?.ok()?;
         (index <= *self.core.applied.borrow()).then_some(index)

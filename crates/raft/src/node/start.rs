@@ -111,6 +111,7 @@ async fn run(
     log.close();
 }
 
+/// Restores the state from `storage`, then starts openraft and the tasks around it.
 async fn open(
     storage: Storage,
     writer: Writer,

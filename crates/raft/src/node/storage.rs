@@ -104,6 +104,7 @@ fn gap_message(config: &Config) -> String {
     )
 }
 
+/// Returns the log's directory for use in messages, or "memory" for an in-memory log.
 fn directory(config: &Config) -> &Path {
     config.directory.as_deref().unwrap_or(Path::new("memory"))
 }

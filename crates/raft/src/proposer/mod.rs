@@ -88,6 +88,7 @@ struct Caller {
     responder: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
     /// Whether the command was passed to a leader, and so may have been applied.
     sent: bool,
+    /// Whether the command must fail instead of being forwarded if this server is not the leader.
     /// See [`RequestContext::leader_only`].
     leader_only: bool,
 }
@@ -237,7 +238,8 @@ impl Proposer {
                     return Err(ProposeError::DiskFull);
                 }
                 // A leader-only command is valid only while this server leads, so it must not wait
-                // for another leader. Other commands wait until the hold timeout.
+                // for another leader. Other commands wait until the hold timeout, which limits the
+                // wait for a leader.
                 Err(SubmitError::NotLeader)
                     if context.leader_only || clock::now() >= hold_until =>
                 {

@@ -9,6 +9,7 @@ use super::*;
 use crate::status::Role;
 use crate::{self as raft, Config, Raft};
 
+/// Returns a command that deregisters a node that does not exist.
 fn command() -> Command {
     Command::new(
         0,
@@ -44,6 +45,8 @@ fn stalled_proposer(
 async fn commands_get_consecutive_indexes() {
     let tasks = Tasks::new();
     let (raft, reader) = start_raft(&tasks).await;
+    // Index 0 is the bootstrap entry and index 1 is the leader's blank entry, so commands start at
+    // 2.
     for index in 2..=4 {
         let outcome = raft.propose(&RequestContext::default(), command()).await;
         let index = Index(index);
@@ -110,6 +113,7 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
     let (mut proposer, mut queued) = stalled_proposer(&raft, 100);
+    // The backlog has room for exactly two commands.
     proposer.backlog = Quota::new(2 * stored::encode(&command()).len());
     let context = RequestContext::default();
     let is_queued = async || {
@@ -120,6 +124,7 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
         [is_queued().await, is_queued().await, is_queued().await],
         [true, true, false]
     );
+    // Taking a command off the queue frees its share of the backlog.
     drop(queued.recv().await);
     assert!(is_queued().await);
 }
@@ -158,10 +163,12 @@ async fn command_waits_for_a_leader_up_to_the_hold_timeout() {
     let raft = raft::start(storage, writer, std::sync::Arc::new(()), &metrics, &tasks);
     let raft = raft.await.unwrap();
     let context = RequestContext::default();
+    // The cluster is not bootstrapped yet, so there is no leader.
     let start = clock::monotonic();
     let outcome = raft.propose(&context, command()).await;
     assert_eq!(outcome, Err(ProposeError::NoLeader));
     assert!(start.elapsed() >= Duration::from_millis(300));
+    // A command that is waiting succeeds once a leader is elected.
     let (outcome, bootstrapped) =
         tokio::join!(raft.propose(&context, command()), raft.bootstrap(servers));
     assert_eq!(bootstrapped, Ok(()));

@@ -49,6 +49,7 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
 
 /// Reads the header, leaving `input` at the start of the state.
 pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
+    // The magic number (8 bytes), the format (2) and the length (4).
     let mut start = [0; 14];
     input.read_exact(&mut start)?;
     let mut fields = FieldReader(&start);
@@ -82,6 +83,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     })
 }
 
+/// Writes a presence byte, followed by the id if there is one.
 fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     let Some(id) = id else {
         out.push(0);
@@ -189,6 +191,8 @@ impl FieldReader<'_> {
 pub(crate) mod tests {
     use super::*;
 
+    /// Returns the metadata of a snapshot at `index` in term 3, with a joint membership and a
+    /// learner.
     pub(crate) fn meta(index: u64) -> SnapshotMeta {
         let leader = CommittedLeaderIdOf::<Types> {
             term: 3,

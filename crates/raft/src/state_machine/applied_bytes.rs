@@ -83,6 +83,7 @@ mod tests {
 
     #[test]
     fn snapshot_is_due_from_the_threshold_until_it_is_taken() {
+        // With a threshold of 800, `add` sets a mark and returns `true` once per 100 bytes.
         let mut applied = AppliedBytes::new(800);
         for index in 1..=7 {
             assert!(applied.add(Index(index), 100));

@@ -182,6 +182,7 @@ impl StateMachine {
                 responder.send(ApplyResult(outcome));
             }
         }
+        // `add` returns whether it is time to check for compaction.
         if self.progress.applied_bytes().add(index_of(last), bytes) {
             self.progress.compaction_check.notify_one();
         }

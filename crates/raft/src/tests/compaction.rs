@@ -58,6 +58,7 @@ async fn few_large_entries_trigger_compaction() {
         written += 1;
     }
     assert!(
+        // Each command has 3 MiB.
         3 * written > 64,
         "the trailing 64 MiB are retained: {written}"
     );

@@ -38,6 +38,7 @@ async fn unreadable_snapshot_is_not_installed() {
         last_membership: StoredMembership::new(last, servers),
     };
     let node = &leader.raft.node;
+    // The second attempt shows that a rejected snapshot does not block the next transfer.
     for _ in 0..2 {
         let mut incoming = node.begin_snapshot(STRANGER).unwrap();
         incoming.write_all(b"no snapshot at all").unwrap();
@@ -57,6 +58,7 @@ async fn entries_that_contradict_the_committed_log_are_rejected() {
     let metrics = leader.raft.node.core.openraft.metrics();
     let committed = metrics.borrow_watched().local_committed.unwrap();
     let term = committed.leader_id.term + 1;
+    // The request claims that the committed entry is from a later term than it really is.
     let request = AppendEntriesRequest::<Types> {
         vote: VoteOf::<Types>::new_committed(term, STRANGER),
         prev_log_id: Some(position(term, committed.index)),
@@ -79,6 +81,7 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
     let mut request = openraft::raft::VoteRequest::new(vote, Some(position(term, 1_000)));
     request.leadership_transfer = true;
+    // `false` makes this a real vote request, not a pre-vote.
     let rejected = follower.raft.node.vote(request, false).await;
     assert!(rejected.is_err(), "{rejected:?}");
     assert_eq!(follower.raft.node.log_position().term, term);
@@ -91,6 +94,7 @@ async fn voting_does_not_initialize_the_log() {
     let server = TestServer::start(config(1, None), &network).await.unwrap();
     let node = &server.raft.node;
     let vote = VoteOf::<Types>::new(1, STRANGER);
+    // A new server votes only for a candidate whose log ends at the bootstrap entry, index 0.
     let request = openraft::raft::VoteRequest::new(vote, Some(position(0, 0)));
     let response = node.vote(request, false).await.unwrap();
     assert!(response.vote_granted);

@@ -142,6 +142,7 @@ async fn follower_behind_the_purged_log_gets_a_snapshot() {
     for _ in 0..50 {
         leader.write().await;
     }
+    // Take a snapshot and purge the log, so that the entries that the follower lacks are gone.
     let openraft = leader.raft.node.core.openraft.clone();
     let position = leader.reader.applied().0;
     openraft.trigger().snapshot().await.unwrap();

@@ -128,6 +128,7 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
             let others = servers.iter().filter(|server| server.id() != leader.id());
             others.for_each(|other| network.cut(other.id(), leader.id()));
         }
+        // Drop up to 20% of the messages, or (next case) only delay them.
         4 => network.set_faults(random.random_range(0..200), Duration::from_millis(30)),
         5 => network.set_faults(0, Duration::from_millis(random.random_range(0..300))),
         6 => drop(leader.raft.step_down().await),
@@ -196,6 +197,8 @@ async fn run_schedule(seed: u64) -> OperationCounts {
     };
     tokio::join!(faults, clients);
     cluster.converge().await;
+    // Finish each history with a read of every server's final state. `usize::MAX` stands in for the
+    // number of a client.
     for (key, history) in keys.iter().flat_map(Keys::all) {
         for server in &cluster.servers {
             let number = history.record_call(ClientOperation::Read, usize::MAX);

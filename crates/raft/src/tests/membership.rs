@@ -39,6 +39,7 @@ async fn server_is_added_promoted_updated_and_removed() {
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
     let (id, peer) = (second.id(), second.config.peer.clone());
+    // Only the leader can change the membership.
     let rejected = second
         .raft
         .change_membership(MembershipChange::Promote([id].into()))
@@ -47,6 +48,7 @@ async fn server_is_added_promoted_updated_and_removed() {
     let leader = cluster.leader().await;
     let change = |change| leader.raft.change_membership(change);
     let index = leader.write().await;
+    // A server must be added as a learner before it can be promoted.
     let unknown = change(MembershipChange::Promote([id].into())).await;
     assert!(matches!(unknown, Err(ChangeError::Failed(_))));
     change(MembershipChange::AddLearner(id, peer.clone()))
@@ -95,6 +97,7 @@ async fn server_is_added_promoted_updated_and_removed() {
     })
     .await;
     leader.write().await;
+    // The last voter cannot be removed.
     let remove_leader = MembershipChange::Remove([leader.id()].into());
     let refused = change(remove_leader).await;
     assert!(matches!(refused, Err(ChangeError::Failed(_))));
@@ -183,6 +186,7 @@ async fn interrupted_change_can_be_completed() {
         .change_membership(MembershipChange::AddLearner(id, peer))
         .await;
     assert_eq!(added, Ok(()));
+    // Without the second server, the first step cannot be committed, so the change stalls there.
     network.isolate(id);
     let openraft = leader.raft.node.core.openraft.clone();
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));

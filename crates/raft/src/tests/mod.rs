@@ -134,6 +134,8 @@ fn seed() -> u64 {
     seed
 }
 
+/// Returns the configuration of the server with id `number`. Without a directory, its log is in
+/// memory.
 fn config(number: u128, directory: Option<PathBuf>) -> Config {
     Config {
         id: ServerId(number),
@@ -245,6 +247,7 @@ async fn any_server_accepts_writes_and_reads() {
 #[tokio::test]
 async fn writes_succeed_on_a_lossy_network() {
     let cluster = Cluster::start(5).await;
+    // Drop 3% of the messages, and delay the rest by up to 10 ms.
     cluster.network.set_faults(30, Duration::from_millis(10));
     let writes = (0..200).map(|number| {
         let server = &cluster.servers[number % 5];

@@ -57,6 +57,7 @@ async fn lone_restarted_server_serves_stale_reads() {
     let directory = TempDir::new();
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     let last = cluster.leader().await.write().await;
+    // The next command notifies the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
     let mut configs = cluster.stop().await;
@@ -256,6 +257,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         !restored.status().log_incomplete
     })
     .await;
+    // `lacking` is the marker file of an incomplete log.
     assert!(!path.join("lacking").exists());
     cluster.stop().await;
 }
@@ -302,6 +304,7 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
         "{}",
         server.metrics.to_prometheus()
     );
+    // Write to openraft directly, to get bytes into the log that do not decode as a command.
     let unreadable = Proposal(bytes::Bytes::from_static(b"of a newer release"));
     assert!(openraft.client_write(unreadable).await.is_err());
     eventually("Raft stops", async || server.status().role == Role::Stopped).await;

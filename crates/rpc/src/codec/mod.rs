@@ -107,6 +107,7 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
     ) -> Result<Option<Vec<u8>>, FrameError> {
         loop {
             // The scanner lives in `self`, so that a cancelled read resumes without rescanning.
+            // Scan for the end of one value.
             let scanner = self
                 .scanner
                 .get_or_insert_with(|| Scanner::new(1, max_bytes));
@@ -207,6 +208,7 @@ impl RequestHeader {
 
     /// Appends the encoded header to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
+        // `old_dialect` writes the old msgpack spec, which Consul uses.
         let mut writer = Writer::old_dialect(out);
         writer.map(2);
         writer.key("Seq").unsigned(self.sequence);

@@ -171,6 +171,7 @@ fn recorded_values_round_trip() {
             equal_requests += 1;
         } else {
             assert!(call.request.starts_with(b"\x82\xadServiceMethod"));
+            // 0xd9 (str 8) and 0xc4 (bin 8) exist only in the new spec.
             assert!(call.request.iter().any(|it| matches!(it, 0xd9 | 0xc4)));
             assert!(round_trips(&reencode(&call.request)));
         }
@@ -182,6 +183,7 @@ fn recorded_values_round_trip() {
 async fn reading_a_value_byte_by_byte_is_cancel_safe() {
     let (mut writer, reader) = tokio::io::duplex(1);
     let mut incoming = ValueReader::new(reader, MemoryBudget::new(1 << 20));
+    // The value is `{"a": 1, "b": [2, 3]}`. Its last byte is sent after the loop.
     for byte in [0x82, 0xa1, b'a', 0x01, 0xa1, b'b', 0x92, 0x02] {
         writer.write_all(&[byte]).await.unwrap();
         tokio::select! {
@@ -197,6 +199,7 @@ async fn reading_a_value_byte_by_byte_is_cancel_safe() {
 
 #[tokio::test]
 async fn oversized_announced_length_is_rejected_immediately() {
+    // The headers of a string, a map and an array, each with a length of 2^32 - 1.
     for hostile in [
         b"\xdb\xff\xff\xff\xff",
         b"\xdf\xff\xff\xff\xff",
@@ -214,6 +217,7 @@ async fn oversized_announced_length_is_rejected_immediately() {
 
 #[tokio::test]
 async fn eof_inside_a_value_is_an_error() {
+    // A map of two pairs that ends after its first key.
     let cut = value_reader(b"\x82\xa1a").next_value(64).await;
     assert!(
         matches!(cut, Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof)
@@ -242,6 +246,7 @@ async fn values_decode_the_same_for_any_chunk_size() {
             received
         };
         let ((), received) = tokio::join!(write, read);
+        // Three responses, each with a header and a body.
         assert_eq!((received.len(), received.concat()), (6, sent.clone()));
     }
 }
@@ -251,6 +256,7 @@ async fn idle_stream_holds_no_memory() {
     let (mut writer, reader) = tokio::io::duplex(100_000);
     let budget = MemoryBudget::new(1 << 20);
     let mut incoming = ValueReader::new(reader, budget.clone());
+    // A msgpack string of 32 KiB.
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
     writer.write_all(&long).await.unwrap();
     assert!(incoming.wait_for_data().await.unwrap());
@@ -268,6 +274,7 @@ async fn idle_stream_holds_no_memory() {
 #[tokio::test(start_paused = true)]
 async fn large_value_waits_for_memory_but_small_value_does_not() {
     let budget = MemoryBudget::new(16_384);
+    // A msgpack string of 32 KiB, twice the size of the budget.
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
     let mut first = ValueReader::new(&long[..20_000], budget.clone());
     // The first reader gets no more data, and keeps its reservation.
@@ -282,6 +289,7 @@ async fn large_value_waits_for_memory_but_small_value_does_not() {
         Err(FrameError::Memory)
     ));
     assert_eq!(started.elapsed(), MEMORY_TIMEOUT);
+    // A first read needs no budget, so small values still get through.
     let mut small = ValueReader::new(&long[..5], budget.clone());
     assert!(small.wait_for_data().await.unwrap());
     let mut small = ValueReader::new(&b"\x2a"[..], budget);
@@ -312,12 +320,15 @@ async fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
 
 #[test]
 fn headers_tolerate_missing_and_unknown_keys() {
+    // `{"x": [1, 2], "Seq": 7}`
     let header = RequestHeader::read(b"\x82\xa1x\x92\x01\x02\xa3Seq\x07").unwrap();
     assert_eq!((header.method.as_str(), header.sequence), ("", 7));
+    // Nil decodes as an empty header.
     assert_eq!(
         ResponseHeader::read(b"\xc0").unwrap(),
         ResponseHeader::default()
     );
+    // An array is not a header.
     assert!(RequestHeader::read(b"\x93\x01\x02\x03").is_err());
 }
 

@@ -37,7 +37,7 @@ const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const MAX_REQUEST_MEMORY: usize = 64 << 20;
 /// Maximum bytes of partly read requests per peer address.
 const MAX_REQUEST_MEMORY_PER_PEER: usize = 16 << 20;
-/// Maximum open streams, across all muxes.
+/// Maximum open streams, across all yamux sessions (muxes).
 const MAX_STREAMS: usize = 65_536;
 /// Maximum open streams per peer address.
 const MAX_STREAMS_PER_PEER: usize = 16_384;

@@ -210,6 +210,7 @@ impl Pool {
         server: SocketAddr,
         deadline: Instant,
     ) -> Result<(), CallError> {
+        // 0x80 is an empty msgpack map.
         let pong = self.call(server, "Status.Ping", &[0x80], deadline).await;
         pong.map(drop)
     }

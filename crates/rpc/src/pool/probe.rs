@@ -48,6 +48,7 @@ impl Pool {
             // Use a separate permit, since the waiting calls may hold all the permits of the pool.
             let permits = Arc::new(Semaphore::new(1));
             let inner = &self.inner;
+            // 0x80 is an empty msgpack map.
             let ping = inner.call(address, permits, "Status.Ping", &[0x80], deadline);
             // An error response also shows that the server is alive.
             if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {

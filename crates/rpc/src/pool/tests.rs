@@ -1,5 +1,8 @@
 //! Tests of the connection pool over real sockets. Tests of timeouts pause the clock once they are
-//! connected.
+//! connected. A mux is a yamux session.
+//!
+//! The name of a method tells `TestServer` how to respond. `Test.Echo` returns the request, and
+//! `Test.Park` never responds, so a call to it stays "parked".
 
 use futures_util::FutureExt;
 use tokio::net::TcpListener;
@@ -162,6 +165,7 @@ async fn sequential_calls_reuse_one_stream() {
 #[tokio::test]
 async fn large_response_arrives_intact() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    // A msgpack string of 2 MiB.
     let mut body = vec![0xdb, 0, 0x20, 0, 0];
     body.resize(body.len() + (2 << 20), b'x');
     let outcome = client
@@ -180,6 +184,7 @@ async fn oversized_response_breaks_the_stream() {
         ..small_config()
     };
     let (server, client) = (TestServer::start().await, TestPool::new(config));
+    // A msgpack string of 4 KiB.
     let mut body = vec![0xda, 0x10, 0];
     body.resize(body.len() + 0x1000, b'x');
     let outcome = client
@@ -318,6 +323,7 @@ async fn callers_share_one_new_connection() {
 #[tokio::test]
 async fn calls_over_the_limit_wait_for_a_permit() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    // Two parked calls take both permits.
     client.park(server.address);
     let mut parked = Box::pin(client.call(server.address, "Test.Park"));
     tokio::select! {
@@ -342,7 +348,8 @@ async fn calls_over_the_limit_wait_for_a_permit() {
     client.park(server.address);
     server.wait_for(|stats| stats.count("Test.Park") == 3).await;
     let next = client.call(server.address, "Test.Echo");
-    // The parked calls end with their tasks, which frees both permits.
+    // Stopping the tasks ends the parked calls, which frees both permits. It stops the mux too, so
+    // the next call fails instead of waiting.
     client.tasks.stopping().cancel();
     tokio::time::timeout(TIMEOUT, next)
         .await
@@ -389,6 +396,7 @@ async fn mux_with_a_call_in_flight_stays_open() {
 async fn lost_server_breaks_its_calls_and_is_redialled() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     client.call(server.address, "Test.Echo").await.unwrap();
+    // `Test.Cut` makes the server close the whole connection.
     let error = client.call(server.address, "Test.Cut").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: EOF");
     assert!(matches!(error, CallError::Broken(_)));
@@ -455,6 +463,7 @@ async fn stream_reset_breaks_only_its_call() {
 #[tokio::test]
 async fn invalid_response_breaks_the_stream() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    // The responses have a wrong sequence number, are truncated, and are not msgpack, respectively.
     for method in ["Test.Other", "Test.Half", "Test.Garbage"] {
         let error = client.call(server.address, method).await.unwrap_err();
         assert!(matches!(error, CallError::Broken(_)), "{method}: {error}");

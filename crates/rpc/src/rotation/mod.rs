@@ -297,8 +297,9 @@ impl Caller {
                     return Err(error.into());
                 }
                 CallError::Remote(message) if message.contains(NO_LEADER) => {
-                    // A server without a leader would have failed the call sooner, so there was a
-                    // leader during this attempt. Restart the wait.
+                    // A server without a leader would have failed the call sooner. So if a blocking
+                    // query ran for this long, there was a leader during it, and the wait for a
+                    // leader starts over.
                     waiting_since.take_if(|_| self.is_blocking && now > sent + 2 * LEADER_WAIT);
                     let wait_deadline =
                         last_attempt.min(*waiting_since.get_or_insert(now) + LEADER_WAIT);

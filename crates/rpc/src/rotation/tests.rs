@@ -163,6 +163,7 @@ async fn any_error_rotates_to_the_next_server() {
 async fn call_is_retried_until_there_is_a_leader() {
     let server = TestServer::start().await;
     let client = TestCaller::new(&[server.address]);
+    // `Test.Elects` fails twice with `No cluster leader`, and then succeeds.
     assert_eq!(client.call("Test.Elects").await.unwrap(), EMPTY_REQUEST);
     assert_eq!(server.stats().count("Test.Elects"), 3);
 }
@@ -188,6 +189,8 @@ async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
             EMPTY_REQUEST,
             clock::now() + 10 * LEADER_WAIT,
         ));
+        // Start the call, then let the 7 s wait for a leader elapse before it gets its first
+        // response.
         assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
         tokio::time::pause();
         tokio::time::advance(LEADER_WAIT).await;
@@ -278,6 +281,7 @@ async fn unreachable_servers_are_tried_once_each() {
 async fn possibly_executed_call_is_not_retried() {
     let (first, second) = (TestServer::start().await, TestServer::start().await);
     let client = TestCaller::new(&[first.address, second.address]);
+    // `Test.Cut` makes the server close the connection after it has received the call.
     let error = client.call("Test.Cut").await.unwrap_err();
     assert!(
         matches!(error, CallerError::Call(CallError::Broken(_))),
@@ -287,6 +291,7 @@ async fn possibly_executed_call_is_not_retried() {
         (first.stats().calls.len(), second.stats().calls.len()),
         (1, 0)
     );
+    // A timeout is not retried either. The second server never responds to `Test.Park`.
     let deadline = clock::now() + Duration::from_millis(300);
     let outcome = client.caller.call("Test.Park", EMPTY_REQUEST, deadline);
     let error = outcome.await.unwrap_err();
@@ -319,6 +324,7 @@ async fn preferred_server_is_retried_after_two_to_three_minutes() {
         .call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline())
         .await
         .unwrap();
+    // Just under two minutes have passed, and no ping has been sent yet.
     assert_eq!(server.stats().calls, ["Test.Echo"]);
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(62)).await;
@@ -337,6 +343,7 @@ fn change_of_first_server_is_reported_once() {
     let servers = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     rotation.set(&servers[..1]);
     rotation.mark_failed(servers[0]);
+    // With a single server, a failure cannot change which one is first.
     assert!(!rotation.take_first_changed());
     rotation.set(&servers);
     rotation.mark_failed(rotation.first().unwrap());

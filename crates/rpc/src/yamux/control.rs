@@ -2,7 +2,7 @@
 
 use super::frame::{Flags, Header, Kind};
 
-/// A frame for the mux itself, or for a stream that it does not track.
+/// A frame for the yamux session itself, or for a stream that the session does not track.
 #[derive(Debug)]
 pub(super) enum Control {
     /// A ping, with its token.

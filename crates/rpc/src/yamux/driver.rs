@@ -1,4 +1,4 @@
-//! Drives the connection of a mux: one future reads, writes and runs the timers.
+//! Drives the connection of a yamux session (a mux): one future reads, writes and runs the timers.
 //!
 //! **Invariant**: a blocked write does not block reading. The exception is a peer that keeps
 //! triggering control frames, such as pongs, without reading them: reading then pauses.
@@ -260,6 +260,7 @@ impl<C> Drop for Driver<C> {
 enum StopReason {
     /// All openers and streams have been dropped.
     Done,
+    /// The peer or a failure closed the mux.
     #[from]
     Closed(CloseReason),
 }

@@ -8,7 +8,7 @@ pub(super) const HEADER_BYTES: usize = 12;
 /// The only version of the protocol.
 const VERSION: u8 = 0;
 
-/// A protocol violation by the peer. It closes the mux.
+/// A protocol violation by the peer. It closes the whole yamux session (the mux).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Violation(pub(super) &'static str);
 
@@ -105,6 +105,7 @@ mod tests {
         #[test]
         fn header_round_trips(bytes in any::<[u8; HEADER_BYTES]>(), kind in 0_u8..4) {
             let mut bytes = bytes;
+            // Make the version and the type valid.
             (bytes[0], bytes[1]) = (0, kind);
             let mut written = Vec::new();
             Header::read(bytes).unwrap().write(&mut written);
@@ -124,6 +125,7 @@ mod tests {
 
     #[test]
     fn unknown_versions_and_types_are_violations() {
+        // Version 1, then type 4.
         assert!(Header::read([1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
         assert!(Header::read([0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
     }

@@ -1,4 +1,4 @@
-//! The side of a mux that opens streams.
+//! The side of a yamux session (a mux) that opens streams.
 
 use std::io;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ impl Opener {
         let shared = Arc::new(Shared::new(settings.apply_to(MuxState::new(Side::Opening))));
         let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
         tasks.spawn(async move {
+            // This side accepts no streams, so the callback for them is just `drop`.
             let end = driver.run(drop).await;
             tracing::debug!(%end, "session with a server ended");
         });

@@ -50,6 +50,8 @@ impl FrameParser {
         Ok(())
     }
 
+    /// Adds `bytes` to a header of which `filled` bytes have arrived, and handles the header once
+    /// it is complete. Returns the bytes that were not used.
     fn feed_header<'a>(
         &mut self,
         filled: usize,
@@ -71,6 +73,8 @@ impl FrameParser {
         Ok(rest)
     }
 
+    /// Passes the part of `bytes` that belongs to the payload to its stream. Returns the bytes that
+    /// were not used.
     fn feed_body<'a>(&mut self, body: Body, bytes: &'a [u8], state: &mut MuxState) -> &'a [u8] {
         let remaining = usize::try_from(body.remaining).unwrap_or(usize::MAX);
         let (bytes, rest) = bytes.split_at(remaining.min(bytes.len()));

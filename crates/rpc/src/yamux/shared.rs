@@ -1,4 +1,4 @@
-//! The locked state that the driver of a mux shares with its streams.
+//! The locked state that the driver of a yamux session (a mux) shares with its streams.
 //!
 //! **Invariant**: no task is woken and no external code is called while the state is locked.
 

@@ -1,4 +1,4 @@
-//! The handle to one stream of a mux.
+//! The handle to one stream of a yamux session (a mux).
 //!
 //! **Invariant**: a stream has no task of its own. Its buffers live in the state of its mux.
 

@@ -1,4 +1,4 @@
-//! The keepalive and write timeouts of a mux.
+//! The keepalive and write timeouts of a yamux session (a mux).
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

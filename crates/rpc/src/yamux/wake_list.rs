@@ -1,4 +1,4 @@
-//! Collects wake-ups while the state of a mux is locked.
+//! Collects wake-ups while the state of a yamux session is locked.
 
 use std::task::Waker;
 

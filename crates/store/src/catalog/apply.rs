@@ -21,7 +21,9 @@ impl Catalog {
         owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
     }
 
-    /// Applies one operation. Nodes and services that exist in `published` keep their DNS slots.
+    /// Applies one operation. Nodes and services that exist in `published`, the catalog that
+    /// readers currently see, keep their DNS slots (the cells in which their DNS data is
+    /// published).
     ///
     /// # Errors
     /// `Rejected` if the operation is refused, which changes nothing. `Invariant` if the catalog is
@@ -57,8 +59,10 @@ impl Catalog {
 
 /// The effect of a registration on its node.
 enum NodePlan {
+    /// Leaves the existing node unchanged.
     Keep,
     Add,
+    /// Replaces the fields of the node with the same name.
     Replace,
     /// Renames the node that currently has the given name.
     Rename(NodeName),

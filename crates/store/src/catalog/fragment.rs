@@ -93,7 +93,8 @@ impl Fragment {
         Ok(())
     }
 
-    /// Marks a node as unreachable.
+    /// Marks a node as unreachable: the servers cannot reach it, but gossip has not declared it
+    /// dead.
     pub fn mark_unreachable(&mut self, node: &NodeName) {
         self.nodes.entry(node.clone()).or_default().unreachable = true;
     }
@@ -191,6 +192,7 @@ impl NodeRow {
     fn insert_into(self, name: NodeName, index: Index, state: &mut Catalog) {
         let placeholder = |name| (Node::new(name, Address::None), RowIndexes::default());
         let (node, indexes) = self.node.unwrap_or_else(|| placeholder(name));
+        // In the `count_*` calls of this file, `true` means that the entry is added, not removed.
         state.totals.count_node(&node, true);
         // Group the checks first, because an instance is built together with its checks.
         let mut instance_checks: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();

@@ -55,6 +55,7 @@ type Owners = OrdMap<IpAddr, Arc<CachedOwner>>;
 #[derive(Debug)]
 struct CachedOwner {
     owner: AddressOwner,
+    /// Whether the address was looked up since the last call of `take_owner_used`.
     used: AtomicBool,
 }
 
@@ -81,11 +82,11 @@ impl DnsIndex {
     /// Returns whether some node name ends in a dot followed by the given lowercase suffix, which
     /// makes the suffix an empty non-terminal of `node.<domain>`.
     pub fn is_node_suffix(&self, lowercase: &[u8]) -> bool {
-        with_reversed_suffix(lowercase, |end| {
+        with_reversed_suffix(lowercase, |reversed_suffix| {
             // Names are stored reversed, which turns the suffix search into a prefix search.
             let state = self.state.load();
-            let next = state.dotted_nodes.get_next(end);
-            next.is_some_and(|name| name.starts_with(end))
+            let next = state.dotted_nodes.get_next(reversed_suffix);
+            next.is_some_and(|name| name.starts_with(reversed_suffix))
         })
     }
 
@@ -115,7 +116,7 @@ impl DnsIndex {
         cached.is_some_and(|cached| cached.used.swap(false, Ordering::Relaxed))
     }
 
-    /// Creates the index of a partial catalog.
+    /// Creates the index of a client agent, which holds only part of the catalog.
     pub(super) fn partial() -> Self {
         Self {
             owners: Some(ArcSwap::default()),

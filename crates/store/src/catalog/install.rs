@@ -3,7 +3,8 @@
 //! This module computes the difference between two unrelated catalogs, which `publish` then
 //! applies. Unchanged entries keep their DNS views, so only what differs is rebuilt.
 //!
-//! **Invariant**: a name that is in both catalogs keeps its slot, because DNS workers cache slots.
+//! **Invariant**: a name that is in both catalogs keeps its slot (the cell that holds its current
+//! DNS view), because DNS workers cache slots.
 
 use std::sync::Arc;
 

@@ -29,6 +29,8 @@ pub(super) struct ByNodeAndId(pub(super) Arc<Instance>);
 #[derive(Clone, Debug)]
 pub(super) struct ByCheckId(pub(super) Arc<CheckEntry>);
 
+/// Implements ordering and equality for the wrapper `$name`, by comparing the wrapped values with
+/// `$compare`.
 macro_rules! ordered {
     ($name:ident, |$left:ident, $right:ident| $compare:expr) => {
         impl Ord for $name {
@@ -192,6 +194,7 @@ mod tests {
     fn dense_insert_order_yields_every_element_once() {
         for length in [0, 1, 2, 3, 100] {
             let ordered: Vec<u32> = dense_insert_order(0..length).collect();
+            // Every third element is held back. These elements stay in order among themselves.
             assert!(ordered.iter().filter(|n| *n % 3 == 2).is_sorted());
             let mut sorted = ordered;
             sorted.sort_unstable();
@@ -206,6 +209,7 @@ mod tests {
         assert!(counted.keys().eq(["1", "2", "5", "9"]));
         for key in &keys {
             let count = counted.0.get(key).copied();
+            // `remove` returns true only for the last occurrence of a key.
             assert_eq!(counted.remove(key), count == Some(1));
         }
         assert_eq!(counted.keys().count(), 0);

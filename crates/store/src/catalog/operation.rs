@@ -39,6 +39,7 @@ impl Operation {
 
     /// The kind of a registration with `PassthroughFields`, which earlier releases cannot read.
     const REGISTER_WITH_PASSTHROUGH: u16 = 4;
+    /// The kind of `CheckOwnership`. Kinds 1 and 2 are a plain registration and a deregistration.
     const CHECK_OWNERSHIP: u16 = 5;
     const SET_UNREACHABLE: u16 = 6;
     /// The kinds of all catalog operations.
@@ -237,9 +238,11 @@ mod tests {
         }));
         registration.downgrade_to(Operation::REGISTER_WITH_PASSTHROUGH);
         assert_eq!(registration.kind(), Operation::REGISTER_WITH_PASSTHROUGH);
+        // A server that knows only kinds up to 3 gets a plain registration, which is kind 1.
         registration.downgrade_to(3);
         assert_eq!(registration.kind(), 1);
         let ownership = Operation::CheckOwnership("n1".parse().unwrap(), NodeId::random());
+        // `CheckOwnership` is kind 5, and `SetUnreachable` is kind 6.
         assert!(ownership.is_omitted_for(4) && !ownership.is_omitted_for(5));
         let mark = Operation::SetUnreachable("n1".parse().unwrap(), true);
         assert!(mark.is_omitted_for(5) && !mark.is_omitted_for(crate::LATEST_KIND));

@@ -1,4 +1,6 @@
-//! Builds new views for what a batch changed, and publishes them in the slots of `index`.
+//! Builds new DNS views for what a batch of commands changed, and publishes them in the slots of
+//! `index`. A slot is the cell that holds the current view of one name. It is linked while the
+//! index maps the name to it.
 //!
 //! **Invariant**: only [`DnsIndex::commit`] writes and links slots, so a slot's view always matches
 //! the published state.
@@ -173,8 +175,8 @@ fn patch_view(
     Ok(changed.then_some(view))
 }
 
-/// Returns an instance's registration and eligibility, if it exists and belongs to the service
-/// `name`.
+/// Returns an instance's registration and eligibility (its view, or the reason why it is excluded
+/// from answers), if it exists and belongs to the service `name`.
 fn member_of<'a>(
     state: &'a Catalog,
     name: &ServiceName,

@@ -109,6 +109,7 @@ mod tests {
             for empty in ["", ".", "a..b", ".a", "a.."] {
                 assert!(host(empty).is_none(), "{empty:?}");
             }
+            // Four labels with their length bytes, plus the root: 3 * 64 + 62 + 1 = 255 bytes.
             let longest = [&label[..], &label, &label, &"a".repeat(61)].join(".");
             assert_eq!(host(&longest).unwrap().len(), 255);
             assert!(host(&[&label[..], &label, &label, &"a".repeat(62)].join(".")).is_none());
@@ -117,6 +118,8 @@ mod tests {
         #[test]
         fn long_texts_are_split_at_255_bytes() {
             let rdata = txt("k", &"v".repeat(512)).unwrap();
+            // `k=` and the value are 514 bytes, which make three strings. These are their length
+            // bytes.
             assert_eq!((rdata[0], rdata[256], rdata[512]), (255, 255, 4));
             assert_eq!(rdata.len(), 3 + 2 + 512);
             assert!(txt("k", &"v".repeat(65_536)).is_none());
@@ -126,6 +129,7 @@ mod tests {
     mod rfc1464 {
         use super::*;
 
+        /// Returns the TXT string for the pair, without its length byte.
         fn text(key: &str, value: &str) -> String {
             let rdata = txt(key, value).unwrap();
             assert_eq!(usize::from(rdata[0]), rdata.len() - 1);

@@ -305,7 +305,9 @@ impl<T: fmt::Debug> fmt::Debug for Sequence<T> {
 #[derive(Debug)]
 pub struct Iter<'a, T> {
     sequence: &'a Sequence<T>,
+    /// The position of the next element.
     next: usize,
+    /// The remaining elements of the current leaf.
     leaf: std::slice::Iter<'a, T>,
 }
 
@@ -363,6 +365,7 @@ mod tests {
         }
     }
 
+    /// Asserts that `sequence` is balanced and has the same elements as `model`.
     fn check(sequence: &Sequence<u32>, model: &[u32]) {
         assert!(depth(&sequence.root, true) < 6);
         assert_eq!(sequence.len(), model.len());
@@ -380,6 +383,8 @@ mod tests {
         #[test]
         fn behaves_like_a_vec(
             length in prop_oneof![0..100_u32, 0..4_000_u32],
+            // Each change is (position and value, kind, repetitions). Kinds 0 and 1 insert, 2
+            // replaces, and 3 and 4 remove.
             changes in vec((any::<u32>(), 0..5_u8, 1..60_usize), 0..60),
         ) {
             let mut model: Vec<u32> = (0..length).collect();
@@ -407,6 +412,7 @@ mod tests {
                     }
                 }
                 check(&sequence, &model);
+                // The earlier clone is not affected by the changes.
                 check(&before, &old);
             }
         }

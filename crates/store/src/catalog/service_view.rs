@@ -1,4 +1,7 @@
 //! The DNS view of one service: all of its instances, and the instances of each tag.
+//!
+//! Each instance is given as an `Eligibility`: `Ok` with its own view if it may appear in answers,
+//! or `Err` with the reason why it is excluded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,9 +55,9 @@ impl ServiceView {
     /// Returns whether some tag ends in a dot followed by the given lowercase suffix, which makes
     /// the suffix an empty non-terminal below the service.
     pub fn is_tag_suffix(&self, lowercase: &[u8]) -> bool {
-        with_reversed_suffix(lowercase, |end| {
-            let next = self.by_tag.get_next(end);
-            next.is_some_and(|(tag, _)| tag.starts_with(end))
+        with_reversed_suffix(lowercase, |reversed_suffix| {
+            let next = self.by_tag.get_next(reversed_suffix);
+            next.is_some_and(|(tag, _)| tag.starts_with(reversed_suffix))
         })
     }
 
@@ -177,11 +180,11 @@ pub(super) fn with_reversed_suffix(
 ) -> bool {
     // Prefilled with dots, so the byte after the reversed suffix is already the separator.
     let mut reversed = [b'.'; MAX_NAME_BYTES];
-    let Some(end) = reversed.get_mut(..=lowercase.len()) else {
+    let Some(reversed_suffix) = reversed.get_mut(..=lowercase.len()) else {
         return false;
     };
-    for (to, from) in end.iter_mut().zip(lowercase.iter().rev()) {
+    for (to, from) in reversed_suffix.iter_mut().zip(lowercase.iter().rev()) {
         *to = *from;
     }
-    predicate(end)
+    predicate(reversed_suffix)
 }

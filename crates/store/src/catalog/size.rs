@@ -116,6 +116,7 @@ fn len(text: &str) -> u64 {
     count(text.len())
 }
 
+/// Converts a length to `u64`.
 fn count(length: usize) -> u64 {
     length as u64
 }

@@ -1,4 +1,5 @@
-//! The cell in which the writer publishes the view of one name.
+//! The cell in which the writer publishes the view of one name, that is, the immutable data from
+//! which DNS answers for that name are built.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

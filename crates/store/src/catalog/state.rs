@@ -73,7 +73,9 @@ pub struct NodeEntry {
     pub create_index: Index,
     /// Index that last changed the node itself.
     pub modify_index: Index,
+    /// Index that last changed the node or one of its instances.
     pub(super) services_index: Index,
+    /// Index that last changed what a read of the node's checks returns.
     pub(super) checks_index: Index,
     pub(super) instances: OrdSet<ById>,
     /// All checks: the node's own and those of its instances.
@@ -85,13 +87,15 @@ pub struct NodeEntry {
     /// Whether the node's agent is unreachable although gossip has not declared it dead. Its
     /// instances are only returned if a service has no others.
     pub unreachable: bool,
+    /// The node's data, prepared for DNS answers.
     pub(super) view: Arc<NodeView>,
+    /// The cell in which `view` is published to DNS workers.
     pub(super) slot: Arc<Slot<NodeView>>,
 }
 
 impl NodeEntry {
-    /// Estimates the bytes of the node itself, or of one service or check on it. Returns 0 for a
-    /// missing entry.
+    /// Estimates the bytes of the node itself, or of one service or check on it. `entry` only names
+    /// the entry; nothing is removed. Returns 0 for a missing entry.
     pub fn entry_bytes(&self, entry: &Deregistration) -> u64 {
         let with_tags = |instance: &Arc<Instance>| {
             let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
@@ -196,12 +200,16 @@ impl NodeEntry {
 pub struct ServiceEntry {
     /// The name, in the spelling of its first registration.
     pub name: ServiceName,
+    /// Index that last changed the service's instances or their nodes.
     pub(super) instances_index: Index,
+    /// Index that last changed what a read of the instances' checks returns.
     pub(super) checks_index: Index,
+    /// Index that last changed the instances, their nodes, or the checks of either.
     pub(super) health_index: Index,
     pub(super) instances: OrdSet<ByNodeAndId>,
     /// Tags as registered, with the number of instances that have each.
     pub(super) tags: Multiset<Arc<str>>,
+    /// The cell in which the service's DNS view is published to DNS workers.
     pub(super) slot: Arc<Slot<ServiceView>>,
 }
 
@@ -437,6 +445,7 @@ pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
         // Maintenance checks are critical too, so test this first to count them separately.
         _ if summary.maintenance => Err(Exclusion::Maintenance),
         Status::Critical => Err(Exclusion::Critical),
+        // The last argument says whether the instance has a warning.
         Status::Passing => instance_view(&node.view, node.unreachable, &instance.service, false),
         Status::Warning => instance_view(&node.view, node.unreachable, &instance.service, true),
     }

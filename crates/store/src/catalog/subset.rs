@@ -1,6 +1,7 @@
 //! The instances that one DNS name selects, in the order that answers need.
 //!
 //! **Invariant**: instances on unreachable nodes are only returned if no other instance can answer.
+//! A node is unreachable if the servers cannot reach it but gossip has not declared it dead.
 //!
 //! **Invariant**: `counts`, `repeats` and `dual_stack` always match what a scan of `instances` would
 //! find. They are updated incrementally, so that one change among 10,000 instances stays cheap.
@@ -89,7 +90,8 @@ impl Subset {
         self.reachable.instances.len() + unreachable + self.excluded()
     }
 
-    /// Builds a subset from its members, in any order.
+    /// Builds a subset from its members, in any order. A member is the view of an instance, or the
+    /// reason why the instance is excluded from answers.
     pub(super) fn build(members: Vec<Eligibility>) -> Self {
         let mut subset = Self::default();
         let (mut reachable, mut unreachable) = (Vec::with_capacity(members.len()), Vec::new());
@@ -179,15 +181,15 @@ impl Eligible {
     /// instances are in separate ranges, as are dual-stack and single-stack ones. Duplicates across
     /// ranges are counted too.
     pub fn duplicates(&self) -> usize {
-        let both = self.range_of(Family::Both).len();
+        let dual_stack_count = self.range_of(Family::Both).len();
         let single = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
         // Dual-stack instances are not compared with single-stack ones, so assume that they
         // collide.
-        let cross_family = if single > 0 { both } else { 0 };
+        let cross_family = if single > 0 { dual_stack_count } else { 0 };
         let repeats: usize = self.repeats.iter().sum();
-        // `repeats` compares dual-stack instances by IPv4; the middle term adds their repeated IPv6
-        // addresses.
-        repeats + (both - self.dual_stack.len()) + cross_family
+        // `repeats` compares dual-stack instances by IPv4 address. The middle term adds their
+        // repeated IPv6 addresses.
+        repeats + (dual_stack_count - self.dual_stack.len()) + cross_family
     }
 
     /// Returns whether any instance satisfies `matches`.
@@ -226,6 +228,7 @@ impl Eligible {
         Some(())
     }
 
+    /// Returns the positions of all instances of one family, passing or with a warning.
     fn range_of(&self, family: Family) -> Range<usize> {
         self.range(family, false).start..self.range(family, true).end
     }
@@ -245,17 +248,17 @@ impl Eligible {
     /// `position`. Such a member is either adjacent to `position` or in the family's range for the
     /// opposite warning state.
     fn has_address(&self, view: &InstanceView, position: usize) -> bool {
-        let has = |range: &Range<usize>, position: usize| {
+        let has_address_at = |range: &Range<usize>, position: usize| {
             let member = self.instances.get(position);
             range.contains(&position) && member.is_some_and(|m| m.compare_record(view).is_eq())
         };
         let same_range = self.range(view.family(), view.warning);
         let previous = position.checked_sub(1);
-        let adjacent = previous.is_some_and(|previous| has(&same_range, previous));
-        adjacent || has(&same_range, position) || {
+        let adjacent = previous.is_some_and(|previous| has_address_at(&same_range, previous));
+        adjacent || has_address_at(&same_range, position) || {
             let other = self.range(view.family(), !view.warning);
             let before = |member: &InstanceView| member.compare_record(view).is_lt();
-            has(&other, self.partition_point(other.clone(), before))
+            has_address_at(&other, self.partition_point(other.clone(), before))
         }
     }
 

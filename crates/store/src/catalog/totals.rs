@@ -45,7 +45,7 @@ impl Totals {
         adjust(&mut self.bytes, size::of_check(&check.check), added);
     }
 
-    /// Counts a node whose unreachable mark was set or cleared.
+    /// Counts a node that was marked as unreachable, or whose mark was cleared.
     pub(super) fn count_unreachable(&mut self, added: bool) {
         adjust(&mut self.unreachable, 1, added);
     }

@@ -22,7 +22,7 @@ pub(crate) enum Transition {
     /// A check on the named node. The service is the instance that the check belongs to, or `None`
     /// for a node check.
     Check(NodeName, Option<Arc<Service>>, Versions<CheckEntry>),
-    /// The node's unreachable mark was set or cleared.
+    /// The node was marked as unreachable by the servers (`true`), or the mark was cleared.
     Unreachable(NodeName, bool),
 }
 

@@ -1,4 +1,5 @@
-//! The DNS views of nodes and instances.
+//! The DNS views of nodes and instances. A view is an immutable copy of the data that answers are
+//! built from.
 //!
 //! This module determines an instance's addresses, SRV target, weight and health. `subset` keeps
 //! the views sorted, and `publish` decides when to rebuild them.
@@ -202,6 +203,8 @@ impl InstanceView {
             .then_with(|| self.id.cmp(&other.id))
     }
 
+    /// Returns whether the views are identical, so that replacing one with the other changes
+    /// nothing.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.node, &other.node)
             && self.id.same_spelling(&other.id)

@@ -10,7 +10,8 @@ use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{Row, Table, Value};
 
-/// The operation kind and the table number. Snapshots store the rows with their nodes.
+/// The number that identifies both this table and its operation in the log. Snapshots store the
+/// rows with their nodes.
 pub(super) const KIND: u16 = 3;
 
 /// Coordinates by lowercase node name.
@@ -29,7 +30,8 @@ pub struct NodeCoordinate {
 impl Value for NodeCoordinate {}
 
 impl super::State {
-    /// Returns a function that estimates the round-trip time from `origin` to a node.
+    /// Returns a function that estimates the round-trip time from `origin` to a node, or `None` if
+    /// `origin` has no coordinate.
     pub fn rtt_estimator(
         &self,
         origin: &NodeName,

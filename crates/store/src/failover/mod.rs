@@ -14,7 +14,7 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use super::{Command, Operation as AnyOperation, txn};
 
-/// The operation kind and the table number.
+/// The number that identifies both this table and its operation in the log.
 pub(super) const KIND: u16 = 24;
 /// Maximum number of rows. A new row evicts the oldest, preferring services without instances.
 pub const MAX_ROWS: usize = 4_096;

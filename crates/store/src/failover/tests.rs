@@ -45,13 +45,16 @@ fn enabled_failovers(writer: &Writer) -> Vec<String> {
 #[test]
 fn latest_value_wins_and_outlives_the_instances() {
     let (mut writer, _) = open_server();
+    // Each row has an operation and the enabled failovers after it.
     for (operation, expected) in [
         (register("a", "Web", Some("dc2")), "web=dc2"),
         (register("b", "web", Some("dc3,dc2")), "web=dc3,dc2"),
         // An agent resends an unchanged instance, which does not count as a new value.
         (register("a", "Web", Some("dc2")), "web=dc3,dc2"),
         (register("c", "web", None), "web=dc3,dc2"),
+        // An invalid value is ignored.
         (register("d", "web", Some("no name")), "web=dc3,dc2"),
+        // An empty value turns failover off. Resending the unchanged `a` does not turn it on again.
         (register("b", "web", Some("")), ""),
         (register("a", "Web", Some("dc2")), ""),
         (register("a", "Web", Some("dc4")), "web=dc4"),

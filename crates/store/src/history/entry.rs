@@ -24,7 +24,8 @@ pub mod states {
     pub const FAILED: &str = "failed";
     /// A member has left, or was removed.
     pub const LEFT: &str = "left";
-    /// The servers cannot reach a member.
+    /// The servers cannot reach a member that gossip has not declared dead. The API calls this
+    /// state `doubted`.
     pub const UNREACHABLE: &str = "doubted";
     /// The servers can again reach a member that was marked unreachable.
     pub const REACHABLE: &str = "reachable";

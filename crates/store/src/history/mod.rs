@@ -23,7 +23,8 @@ use super::stored::{Decoder, StoredError};
 use super::table::{AnyTable, EntrySink};
 use herald_types::{Index, NodeName, Timestamp};
 
-/// The kind of the operation that timestamps a command, and the table number.
+/// The kind (the number in the log) of the operation that timestamps a command. It is also the
+/// number of this table.
 pub(super) const KIND_TIME: u16 = 22;
 /// The kind of the operation that records a new leader. Any server that knows this kind maintains
 /// the history.

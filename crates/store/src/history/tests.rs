@@ -126,6 +126,7 @@ fn instance_lifecycle_is_recorded_without_no_ops() {
         "registration n/web/w >10.0.0.1:80",
     ];
     assert_eq!(log.new_entries(first.clone()), registered);
+    // `[""; 0]` is an empty list of entries.
     assert_eq!(log.new_entries(first), [""; 0]);
     assert_eq!(
         log.new_entries(report(Status::Passing, "fine\n")),
@@ -135,6 +136,7 @@ fn instance_lifecycle_is_recorded_without_no_ops() {
         log.new_entries(report(Status::Passing, "still fine")),
         [""; 0]
     );
+    // The status last changed with the third command. New output alone does not count.
     assert_eq!(log.since("c"), 3_000);
 
     let id = "_service_maintenance:w";
@@ -166,6 +168,7 @@ fn member_lifecycle_is_recorded() {
         (health(Status::Passing), &["membership n >alive"][..]),
         (mark(true), &["membership n reachable>doubted"]),
         (health(Status::Critical), &["membership n alive>failed"]),
+        // Clearing the unreachable mark of a failed node is not recorded.
         (mark(false), &[]),
         (
             put(
@@ -217,6 +220,7 @@ fn command_does_not_inherit_previous_timestamp() {
         (Index(2), Command::new(0, [report(Status::Critical, "x")])),
     ];
     log.writer.apply(batch).unwrap();
+    // Only the first command is recorded (a node and an instance), and the check has no timestamp.
     assert_eq!((log.reader.state().history.count(), log.since("c")), (2, 0));
 }
 
@@ -244,7 +248,9 @@ fn history_is_bounded_and_survives_a_snapshot() {
     );
     let state = log.reader.state();
     let ids: Vec<_> = state.history.newest_first().map(|entry| entry.id).collect();
+    // The first command added three entries, which have been evicted.
     assert!(ids.into_iter().eq((4..=10_003).rev()));
+    // The output is truncated to 256 bytes.
     assert!(
         state
             .history

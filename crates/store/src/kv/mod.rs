@@ -21,12 +21,13 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value, row_bytes};
 use herald_types::Index;
 
-/// The kind of an [`Operation`].
+/// The kind of an [`Operation`], that is, the number that identifies it in the log.
 pub(super) const KIND: u16 = 16;
 /// The kind of the operation that expires lock-delays.
 pub(super) const KIND_EXPIRE_DELAYS: u16 = 17;
 
-/// Entries by key. Tombstones stop a deletion from advancing the index of other keys and prefixes.
+/// Entries by key, in table number 16. Up to 2,048 tombstones stop a deletion from advancing the
+/// index of other keys and prefixes.
 pub type Entries = Table<16, Entry, 2_048>;
 /// An index of the keys that each session holds. A row's name is the session ID followed by the
 /// key.

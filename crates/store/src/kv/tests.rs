@@ -87,6 +87,7 @@ fn node(status: Status) -> Registration {
     }
 }
 
+/// Returns the ID of the session with this number.
 fn id(number: u8) -> SessionId {
     let text = format!("00000000-0000-4000-8000-0000000000{number:02x}");
     text.parse().unwrap()
@@ -137,6 +138,7 @@ fn lock_transitions_match_consul() {
     // and the key's resulting holder and lock index (`None` if the key does not exist).
     for (verb, session, accepted, advances, after) in [
         (Verb::Unlock, 1, false, false, None),
+        // Session 9 does not exist.
         (Verb::Lock, 9, false, false, None),
         (Verb::Lock, 1, true, true, Some((Some(1), 1))),
         (Verb::Lock, 1, true, false, Some((Some(1), 1))),
@@ -171,6 +173,7 @@ fn lock_transitions_match_consul() {
 #[test]
 fn sessions_are_invalidated_with_their_check_or_node() {
     let [name, check] = ["n", "c"];
+    // A rename is a known node ID under a new name, so the node needs an ID first.
     let mut renamed = node(Status::Passing);
     renamed.node.id = Some(herald_types::NodeId::random());
     let assign_node_id = catalog::Operation::from(renamed.clone());
@@ -201,6 +204,8 @@ fn sessions_are_invalidated_with_their_check_or_node() {
             state.kv.lock_count(),
             state.kv.entries.count(),
         ];
+        // Invalidation releases all three locks. Session 2 also deletes its key, which leaves two
+        // keys.
         assert_eq!(
             counts,
             if invalidates { [0, 0, 2] } else { [3; 3] },
@@ -214,6 +219,7 @@ fn sessions_are_invalidated_with_their_check_or_node() {
 #[test]
 fn snapshot_preserves_locks_and_lock_delays() {
     let mut store = store_with_locks();
+    // Leave a tombstone and a lock-delay (on key `3`) for the snapshot to preserve.
     store.apply(kv_op(Verb::Set, "gone", 0));
     store.apply(kv_op(Verb::Delete, "gone", 0));
     store.apply(session::Operation::Invalidate(id(3)));
@@ -246,6 +252,8 @@ fn snapshot_preserves_locks_and_lock_delays() {
         delay_start,
     )]));
     assert!(restored.accepts(kv_op(Verb::Lock, "3", 2)));
+    // Failing the check invalidates the restored sessions: session 2 deletes key `3`, and session 1
+    // releases key `1`.
     restored.apply(catalog::Operation::from(node(Status::Critical)));
     assert!(restored.entry("3").is_none() && restored.entry("1").unwrap().value.session.is_none());
 }
@@ -288,6 +296,7 @@ fn failed_transaction_rolls_back_catalog_and_sessions() {
         index: Index::ZERO,
         registration: None,
     };
+    // Deleting the node invalidates session 2, which deletes key `2`, so the second step fails.
     let steps = vec![
         Step::Catalog(remove.into()),
         Step::Key(kv_op(Verb::Get, "2", 0)),
@@ -320,6 +329,7 @@ enum Action {
     Create(u8),
     Invalidate(u8),
     ExpireDelays,
+    /// Replaces the store with one that is restored from its snapshot.
     Restore,
 }
 
@@ -373,6 +383,8 @@ impl Model {
         require(true)
     }
 
+    /// Invalidates a session. As in `create`, session 2 deletes its keys and session 3 has a
+    /// lock-delay.
     fn invalidate(&mut self, number: u8, now: u64) {
         self.sessions.retain(|it| *it != number);
         self.keys.retain(|key, entry| {
@@ -496,6 +508,7 @@ proptest! {
                 let (old, new) = (before.index_of(scope), state.index_of(scope));
                 prop_assert!(old <= new);
                 prop_assert_eq!(watcher.changed().now_or_never().is_some(), old < new);
+                // `scopes` has two entries for each key: the key itself, then the key as a prefix.
                 let key = KEYS[position / 2];
                 let is_in_scope = |(name, _): &(&String, _)| *name == key || position % 2 == 1 && name.starts_with(key);
                 let differs = keys_before.iter().filter(is_in_scope).ne(model.keys.iter().filter(is_in_scope));

@@ -16,7 +16,8 @@ use super::session::{SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value};
 
-/// The kind of the operations that write a query, and the number of the query table.
+/// The kind (the number in the log) of the operations that write a query. It is also the number of
+/// the query table.
 pub(super) const PUT: u16 = 20;
 /// The kind of the operation that deletes a query, and the number of the name table.
 pub(super) const DELETE: u16 = 21;

@@ -16,6 +16,7 @@ fn query(id: &str, name: &str) -> Query {
     Query {
         id: id.into(),
         name: name.into(),
+        // An empty MessagePack map. The store does not decode the definition.
         definition: [0x80].into(),
         ..Query::default()
     }
@@ -77,6 +78,7 @@ fn exact_name_wins_over_longest_template_prefix() {
         "geo-",
         "geo",
         "é",
+        // One byte longer than `MAX_NAME_BYTES`.
         &"a".repeat(513),
     ];
     assert_eq!(
@@ -122,11 +124,13 @@ fn rejected_operation_changes_nothing() {
 #[test]
 fn update_frees_old_name_and_advances_index_only_on_change() {
     let mut writer = store_with_queries();
+    // The second update is identical and must change nothing.
     for _ in 0..2 {
         assert_eq!(apply(&mut writer, Operation::Update(query("4", "db"))), "");
     }
     let state = writer.state();
     let row = state.queries.find("4").unwrap();
+    // The create index and the modify index.
     assert_eq!((row.value.1, row.modify_index), (Index(4), Index(5)));
     assert_eq!(state.index_of(&Queries::scope().into()), Index(5));
     assert_eq!([id_of(&state, "db"), id_of(&state, "geo-db")], ["4", "2"]);
@@ -166,6 +170,7 @@ fn query_requires_its_session_and_is_deleted_with_it() {
     assert_eq!(apply(&mut writer, create(bound)), "");
     apply(&mut writer, session::Operation::Invalidate(id));
     let state = writer.state();
+    // With the query gone, its name falls to the catch-all template.
     assert_eq!((state.queries.count(), id_of(&state, "mine")), (4, "1"));
 }
 
@@ -185,6 +190,9 @@ fn queries_survive_a_snapshot() {
 
 #[test]
 fn operation_encoding_is_stable() {
+    // Each encoding starts with the operation's kind and length. A query follows as its length, ID,
+    // definition, name and template flag, without trailing defaults. A creation ends with
+    // `Some(5)`, its limit.
     for (operation, expected) in [
         (
             create(template("1", "a")),

@@ -19,9 +19,10 @@ use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record, stored_as};
 use super::table::{AnyTable, Row, Table, Value, row_bytes};
 
-/// The kind of an [`Operation`].
+/// The kind of an [`Operation`], that is, the number that identifies it in the log.
 pub(super) const KIND: u16 = 18;
 
+/// Sessions by ID, in table number 19, with up to 1,024 tombstones.
 type ById = Table<19, Session, 1_024>;
 /// An index of the sessions that depend on a node or a check; see [`dependency_prefix`].
 type Dependents = Table<23, (), 1_024>;

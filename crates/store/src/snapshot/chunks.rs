@@ -34,6 +34,7 @@ pub(crate) const END: Section = u16::MAX;
 pub(crate) struct ChunkWriter<'a, W> {
     out: &'a mut W,
     section: Section,
+    /// Encoded entries that have not been written as a chunk yet.
     pending: Encoder,
 }
 
@@ -175,6 +176,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         Err(SnapshotError::Inconsistent { what })
     }
 
+    /// Reads the next `N` bytes.
     fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
         let mut bytes = Vec::with_capacity(N);
         self.read_into(N, &mut bytes)?;

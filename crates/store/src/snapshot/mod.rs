@@ -158,12 +158,14 @@ impl State {
 struct Digest(u64);
 
 impl Digest {
+    /// The initial value that FNV-1a specifies.
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 }
 
 impl io::Write for Digest {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         for byte in bytes {
+            // The multiplier is the 64-bit FNV prime.
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
         Ok(bytes.len())

@@ -446,6 +446,7 @@ impl Stored for Duration {
     }
 }
 
+/// Encodes string types as length-prefixed UTF-8.
 macro_rules! text {
     ($($type:ty),*) => { $(
         impl Stored for $type {

@@ -1,9 +1,10 @@
 //! The stored encoding of commands, used in the log and between servers.
 //!
 //! A frame is `{format u16, kind u16, length u32, body, crc32c u32}`, little endian. The body holds
-//! the request ID and then the operations, each with its own kind and length. `codec` defines how
-//! values are encoded and `model` lists the fields of each type. Snapshots use these two modules as
-//! well.
+//! the request ID and then the operations, each with its own kind and length. A kind is the number
+//! that identifies a type of operation, and the frame has the highest kind in its body. `codec`
+//! defines how values are encoded and `model` lists the fields of each type. Snapshots use these
+//! two modules as well.
 //!
 //! **Invariant**: equal commands encode to equal bytes on every server.
 //!
@@ -159,17 +160,17 @@ pub fn verify(bytes: &[u8]) -> Result<(), StoredError> {
 
 /// Verifies a frame's length, checksum, format and kind, and returns its kind and body.
 fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
-    let mut header = Decoder::new(bytes, 0);
-    let [format, kind] = [header.array()?, header.array()?].map(u16::from_le_bytes);
-    let length = u32::from_le_bytes(header.array()?);
+    let mut from = Decoder::new(bytes, 0);
+    let [format, kind] = [from.array()?, from.array()?].map(u16::from_le_bytes);
+    let length = u32::from_le_bytes(from.array()?);
     let framed = usize::try_from(length).ok();
     let framed = framed.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
     if framed != Some(bytes.len()) {
         let what = "the declared length does not match the input";
         return Err(StoredError::Malformed { what, at: 4 });
     }
-    let body = header.bytes(bytes.len() - HEADER_BYTES - CHECKSUM_BYTES)?;
-    let expected = u32::from_le_bytes(header.array()?);
+    let body = from.bytes(bytes.len() - HEADER_BYTES - CHECKSUM_BYTES)?;
+    let expected = u32::from_le_bytes(from.array()?);
     let found = crc32c::crc32c(bytes.get(..HEADER_BYTES).unwrap_or_default());
     let found = crc32c::crc32c_append(found, body);
     if found != expected {

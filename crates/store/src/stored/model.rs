@@ -14,6 +14,7 @@ use herald_types::{
 use super::StoredError;
 use super::codec::{Decoder, Encoder, Stored, numbered, record, stored_as};
 
+/// Encodes name types as strings. Each string literal is the error text for an invalid name.
 macro_rules! name {
     ($($type:ty, $error:literal;)*) => { $(
         impl Stored for $type {

@@ -17,7 +17,7 @@ use super::kv::{self, Entries, Entry, Verb};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 use super::{Changes, Operation, Row, State};
 
-/// The kind of the operation.
+/// The number that identifies a transaction in the log.
 pub(super) const KIND: u16 = 19;
 
 /// One operation of a transaction.
@@ -193,6 +193,7 @@ fn result_of(step: Step, state: &State) -> Option<StepResult> {
     Some(StepResult::Key(key, row))
 }
 
+/// Returns the modify index of the node, service or check, or `None` if it does not exist.
 fn modify_index(entry: &Deregistration, node: &NodeEntry) -> Option<Index> {
     Some(match entry {
         Deregistration::Node(_) => node.modify_index,

@@ -25,7 +25,7 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use herald_types::Timestamp;
 
-/// The operation kind and the table number.
+/// The number that identifies both this table and its operation in the log.
 pub const KIND: u16 = 25;
 /// Maximum age of a journal entry, in milliseconds.
 const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
@@ -136,8 +136,8 @@ impl Zone {
         (self.journal, self.journal_len) = (Vector::new(), 0);
     }
 
-    /// Increments the serial if any of the dirty entries differs between the zones of `old` and
-    /// `new`.
+    /// Increments the serial if any of the dirty entries (the nodes and instances that the command
+    /// touched) differs between the zones of `old` and `new`.
     pub(super) fn revise(
         &mut self,
         (old, new): (&Catalog, &Catalog),

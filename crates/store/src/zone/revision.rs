@@ -113,6 +113,8 @@ impl Settings {
         all.filter_map(|it| self.view(catalog, it)).collect()
     }
 
+    /// Returns the data that the instance's records are built from, or `None` if it is not in the
+    /// zone.
     fn view(&self, catalog: &Catalog, instance: &Instance) -> Option<Arc<InstanceView>> {
         let view = eligibility(catalog.node(&instance.node)?, instance).ok();
         view.filter(|view| !(self.only_passing && view.warning))

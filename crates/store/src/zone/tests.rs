@@ -66,13 +66,16 @@ fn apply(writer: &mut Writer, operations: Vec<Operation>, millis: u64) -> Option
 fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
     use Status::{Critical, Passing, Warning};
     vec![
+        // There is no serial until the zone is published.
         (vec![register(1, Passing, "")], None),
         (vec![publish(u32::MAX, false)], Some(u32::MAX)),
+        // The serial wraps around.
         (vec![register(2, Passing, "")], Some(0)),
         (vec![register(2, Passing, "other output")], Some(0)),
         // The zone does not change, because the passing and warning weights are both 1.
         (vec![register(2, Warning, "")], Some(0)),
         (vec![register(2, Critical, "")], Some(1)),
+        // A critical instance is not in the zone, so its port does not matter.
         (vec![register(3, Critical, "")], Some(1)),
         (
             vec![register(3, Passing, ""), register(3, Critical, "")],
@@ -82,6 +85,8 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
             vec![register(3, Passing, ""), register(4, Passing, "")],
             Some(2),
         ),
+        // The proposed serial is behind, so the current one is incremented. From here on, instances
+        // with a warning are left out.
         (vec![publish(0, true)], Some(3)),
         (vec![register(4, Warning, "")], Some(4)),
         (vec![remove_node()], Some(5)),
@@ -127,6 +132,7 @@ fn journal_covers_ten_minutes_and_is_cleared_by_a_reset() {
         );
     }
     assert_eq!(serials_in_journal(&writer), [10, 11, 12, 13]);
+    // The change from serial 10 to 11 is now more than ten minutes old.
     apply(&mut writer, vec![remove_node()], MAX_JOURNAL_AGE_MILLIS + 2);
     assert_eq!(serials_in_journal(&writer), [11, 12, 13, 14]);
     apply(

@@ -62,6 +62,7 @@ pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
     }
 }
 
+/// Returns the class of the ASCII characters that `contains` accepts.
 fn ascii(contains: fn(u8) -> bool) -> ClassUnicode {
     let members = (0..128).filter(|byte| contains(*byte)).map(char::from);
     ClassUnicode::new(members.map(|character| ClassUnicodeRange::new(character, character)))

@@ -69,6 +69,7 @@ impl Node {
         }
     }
 
+    /// Combines `nodes` into a concatenation or an alternation.
     fn join(nodes: Vec<Self>, combine: fn(Vec<Hir>) -> Hir) -> Self {
         Self {
             depth: nodes.iter().map(|it| it.depth).max().unwrap_or(0),
@@ -77,6 +78,7 @@ impl Node {
         }
     }
 
+    /// Nests this node in a group or a repetition.
     fn wrap(self, wrap: impl FnOnce(Box<Hir>) -> Hir) -> Result<Self> {
         if self.depth >= MAX_DEPTH {
             return Err(PatternError::TooDeep);
@@ -103,6 +105,7 @@ impl<'a> Parser<'a> {
         Ok(Node::join(branches, Hir::alternation))
     }
 
+    /// Parses one branch of an alternation.
     fn sequence(&mut self, depth: usize) -> Result<Node> {
         let (mut nodes, mut follows_repetition) = (Vec::new(), false);
         loop {
@@ -419,6 +422,7 @@ impl<'a> Parser<'a> {
         next
     }
 
+    /// Consumes `prefix` if the input starts with it, and returns whether it did.
     fn eat(&mut self, prefix: &str) -> bool {
         let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);

@@ -51,12 +51,14 @@ fn size_and_depth_are_bounded() {
     for (expression, error) in [
         (nested(MAX_DEPTH + 1), PatternError::TooDeep),
         ("(".repeat(100_000), PatternError::TooDeep),
+        // A flag group between two `*` lets the repetitions nest.
         (format!("a{}", "*(?i)".repeat(100)), PatternError::TooDeep),
         (
             r"\pL{1000}".to_owned(),
             PatternError::TooLarge(MAX_COMPILED_BYTES),
         ),
         (
+            // This compiles to nothing, but its classes count against the limit while it is parsed.
             r"\pL{0}".repeat(500),
             PatternError::TooLarge(MAX_COMPILED_BYTES),
         ),

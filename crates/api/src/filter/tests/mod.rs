@@ -105,7 +105,8 @@ fn filter_matches_with_checks(checks: Vec<Check>, text: &str) -> bool {
     })
 }
 
-/// Asserts the result of each filter on a row with one passing check.
+/// Asserts the result of each filter on the instance that `catalog_with_checks` builds, with one
+/// passing check.
 fn assert_each(cases: &[(&str, bool)]) {
     for (text, expected) in cases {
         assert_eq!(
@@ -154,10 +155,12 @@ mod grammar {
             ("Service.ID == `web-1`", true),
             ("Service.Service == web", true),
             ("Service.Address == web.example.net", true),
+            // The escapes spell `n1`.
             (r#"Node.Node == "\x6e\u0031""#, true),
             (r#"Node.Node == "\n1""#, false),
             (r"Node.Node matches `\w\d`", true),
             (r#"Node.Node matches "\\w\\d""#, true),
+            // A keyword can be a bare value.
             ("Node.Node == and or Node.Node == n1", true),
         ]);
     }
@@ -179,6 +182,7 @@ mod grammar {
         let at_start = r#"no match found, expected: "(", "not", [ \t\r\n], selector or value"#;
         let operators = "no match found, expected: \"!=\", \"==\", \"contains\", \"in\", \"is\", \
                          \"matches\" or \"not\"";
+        // A position is written as `line:column (byte offset)`.
         for (text, position, expected) in [
             ("", "1:1 (0)", at_start),
             ("   ", "1:4 (3)", at_start),
@@ -307,6 +311,7 @@ mod grammar {
         assert!(filter_matches(&[], &joined(MAX_CONDITIONS)));
         assert!(error(&joined(MAX_CONDITIONS + 1)).ends_with("more than 256 conditions"));
 
+        // Pads the condition with spaces to a length of `bytes`.
         let padded = |bytes: usize| format!("{condition:bytes$}");
         assert!(filter_matches(&[], &padded(MAX_FILTER_BYTES)));
         let expected = "filter has 8193 bytes, at most 8192 are allowed";
@@ -360,6 +365,7 @@ mod operators {
         assert_each(&[
             ("Service.Port == 8080", true),
             ("Service.Port == \"8080\"", true),
+            // 8080 in hexadecimal, then in octal.
             ("Service.Port == \"0x1f90\"", true),
             ("Service.Port == \"017620\"", true),
             ("Service.Port == \"+8080\"", true),
@@ -591,6 +597,7 @@ mod errors {
             message.len() > expected.len() && !message.contains('\n'),
             "{message}"
         );
+        // A thousand Unicode letters: short to write, but very large when compiled.
         let message = error("Node.Node matches `\\pL{1000}`");
         assert!(
             message.ends_with("the compiled expression needs more than 2097152 bytes"),
@@ -699,6 +706,7 @@ mod properties {
     }
 
     fn expression() -> impl Strategy<Value = Expression> {
+        // At most 5 levels deep, with about 24 nodes in total and 4 children per node.
         let tree = condition().prop_recursive(5, 24, 4, |inner| {
             let children = || proptest::collection::vec(inner.clone(), 2..4);
             prop_oneof![
@@ -771,6 +779,7 @@ mod properties {
             "Checks.Status == critical",
         ]);
         let leaf = conditions.prop_map(str::to_owned);
+        // At most 3 levels deep, with about 8 nodes in total and 2 children per node.
         leaf.prop_recursive(3, 8, 2, |inner| {
             let pair = || (inner.clone(), inner.clone());
             prop_oneof![

@@ -89,6 +89,7 @@ impl TestServer {
 
 #[tokio::test]
 async fn retry_waits_only_for_the_remaining_time() {
+    // The first server never responds; the second does.
     let (first, second) = (TestServer::start(false), TestServer::start(true));
     let tasks = Tasks::new();
     let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
@@ -110,6 +111,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     let request = encode(&ServiceRequest::default());
     let mut reading = pin!(forwarder.read(&context, "Health.ServiceNodes", &request));
     let mut waits = first.waits.clone();
+    // Drive the read until the first server has received it.
     tokio::select! {
         response = &mut reading => panic!("unexpected response: {response:?}"),
         requested = waits.wait_for(|waits| waits.len() == 1) => drop(requested.unwrap()),
@@ -117,10 +119,12 @@ async fn retry_waits_only_for_the_remaining_time() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(20)).await;
     tokio::time::resume();
-    // Stop the first server 20 s into the wait, so that the read is retried on the second.
+    // 20 s of the wait have now passed. Stop the first server, so that the read is retried on the
+    // second.
     servers.set(&[first.address, second.address], &[]);
     assert!(first.tasks.stop(WAIT).await);
     let response = reading.await.unwrap();
+    // 9 is the index with which `WaitRecorder` responds.
     assert_eq!(decode::<QueryMeta<'_>>(&response).unwrap().index, 9);
     let requested = |server: &TestServer| server.waits.borrow()[0];
     let elapsed = Duration::from_nanos((requested(&first) - requested(&second)).unsigned_abs());

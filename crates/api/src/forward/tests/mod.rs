@@ -58,6 +58,7 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
                 let bytes = entry["response_hex"].as_str().unwrap().as_bytes();
                 let bytes = data_encoding::HEXLOWER.decode(bytes).unwrap();
                 let mut reader = Reader::new(&bytes);
+                // Skip the response header.
                 reader.skip().unwrap();
                 let method = entry["method"].as_str().unwrap().to_owned();
                 calls.push((
@@ -231,6 +232,7 @@ proptest! {
     #[test]
     fn arbitrary_response_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         for (_, rows, field) in KINDS {
+            // `0x81` is the header of a map with one entry.
             let mut response = vec![0x81];
             Writer::old_dialect(&mut response).string(field);
             response.extend_from_slice(&bytes);
@@ -263,6 +265,7 @@ proptest! {
 #[test]
 fn server_errors_are_classified() {
     let (remote, classify) = (MethodError::Remote, MethodError::from_server);
+    // Adds the prefix that an agent puts before an error from its server.
     let hop = |text: &str| format!("{HOP_PREFIX}{text}");
     for text in [
         "No path to datacenter",

@@ -9,7 +9,8 @@ use crate::wire::{
 };
 use crate::{AllowAll, HealthFilter, Read};
 
-/// Renders a server's response as JSON, as a client agent does.
+/// Renders a server's response as JSON, as a client agent does for a request with the filter
+/// `health`.
 fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, DecodeError> {
     let request = encode(&ServiceRequest {
         service_name: "web".into(),
@@ -132,6 +133,7 @@ fn response_map_may_have_more_entries_than_a_request_map() {
 
 #[test]
 fn entry_limit_covers_rows_and_nested_lists() {
+    // The limit is exceeded first by the rows alone, then by the checks nested in a few rows.
     for (rows, checks) in [(400_001, 0), (200, 4_000)] {
         let mut response = Vec::new();
         let mut writer = Writer::old_dialect(&mut response);
@@ -142,6 +144,7 @@ fn entry_limit_covers_rows_and_nested_lists() {
             writer.map(1);
             writer.string("Checks");
             writer.array(checks);
+            // `0x80` is an empty map, which stands for one check.
             writer.raw(&vec![0x80; checks]);
         }
         let error = render::<health::ServiceNodes>(HealthFilter::Passing, &response).unwrap_err();
@@ -154,6 +157,7 @@ fn entry_limit_covers_rows_and_nested_lists() {
 
 #[test]
 fn response_maps_are_sorted() {
+    // The msgpack for `{"M": {"b": 1, "a": 2}}`.
     let mut reader = response_field(b"\x81\xa1M\x82\xa1b\x01\xa1a\x02", "M").unwrap();
     let map = Map::<u64>::read(&mut reader).unwrap();
     assert_eq!(serde_json::to_string(&map).unwrap(), r#"{"a":2,"b":1}"#);

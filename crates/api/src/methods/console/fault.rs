@@ -18,14 +18,15 @@ const MAX_TEXT_BYTES: usize = 120;
 pub(super) struct Fault<'a> {
     pub(super) status: Status,
     pub(super) is_maintenance: bool,
-    /// When this fault began. `None` if the fault is that the node is marked unreachable, because
-    /// that mark has no timestamp.
+    /// When this fault began. `None` if the fault is that the servers cannot reach the node,
+    /// because no time is recorded for that.
     pub(super) since: Option<Timestamp>,
     /// Since when the instance has had this status: the earliest time at which one of its checks
     /// that now have the status entered it.
     pub(super) status_since: Option<Timestamp>,
     /// The node's name, if the fault belongs to the node rather than to one instance.
     pub(super) node: Option<&'a NodeName>,
+    /// The description of the fault, which is the same for all instances that share it.
     pub(super) text: Rc<str>,
 }
 
@@ -56,7 +57,9 @@ impl<'a> Fault<'a> {
     }
 
     /// Returns the fault of each unhealthy instance on `node`, with its service name.
-    pub(super) fn on_node(node: &'a NodeEntry) -> impl Iterator<Item = (&'a ServiceName, Self)> {
+    pub(super) fn for_instances_on(
+        node: &'a NodeEntry,
+    ) -> impl Iterator<Item = (&'a ServiceName, Self)> {
         let node_fault = Self::for_node(node);
         node.instances().filter_map(move |instance| {
             let mut fault = match node.worst_check_of(instance) {
@@ -77,7 +80,9 @@ impl<'a> Fault<'a> {
     /// Returns the faults of all unhealthy instances in the catalog.
     pub(super) fn all(catalog: &'a Catalog) -> Vec<(&'a ServiceName, Self)> {
         let nodes = catalog.nodes();
-        nodes.flat_map(|node| Self::on_node(node)).collect()
+        nodes
+            .flat_map(|node| Self::for_instances_on(node))
+            .collect()
     }
 
     /// Returns whether the instance is critical, and so excluded from DNS answers.
@@ -101,7 +106,8 @@ impl<'a> Fault<'a> {
 /// the same failure on different hosts has the same text.
 fn describe(check: &Check) -> String {
     let line = check.reason().lines().next().unwrap_or_default();
-    // Mask addresses before the final truncation, so that no partial address remains.
+    // Mask addresses before the final truncation, so that no partial address remains. The first,
+    // more generous truncation only bounds the work.
     let line = mask_addresses(truncate_utf8(line, 4 * MAX_TEXT_BYTES));
     let line = truncate_utf8(&line, MAX_TEXT_BYTES);
     match line {

@@ -60,8 +60,8 @@ record! {
 /// The faults of instances, grouped by service.
 pub(super) type FaultsByService<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
 
-/// Returns all scopes that health depends on. The history scope is included because it is the only
-/// one that changes when a node is marked unreachable.
+/// Returns all scopes (parts of the state) that health depends on. The history scope is included
+/// because it is the only one that changes when the servers find a node unreachable.
 pub(super) fn health_scopes() -> Vec<Scope> {
     let catalog = all_catalog_keys().into_iter().map(Scope::from);
     catalog.chain([History::scope().into()]).collect()
@@ -85,6 +85,8 @@ impl<'a> ServiceHealth<'a> {
             _ if faults.is_empty() => (Status::Passing, None),
             _ => (Status::Warning, times().min()),
         };
+        // Count the instances that share each fault. Then pick the most common fault among those
+        // with the worst status.
         let reasons = faults.iter().counts_by(|it| (it.status, &it.text, it.node));
         let reasons = reasons.into_iter();
         // Break ties by text, so that the choice does not depend on the hash map's order.
@@ -133,7 +135,7 @@ impl<'a> NodeHealth<'a> {
             address: entry.node.address.to_string().into(),
             has_agent: serf_health.is_some(),
             status: status.as_str().into(),
-            up: all - count(Fault::on_node(entry).filter(|(_, it)| it.is_critical())),
+            up: all - count(Fault::for_instances_on(entry).filter(|(_, it)| it.is_critical())),
             all,
             since: since.unwrap_or_default().0,
             output: output.into(),

@@ -137,6 +137,8 @@ impl<'a> Change<'a> {
     }
 }
 
+/// Returns the sentence that describes a change. `from` is empty for something new, and `to` is
+/// empty for a removed check.
 fn describe(entry: &Entry) -> String {
     let (node, from, to) = (&entry.node, &*entry.from, &*entry.to);
     let subject = match &entry.instance {

@@ -47,6 +47,8 @@ record! {
         "Empty" is_empty: bool => omit_zero,
         "CauseCount" cause_count: u64,
         "Causes" causes: Vec<Cause<'a>>,
+        // The services that are down or degraded, starting with the smallest fraction of instances
+        // up.
         "Troubled" troubled: Vec<ServiceHealth<'a>>,
         // The services that other datacenters currently serve, because no local instance is up.
         "FailingOver" failing_over: Vec<FailoverRecord<'a>> => omit_zero,
@@ -68,7 +70,8 @@ record! {
         "Degraded" degraded: u64,
     }
 
-    /// Counts instances. An instance with a warning counts as both up and troubled.
+    /// Counts instances. An instance is up unless it is critical, and troubled unless it is
+    /// passing, so one with a warning counts as both.
     InstanceCounts {
         "All" all: u64,
         "Up" up: u64,
@@ -255,6 +258,7 @@ impl<'a> Overview<'a> {
         } else if degraded > 0 {
             warning(degraded, "service", "degraded")
         } else if self.cause_count > 0 {
+            // No instance has a fault at this point, so each remaining cause is an unhealthy node.
             warning(self.cause_count, "node", "unhealthy")
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())
@@ -337,7 +341,8 @@ fn group_causes<'a>(
         let services = group.iter().filter_map(|(service, _)| *service).counts();
         let instances: usize = services.values().sum();
         let more = services.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
-        // Name the services with the most affected instances.
+        // Name the services with the most affected instances, and break ties by name. Each item is
+        // a service name and its number of instances.
         let named = services
             .into_iter()
             .k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));

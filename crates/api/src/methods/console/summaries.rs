@@ -122,6 +122,7 @@ impl<'a> CatalogSummary<'a> {
 }
 
 impl HealthSummary<'_> {
+    /// Counts one entry with this status.
     fn add(&mut self, status: Status) {
         self.total += 1;
         *match status {

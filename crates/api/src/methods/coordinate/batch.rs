@@ -85,6 +85,7 @@ impl Api {
     async fn report_coordinates(&self, node: NodeName, sample: impl Fn() -> (usize, Coordinate)) {
         let context = RequestContext::default();
         let mut warned = false;
+        // The last coordinate that was reported, and the number of reports skipped since.
         let (mut reported, mut skips) = (None, 0);
         loop {
             let interval = report_interval(sample().0);
@@ -204,7 +205,7 @@ impl PendingCoordinates {
 
 /// Returns the pending coordinates of `server`.
 pub(super) fn pending(server: &Server) -> Arc<PendingCoordinates> {
-    server.unreplicated()
+    server.local_singleton::<PendingCoordinates>()
 }
 #[cfg(test)]
 mod tests {
@@ -219,6 +220,7 @@ mod tests {
     use herald_store::open_server;
     use herald_types::{Address, Meta, Node};
 
+    /// Returns a coordinate for `node` at `position` along the first axis.
     fn node_coordinate_at(node: &str, position: u32) -> NodeCoordinate {
         let mut coordinate = Coordinate::ORIGIN;
         coordinate.vector[0] = position.into();
@@ -286,18 +288,19 @@ mod tests {
             register(&api, node).await;
         }
         api.start_coordinate_writer(Duration::from_millis(200), &Metrics::new(), &tasks);
-        let locate = async |node, position| {
+        let report_position = async |node, position| {
             api.write(&context, Update(node_coordinate_at(node, position)))
                 .await
                 .unwrap();
         };
-        locate("a", 1).await;
-        locate("nobody", 1).await;
+        report_position("a", 1).await;
+        // An update for a node that is not registered must not make the batch fail.
+        report_position("nobody", 1).await;
         wait_for_coordinate(&api, node_coordinate_at("a", 1)).await;
         let first = api.reader().applied();
         for position in 2..50 {
-            locate("a", position).await;
-            locate("b", position).await;
+            report_position("a", position).await;
+            report_position("b", position).await;
         }
         wait_for_coordinate(&api, node_coordinate_at("b", 49)).await;
         wait_for_coordinate(&api, node_coordinate_at("a", 49)).await;
@@ -331,14 +334,16 @@ mod tests {
         let samples = std::cell::Cell::new(0);
         let sample = || {
             samples.set(samples.get() + 1);
+            // Three members, and a position that moves with every call, so that no report is
+            // skipped.
             (3, node_coordinate_at("a", samples.get()).coordinate)
         };
         let start = clock::now();
         let report = api.report_coordinates("a".parse().unwrap(), sample);
         drop(tokio::time::timeout(Duration::from_secs(300), report).await);
         assert_eq!(start.elapsed(), Duration::from_secs(300));
-        // Each report calls `sample` twice. The last call belongs to a report that the timeout
-        // cancelled.
+        // 300 s allow 10 to 20 reports, and each calls `sample` twice. The last call belongs to a
+        // report that the timeout cancelled.
         assert!((21..=41).contains(&samples.get()), "{}", samples.get());
         let queue = pending(api.server().unwrap()).take_batch();
         assert_eq!(queue, [node_coordinate_at("a", samples.get() - 1)]);
@@ -349,6 +354,8 @@ mod tests {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         let reports = std::cell::RefCell::new(Vec::new());
+        // Records how many coordinates were queued since the previous call. Returns three members
+        // and a coordinate that never moves.
         let sample = || {
             reports
                 .borrow_mut()
@@ -372,6 +379,7 @@ mod tests {
     #[test]
     fn latest_coordinate_of_a_node_wins() {
         let queue = PendingCoordinates::default();
+        // Node names are case-insensitive, so "B" replaces "b".
         for (node, position) in [("b", 1), ("a", 2), ("B", 3)] {
             queue.enqueue(node_coordinate_at(node, position)).unwrap();
         }
@@ -380,6 +388,7 @@ mod tests {
             taken,
             [node_coordinate_at("a", 2), node_coordinate_at("b", 3)]
         );
+        // A requeued batch does not overwrite a newer coordinate.
         queue.enqueue(node_coordinate_at("b", 4)).unwrap();
         queue.requeue(taken);
         assert_eq!(
@@ -405,6 +414,7 @@ mod tests {
         );
         queue.enqueue(node_coordinate_at("n7", 1)).unwrap();
         assert_eq!(queue.len(), MAX_PENDING_NODES);
+        // Taking a batch makes room for new nodes.
         assert_eq!(queue.take_batch().len(), MAX_BATCH_LEN);
         queue.enqueue(node_coordinate_at("one-more", 0)).unwrap();
     }

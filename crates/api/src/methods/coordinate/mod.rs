@@ -41,6 +41,7 @@ impl Read for ListNodes {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        // The empty prefix covers the coordinates of all nodes.
         vec![Coordinates::prefix_scope("")]
     }
 
@@ -58,7 +59,8 @@ impl Read for ListNodes {
     }
 }
 
-/// Lists the coordinate of one node, if it is known.
+/// Lists the coordinate of one node, if it is known. The name is `None` if the requested name is
+/// invalid.
 #[derive(Debug)]
 pub struct GetNode(Option<NodeName>);
 

@@ -110,8 +110,8 @@ impl Row for Text<'_> {
     }
 }
 
-/// Writes a key or a prefix. The reply says whether the verb's condition held, and is `false` for
-/// an unconditional verb.
+/// Writes a key or a prefix. The reply says whether the condition of the verb (the operation, such
+/// as `cas` or `lock`) held. It is `false` for an unconditional verb such as `set`.
 #[derive(Debug)]
 pub struct Apply(Operation);
 

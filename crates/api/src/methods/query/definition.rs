@@ -146,6 +146,7 @@ impl<'a> PreparedQuery<'a> {
         !self.template.kind.is_empty()
     }
 
+    /// Validates everything but the template. `bytes` is the size of the encoded definition.
     fn validate(&self, bytes: usize) -> Result<(), String> {
         for (field, bytes, limit) in [
             ("Name", self.name.len(), MAX_NAME_BYTES),

@@ -97,9 +97,10 @@ impl Api {
                 Box::pin(self.forward_execute(context, &encode(request))).await?;
             return encode_forwarded(response, meta, limiter, encoder).await;
         };
-        // With no scopes, this only ensures the requested consistency.
+        // The empty slice means that the read depends on no part of the state, so this call only
+        // ensures the requested consistency.
         let (state, meta) = server.blocking_query(context, &[]).await?;
-        let patterns = server.unreplicated::<PatternCache>();
+        let patterns = server.local_singleton::<PatternCache>();
         let query = resolve(&state, &request.name, &patterns);
         // Authorize first: an unknown token must not learn which queries exist.
         let permissions = self.query_permissions(context, query.as_ref().ok())?;
@@ -132,7 +133,8 @@ impl Api {
         request: &[u8],
     ) -> Result<(Bytes, ReadMeta), MethodError> {
         let policy = context.cache.unwrap_or_default();
-        // An execution has no index to block on, so the cache refreshes its result by polling.
+        // An execution has no index to block on, so the cache refreshes its result by polling (the
+        // `true` below).
         let read = self
             .caches
             .read(&self.config, context, EXECUTE, request, true);
@@ -330,7 +332,8 @@ impl Execution {
                 && can_read_service(permissions, instance.service.name.as_str())
         });
         let mut instances: Vec<_> = instances.collect();
-        // Instances on unreachable nodes are returned only if there are no others.
+        // Instances on nodes that the servers cannot reach are returned only if there are no
+        // others.
         if instances.iter().any(|(node, _)| !node.unreachable) {
             instances.retain(|(node, _)| !node.unreachable);
         }
@@ -364,6 +367,7 @@ fn matches_query(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance
     let service = &instance.service;
     checks.all(|check| health.accepts(check.status) || is_ignored(check.id.as_str()))
         && pairs.all(|(key, value)| service.meta.get(key) == Some(value))
+        // A tag that starts with `!` must be absent.
         && tags.all(|tag| match tag.strip_prefix('!') {
             Some(unwanted) => !service.has_tag(unwanted),
             None => service.has_tag(tag),

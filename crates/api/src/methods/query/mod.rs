@@ -121,6 +121,7 @@ impl Write for Apply {
     /// Requires write permission on both the old and the new name. For an unnamed query with a
     /// session, requires `session` write permission on that session's node instead.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
+        // A row's value is the query and its create index.
         let old = state.queries.find(self.id()).map(|row| &row.value.0);
         let permission =
             |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
@@ -173,7 +174,7 @@ impl Write for Apply {
 /// Lists the queries, ordered by ID. Listing unnamed queries requires permission to read all
 /// queries, because their IDs are secrets.
 ///
-/// Holds the IDs of the queries that the caller may read.
+/// The field holds the IDs of the queries that the caller may read; `check_state` fills it in.
 #[derive(Debug)]
 pub struct List(Vec<Arc<str>>);
 

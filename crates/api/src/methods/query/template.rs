@@ -174,6 +174,7 @@ mod tests {
 
     #[test]
     fn variables_take_their_values_from_the_name() {
+        // Each case is the template text, the requested name and the result.
         for (text, name, expected) in [
             ("${name.prefix}|${ name.full }", "geo-db", "geo-|geo-db"),
             (
@@ -186,8 +187,11 @@ mod tests {
                 "geo-db",
                 "<>",
             ),
+            // The name does not match the regular expression.
             ("<${match(0)}>", "geo-1", "<>"),
+            // `$${` is an escape.
             ("$a $${b} }", "geo-db", "$a ${b} }"),
+            // A substituted value is not expanded again.
             ("${name.suffix}", "geo-${name.full}", "${name.full}"),
         ] {
             assert_eq!(rendered(text, name).unwrap(), expected, "{text}");

@@ -164,6 +164,7 @@ pub(crate) fn register_permissions<'a>(
         node_entry = renamed.or(node_entry);
     }
     permissions.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
+    // A node that does not exist yet has no instances or checks to replace.
     let Some(node_entry) = node_entry else {
         return permissions;
     };

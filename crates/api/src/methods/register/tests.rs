@@ -106,6 +106,7 @@ async fn agent_registration_reads_back_unchanged() {
             checks_stored += 1;
         }
     }
+    // The number of nodes, services and checks that the recording let the loop compare.
     assert_eq!((nodes, services_stored, checks_stored), (1, 2, 2));
 }
 
@@ -162,6 +163,7 @@ fn newer_service() -> Value {
 async fn newer_agent_fields_round_trip_and_reregistration_is_a_no_op() {
     let proxy = json!({"Mode": "transparent", "Config": {"limit": 0}, "EnvoyExtensions": [],
         "TransparentProxy": {"DialedDirectly": true, "OutboundListenerPort": 0}});
+    // Each case replaces one field of the service.
     for (field, value) in [
         ("Port", json!(80)),
         ("Tags", json!(null)),
@@ -209,6 +211,8 @@ async fn newer_agent_fields_round_trip_and_reregistration_is_a_no_op() {
     }
 }
 
+/// A service's `passthrough` holds the fields that herald does not interpret, but stores and
+/// returns unchanged.
 #[tokio::test]
 async fn fields_with_zero_values_are_not_stored_as_passthrough() {
     let fixture = Fixture::new().await;
@@ -309,6 +313,7 @@ async fn assert_rejected(invalid: &[(RegisterRequest<'_>, &str)]) {
         let text = error(&fixture, invalid).await;
         assert!(text.starts_with(expected), "{text}");
     }
+    // The request is the msgpack for `{"Datacenter": "dc1"}`.
     let nodes = fixture
         .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")
         .await;
@@ -449,6 +454,7 @@ async fn single_check_and_check_list_are_both_registered_with_their_types() {
         .iter()
         .map(|check| (&*check.id, &*check.check_type, &*check.status, &*check.node))
         .collect();
+    // The checks are ordered by ID. An ID defaults to the name, and a status to critical.
     let expected = [
         ("one", "ttl", "critical", "n1"),
         ("three", "", "critical", "n1"),

@@ -92,6 +92,7 @@ impl Write for Apply {
 
 /// Rejects a session that exceeds this server's limits.
 fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
+    // A session holds its TTL both parsed and as written.
     let (node, (ttl, _)) = (&session.node, &session.ttl);
     // A zero TTL means that the session never expires.
     if !ttl.is_zero() && !(limits.min_session_ttl..=MAX_SESSION_TTL).contains(ttl) {
@@ -123,6 +124,8 @@ fn write_permission(id: SessionId, state: &State) -> Option<Permission<'_>> {
 }
 
 /// Resets a session's TTL, in the leader's memory only. The reply is a [`RenewReply`].
+///
+/// The ID is `None` if the request's ID is not a UUID.
 #[derive(Debug)]
 pub struct Renew(Option<SessionId>);
 
@@ -165,6 +168,7 @@ impl Write for Renew {
         // Report an expired session as gone, even if its invalidation is not committed yet.
         let row = row.filter(|row| timers::session_timer(row).is_none_or(renew));
         let meta = ReadMeta {
+            // The scope of `None` covers all sessions.
             index: state.index_of(&Sessions::scope_of(None).into()),
             known_leader: true,
             last_contact: Duration::ZERO,
@@ -210,7 +214,9 @@ impl Write for TimeLeft {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
         let (state, key) = (server.reader.state(), self.0.as_str());
         let delay = state.kv.delays.get(key);
+        // Sessions are listed only for the empty key.
         let sessions = state.sessions.all().take_while(|_| key.is_empty());
+        // Each running timer, with the session ID or key under which the reply lists it.
         let running: Vec<_> = sessions
             .filter_map(|row| Some((timers::session_timer(row)?, row.value.id.to_string().into())))
             .chain(delay.map(|row| (timers::lock_delay_timer(row), Text::from(key))))
@@ -262,7 +268,8 @@ impl Api {
     }
 }
 
-/// Reads one session. The response is a list, which is empty if the session does not exist.
+/// Reads one session. The response is a list, which is empty if the session does not exist. The ID
+/// is `None` if the request's ID is not a UUID.
 #[derive(Debug)]
 pub struct Get(Option<SessionId>);
 

@@ -92,6 +92,7 @@ impl<'a> SessionRecord<'a> {
             node: session.node.as_str().into(),
             lock_delay: nanoseconds(Some(session.lock_delay)),
             behavior: <&str>::from(session.behavior).into(),
+            // The TTL as the client wrote it.
             ttl: (*session.ttl.1).into(),
             checks: non_empty(texts(&session.checks).collect()),
             node_checks: non_empty(texts(&session.node_checks).collect()),

@@ -57,7 +57,7 @@ pub(super) fn lock_delay_timer(row: &Row<Duration>) -> Timer {
 
 /// Runs `work` on the timers of the current term. For use on the leader.
 pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
-    let timers = server.unreplicated::<Mutex<Timers>>();
+    let timers = server.local_singleton::<Mutex<Timers>>();
     let mut timers: MutexGuard<'_, Timers> = timers.lock();
     let term = server.raft.status().term;
     if timers.term != term {
@@ -72,6 +72,7 @@ impl Timers {
     /// Returns a timer's remaining time, which is its full length if it has not started yet.
     pub(super) fn remaining(&self, timer: Timer) -> Duration {
         let deadline = self.deadlines.get(&timer);
+        // `timer.1` is the timer's length.
         deadline.map_or(timer.1, |it| it.saturating_duration_since(clock::now()))
     }
 
@@ -92,6 +93,7 @@ impl Timers {
         let (now, previous) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
             // A timer starts when a scan first sees it, so it can only run longer than promised.
+            // `timer.1` is the timer's length.
             let deadline = previous.get(&timer).copied().unwrap_or(now + timer.1);
             self.deadlines.insert(timer, deadline);
             deadline <= now
@@ -141,8 +143,11 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     });
 }
 
+/// Expires sessions and lock-delays as they become due, and counts the sessions in `expired`. Never
+/// returns.
 async fn run_expiry_loop(server: &Server, expired: &Counter) {
-    // Subscribe before the first scan, so that no change is missed.
+    // Subscribe to all sessions and all lock-delays before the first scan, so that no change is
+    // missed.
     let mut sessions = server.reader.watch(&Sessions::scope_of(None).into());
     let mut delays = server.reader.watch(&LockDelays::prefix_scope("").into());
     let mut has_failed = false;

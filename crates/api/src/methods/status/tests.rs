@@ -23,6 +23,7 @@ async fn status_responses_match_the_recordings() {
 #[tokio::test]
 async fn raft_stats_report_the_last_index() {
     let fixture = Fixture::new().await;
+    // `0x80` is an empty msgpack map: a request without arguments.
     let response = fixture.call("Status.RaftStats", &[0x80]).await.unwrap();
     let stats: RaftStats = from_msgpack(&response);
     let applied = fixture.service.api.reader().applied().0;

@@ -8,6 +8,7 @@ use crate::wire::{
     CheckServiceNodesReply, NodeService, NodesReply, QueryOptions, RegisterRequest, ServiceRequest,
 };
 
+/// Builds the registration of an instance of `service` on the node `n1`.
 fn register(service: &str, port: i64) -> RegisterRequest<'_> {
     RegisterRequest {
         datacenter: "dc1".into(),
@@ -77,6 +78,7 @@ async fn blocking_query_wakes_only_for_its_service() {
 #[tokio::test]
 async fn invalid_service_name_returns_no_rows() {
     let fixture = Fixture::new().await;
+    // The name is too long to be valid.
     let request = encoded_request(&"x".repeat(600), 0);
     let response = fixture.call("Health.ServiceNodes", &request).await.unwrap();
     let response = from_msgpack::<CheckServiceNodesReply<'_>>(&response);
@@ -93,6 +95,7 @@ async fn timed_out_query_returns_the_same_index() {
     let start = herald_base::clock::now();
     assert_eq!(response_index(&fixture, &to_msgpack(&request)).await, 1);
     let elapsed = herald_base::clock::now() - start;
+    // The wait is 160 s, plus a jitter of up to 1/16 of it.
     assert!((160..=170).contains(&elapsed.as_secs()), "{elapsed:?}");
 }
 
@@ -128,6 +131,8 @@ async fn request_must_name_a_known_datacenter() {
             .unwrap_err();
         assert_eq!(actual.to_string(), error);
     }
+    // With a known datacenter the read succeeds. The request is the msgpack for
+    // `{"Datacenter": "dc1"}`.
     let nodes = fixture
         .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")
         .await

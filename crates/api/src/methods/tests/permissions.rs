@@ -64,9 +64,11 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
     fixture.call(method, &body).await
 }
 
+/// Starts a server that has the entries which `call` refers to, and that authorizes with `AllBut`.
 async fn fixture_with_acl() -> Fixture {
     let mut fixture = Fixture::new().await;
     let server = fixture.service.api.server().unwrap();
+    // Make this server add a timestamp to every command.
     server.raft.set_timestamp_rule(|_| true);
     for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
         call(&fixture, method, "", Value::Null).await.unwrap();
@@ -88,6 +90,7 @@ async fn every_method_rejects_an_unknown_token() {
     let fixture = fixture_with_acl().await;
     let applied = fixture.service.api.reader().applied();
     for (method, _) in METHODS {
+        // An empty token is an anonymous caller, which `AllBut` treats as unknown.
         let response = call(&fixture, method, "", Value::Null).await;
         assert_eq!(
             response,
@@ -105,6 +108,8 @@ async fn no_read_reveals_a_forbidden_name() {
     // it. Without that minimum, the test could pass on empty responses.
     for (name, expected) in [("safe", 23), ("vault", 15)] {
         let mut revealing_reads = 0;
+        // `Catalog.Deregister` is skipped, because it would remove the entries that the reads must
+        // find.
         for (method, _) in METHODS
             .iter()
             .filter(|(method, _)| *method != "Catalog.Deregister")
@@ -127,20 +132,24 @@ async fn no_read_reveals_a_forbidden_name() {
 async fn no_write_changes_a_forbidden_entry() {
     let fixture = fixture_with_acl().await;
     let applied = fixture.service.api.reader().applied();
+    // Each token is the one name that its holder may not write.
     for (method, token, overrides) in [
         ("Catalog.Register", "safe", Value::Null),
         ("Catalog.Register", "vault", Value::Null),
         (
+            // Overwrites the instance `v` of `vault` with one of another service.
             "Catalog.Register",
             "vault",
             json!({"Service": {"ID": "v", "Service": "web"}}),
         ),
         (
+            // Turns the check of `vault` into a node check.
             "Catalog.Register",
             "vault",
             json!({"Service": null, "Check": {"CheckID": "c"}}),
         ),
         (
+            // Overwrites the instance `v` while renaming its node.
             "Catalog.Register",
             "vault",
             json!({"Node": "renamed", "Service": {"ID": "v", "Service": "web"}}),

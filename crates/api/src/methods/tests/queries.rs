@@ -31,7 +31,7 @@ pub(super) fn value(bytes: &[u8]) -> Value {
     wire::json::read(&mut Reader::new(bytes)).unwrap()
 }
 
-/// Replaces every occurrence of one ID with another.
+/// Replaces every occurrence of one ID with another. IDs are UUIDs of 36 characters.
 fn replace_id(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     while let Some(offset) = bytes.windows(36).position(|it| it == old.as_bytes()) {
@@ -159,6 +159,8 @@ async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
 #[tokio::test]
 async fn readers_see_a_query_but_only_writers_see_its_token() {
     let (fixture, id) = with_query_and_acl("secret").await;
+    // Each method, with the position of the token in its response, and the outcome for a caller
+    // without any permission.
     for (method, token_pointer, without_permission) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
         (

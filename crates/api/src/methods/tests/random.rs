@@ -33,6 +33,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic(method in 0..=METHODS.len(), body in vec(any::<u8>(), 0..200)) {
+        // An index past the end of the table calls a method that does not exist.
         call(METHODS.get(method).map_or("Nope.Nope", |(name, _)| name), &body);
     }
 
@@ -50,6 +51,7 @@ proptest! {
             let position = position.index(body.len());
             body[position] = byte;
         }
+        // Cut the request short in about half of the cases.
         body.truncate(length.index(2 * body.len()));
         call(&recorded.method, &body);
     }
@@ -57,7 +59,7 @@ proptest! {
 
 #[tokio::test]
 async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
-    // {"Checks": [nil, nil, …]}
+    // Build the msgpack for `{"Checks": [nil, nil, …]}`.
     let count: u32 = 1_000_000;
     let mut body = vec![0x81, 0xa6];
     body.extend_from_slice(b"Checks");
@@ -66,5 +68,6 @@ async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
     body.resize(body.len() + 1_000_000, 0xc0);
     let result = Fixture::new().await.call("Catalog.Register", &body).await;
     let text = result.unwrap_err().to_string();
+    // 4,096 is the limit on the length of a list in a request.
     assert!(text.contains("Checks") && text.contains("4096"), "{text}");
 }

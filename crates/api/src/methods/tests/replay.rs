@@ -16,6 +16,7 @@ const PREFIX_ONLY_ERRORS: [&str; 3] = [
 /// Removes the parts of a response that differ between servers: the indexes, and the nodes and
 /// services that the recorded server had besides the test client's.
 fn normalize(bytes: &[u8]) -> Tree {
+    // `rsrv` and `rcli` are the recorded server and client agent.
     let is_unrelated = |item: &Tree| {
         let node = item
             .get("Node")
@@ -77,6 +78,7 @@ async fn replayed_client_gets_the_recorded_responses() {
         let response = fixture.call(&call.method, &call.request).await;
         let (error, body) = match response {
             Ok(body) => (String::new(), body),
+            // Consul sends an empty map (`0x80`) as the body of an error.
             Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => (text, vec![0x80]),
         };
         let both_start_with =

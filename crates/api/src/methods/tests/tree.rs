@@ -23,6 +23,7 @@ impl Tree {
 
     fn read(reader: &mut Reader<'_>) -> Self {
         match reader.remaining()[0] {
+            // The markers with which a msgpack map starts.
             0x80..=0x8f | 0xde | 0xdf => {
                 let pairs = reader.map().unwrap();
                 let pair = |reader: &mut Reader<'_>| {
@@ -31,6 +32,7 @@ impl Tree {
                 };
                 Self::Map((0..pairs).map(|_| pair(reader)).collect())
             }
+            // The markers with which a msgpack array starts.
             0x90..=0x9f | 0xdc | 0xdd => {
                 let count = reader.array().unwrap();
                 Self::List((0..count).map(|_| Self::read(reader)).collect())
@@ -86,7 +88,8 @@ impl Tree {
         }
     }
 
-    /// Returns the value as a string.
+    /// Returns the value as a string. Only correct for strings of up to 31 bytes, whose header is
+    /// one byte.
     pub(super) fn text(&self) -> Option<&str> {
         match self {
             Self::Other(bytes) => Reader::new(bytes)

@@ -53,6 +53,7 @@ async fn wan_calls_match_the_recordings() {
         let label = format!("{} {}", recorded.sequence, recorded.method);
         // Register the instances that the recorded datacenter had at the time of this call.
         register_rows(&fixture, &value(&recorded.response)).await;
+        // `false`: the caller has no verified certificate.
         let response = fixture
             .call_as(false, &recorded.method, &recorded.request)
             .await;
@@ -63,6 +64,7 @@ async fn wan_calls_match_the_recordings() {
             ("Internal.KeyringOperation", response) => {
                 assert!(response.unwrap_err().contains("verified certificate"));
             }
+            // The reply is a new, random session ID.
             ("Session.Apply", id) => assert_eq!(value(&id.unwrap()).as_str().unwrap().len(), 36),
             ("Status.Leader", leader) => assert_eq!(value(&leader.unwrap()), "127.0.0.81:27300"),
             (_, Err(error)) => assert_eq!(error, recorded.error, "{label}"),
@@ -80,6 +82,7 @@ async fn wan_calls_match_the_recordings() {
             }
         }
     }
+    // The other five calls fail, or have a response that differs from the recording by design.
     assert_eq!((matching, calls.len()), (19, 24));
 }
 
@@ -116,12 +119,14 @@ async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
         );
     }
     assert_eq!(calls.len(), 8);
+    // A blocking query waits for the default five minutes, because the list never changes.
     let start = clock::now();
     let blocking_query = json!({"AllowStale": true, "MinQueryIndex": 1});
     call(&fixture, "FederationState.List", blocking_query)
         .await
         .unwrap();
     assert!(clock::now() - start >= Duration::from_secs(300));
+    // A read that is not stale comes from a user rather than from replication.
     let user_call = call(&fixture, "ACL.TokenList", json!({})).await;
     assert_eq!(user_call.unwrap_err(), "ACL support disabled");
 }

@@ -119,6 +119,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             }
         };
         let (step_results, failures) = match outcome {
+            // `found` is `None` in an outcome that came from another server.
             Ok(TxnResults { found }) => {
                 let unavailable = || results_unavailable(WRITES, "another server has them");
                 (found.ok_or_else(unavailable)?, Vec::new())
@@ -134,7 +135,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             return Err(results_unavailable(WRITES, &reason));
         }
         let encode = move || encode_reply(&step_results, failures, meta, &datacenter);
-        let limiter = server.unreplicated::<EncodeLimiter>();
+        let limiter = server.local_singleton::<EncodeLimiter>();
         let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
         let encoded = limiter.run_sized(rows, encode).await;
         encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))

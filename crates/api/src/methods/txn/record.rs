@@ -182,6 +182,7 @@ impl TxnOperation<'_> {
         let registration = registration.transpose();
         Ok(Step::Catalog(Box::new(CatalogStep {
             verb: parsed_verb,
+            // Both `validate` methods return the datacenter first, which is not needed here.
             entry: identity.validate().map_err(|it| it.to_string())?.1,
             index: Index(index),
             registration: registration.map_err(|it| it.to_string())?.map(|it| it.1),
@@ -216,6 +217,8 @@ impl<'a> TxnResult<'a> {
         }
     }
 
+    /// Returns the row for the node, service or check that `entry` names, or `None` if `node` does
+    /// not have it. The `Deregistration` type only identifies the entry; nothing is removed.
     fn from_catalog(
         entry: &Deregistration,
         node: &'a NodeEntry,

@@ -82,6 +82,7 @@ fn disabled_features_leave_the_stream_open() {
 fn long_names_are_truncated_and_escaped() {
     let name = format!("a\n\u{7}.{}", "é".repeat(10_000));
     let text = error_for(&name, METHODS).to_string();
+    // The four characters before the first `é` count towards the limit.
     let shown = "é".repeat(MAX_NAME_CHARS - 4);
     let expected = format!("rpc: can't find service a\\n\\u{{7}}.{shown}");
     assert_eq!(text, expected);
@@ -89,9 +90,11 @@ fn long_names_are_truncated_and_escaped() {
 
 proptest! {
     #[test]
+    // The name is printable text, an optional dot, and then any text.
     fn error_is_short_and_printable_for_any_name(name in "\\PC{0,40}\\.?.{0,400}") {
         let text = error_for(&name, METHODS).to_string();
         prop_assert!(!text.contains(char::is_control), "{text:?}");
+        // Allow 64 characters for the fixed text, and 8 for each escaped character of the name.
         prop_assert!(text.chars().count() <= 64 + MAX_NAME_CHARS * 8);
     }
 }
@@ -131,12 +134,14 @@ async fn snapshot_save_and_restore_are_unavailable() {
         assert_eq!(error_message("dc2", operation), "No path to datacenter");
         assert_eq!(error_message("", operation), "No path to datacenter");
     }
+    // The number is shown as a character, and 7 is the bell.
     assert_eq!(error_message("dc1", 7), "unrecognized snapshot op '\\a'");
 }
 
 #[tokio::test]
 async fn malformed_snapshot_request_gets_an_error_response() {
     let fixture = Fixture::new().await;
+    // No data, a number, negative numbers, and the header of a huge map without entries.
     for request in [
         &[][..],
         &[0x01],

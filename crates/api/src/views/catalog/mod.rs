@@ -53,11 +53,15 @@ struct NodeIndexes {
 
 /// Computes the operations that apply one service update.
 struct ServiceDiff<'a> {
+    /// The catalog with the indexes recorded so far.
     views: &'a ViewCatalog,
+    /// The cached catalog before this update.
     before: &'a Catalog,
     name: &'a ServiceName,
+    /// The index of the update.
     index: Index,
     operations: Vec<Operation>,
+    /// The indexes to record once the operations have been applied.
     node_indexes: BTreeMap<NodeName, NodeIndexes>,
 }
 
@@ -303,6 +307,7 @@ impl ServiceDiff<'_> {
     }
 
     /// Removes the instances missing from the update, and the nodes that no view needs afterwards.
+    /// `rows` holds the update's instances by node.
     fn remove_missing(&mut self, update: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
         let mut removed: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in instances_of(self.before, self.name) {

@@ -96,6 +96,7 @@ fn node(node: u8, address: u8) -> Node {
     }
 }
 
+/// Builds the instance with ID `number` of the service with the number `name`.
 fn service(name: u8, number: u8, port: u16) -> Service {
     Service {
         id: id(number),
@@ -327,6 +328,8 @@ fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
     let view = slot.load();
     let view = view.as_ref()?;
+    // `eligible(false)` returns the instances that DNS answers with, including those with a
+    // warning.
     let mut seen: Vec<_> = view
         .all
         .eligible(false)
@@ -369,14 +372,17 @@ proptest! {
     }
 }
 
+/// DNS holds on to a service's slot (the cell with its current data), so updates must reuse it.
 #[test]
 fn dns_slot_stays_valid_when_a_service_changes() {
     let mut world = TestCatalogs::new();
+    // Node 0 gets an instance of service 0.
     world.step(Step::Instance(0, 0, 0, 80));
     let name = service_name(0);
     world.fetch(&name);
     world.deliver(&name);
     let slot = world.reader.dns().service(&name.folded()).unwrap();
+    // The instance moves to node 1.
     for step in [Step::Instance(1, 0, 0, 80), Step::RemoveInstance(0, 0)] {
         world.step(step);
         world.fetch(&name);
@@ -392,9 +398,12 @@ fn dns_slot_stays_valid_when_a_service_changes() {
 #[test]
 fn older_update_does_not_overwrite_a_node() {
     let mut world = TestCatalogs::new();
+    // Node 0 has an instance of service 0 and one of service 1.
     world.step(Step::Instance(0, 0, 0, 80));
     world.step(Step::Instance(0, 1, 1, 80));
     let (first, second) = (service_name(0), service_name(1));
+    // The response for the first service is read before the node's check fails, but is delivered
+    // after the newer response for the second service.
     world.fetch(&first);
     world.step(Step::Check(0, 0, None, Status::Critical));
     world.fetch(&second);

@@ -21,6 +21,7 @@ async fn count_calls_for_a_minute(world: &TestViews) -> [usize; 3] {
 async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
     let world = TestViews::new(Config::default());
     world.servers.set("consul", Some(8300));
+    // No new call is made, yet contact is reported every two seconds.
     assert_eq!(count_calls_for_a_minute(&world).await, [0, 0, 30]);
     world.servers.set("consul", Some(8301));
     advance(SECOND / 100).await;
@@ -44,6 +45,7 @@ async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
             world.servers.partitioned.store(true, Ordering::Relaxed);
         }
         let counts = count_calls_for_a_minute(&world).await;
+        // A heartbeat every two seconds, and at most one blocking query per minute.
         assert!(matches!(counts, [29..=30, 0..=1, _]), "{counts:?}");
     }
 }
@@ -53,6 +55,7 @@ async fn servers_without_heartbeat_support_are_polled_instead() {
     let world = TestViews::new(Config::default());
     world.servers.is_consul.store(true, Ordering::Relaxed);
     let counts = count_calls_for_a_minute(&world).await;
+    // A watcher read, and a report of contact, every two seconds.
     assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
 }
 

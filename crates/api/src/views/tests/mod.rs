@@ -54,6 +54,7 @@ impl FakeServers {
         self.changed.notify_waiters();
     }
 
+    /// Returns the servers' current response for `key`. The only node is `n1`, at 10.0.0.1.
     fn current_update(&self, key: &ViewKey) -> ViewUpdate {
         let last = Index(self.index.lock().max(1));
         let ports = self.ports.lock();
@@ -350,11 +351,13 @@ async fn unused_view_is_evicted_and_used_one_stays() {
     world.servers.set("unused", Some(80));
     world.fetch("used").await.unwrap();
     world.fetch("unused").await.unwrap();
+    // Run for 650 s, which is longer than the ten minutes after which an unused view is evicted.
     for _ in 0..130 {
         world.reader.dns().service(b"used").unwrap().mark_used();
         advance(SECOND * 5).await;
     }
     assert_eq!((world.port("used"), world.port("unused")), (Some(80), None));
+    // At least the views of `used` and `consul` remain.
     assert!(world.metric("herald_views ") >= 2.0);
 }
 
@@ -403,6 +406,7 @@ async fn flood_of_missing_names_evicts_nothing() {
     assert!(rejected > 10_000 && missing >= 500, "{missing} {rejected}");
     assert_eq!(missing + rejected, 20_000);
     assert_eq!(world.port("web"), Some(80));
+    // 4,096 is the capacity of the negative cache. The only views are those of `web` and `consul`.
     assert!(world.metric("herald_views_missing ") <= 4_096.0);
     assert!(world.metric("herald_views ") <= 2.0);
     assert!(world.metric("herald_views_rejected_total ") > 10_000.0);
@@ -425,6 +429,8 @@ async fn least_recently_used_views_are_evicted_at_the_limit() {
     }
     let cached = (0..100).filter(|it| world.port(&format!("s{it}")).is_some());
     let cached: Vec<_> = cached.collect();
+    // Of the eight views, one is that of `consul`. The others are `s0`, which is in constant use,
+    // and the six newest.
     assert_eq!(cached, [0, 94, 95, 96, 97, 98, 99]);
 }
 
@@ -454,6 +460,8 @@ async fn index_reset_is_eventually_accepted() {
         world.servers.set("web", Some(port));
     }
     world.fetch("web").await.unwrap();
+    // Reset the servers' index. The view accepts the lower index only after its blocking query has
+    // timed out and several more reads have confirmed it.
     *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     advance(SECOND * 130).await;
@@ -471,6 +479,7 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     }
     world.fetch("web").await.unwrap();
     world.servers.partitioned.store(true, Ordering::Relaxed);
+    // Reset the servers' index, so that their data looks older than the view's.
     *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     for _ in 0..100 {

@@ -138,6 +138,7 @@ fn unspecified_service_address_is_rejected() {
 fn check_defaults_to_critical_and_must_match_its_node() {
     let request = HealthCheck {
         name: "c".into(),
+        // Node names are case-insensitive, so this matches `n1`.
         node: "N1".into(),
         ..HealthCheck::default()
     };
@@ -149,6 +150,7 @@ fn check_defaults_to_critical_and_must_match_its_node() {
     };
     assert_eq!(check(warning).unwrap().status, Status::Warning);
     let unknown = HealthCheck {
+        // Statuses are case-sensitive.
         status: "Passing".into(),
         ..request.clone()
     };

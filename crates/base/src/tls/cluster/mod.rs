@@ -1,4 +1,5 @@
-//! TLS on port 8300, as server and client: the agent's certificate and the peers it trusts.
+//! TLS on the server RPC port (8300), as server and client: the agent's certificate and the peers
+//! it trusts.
 //!
 //! **Invariant**: a peer's certificate is verified only against the configured CAs, never against
 //! the system's.
@@ -74,7 +75,7 @@ impl TlsConfig {
     /// and a description of what it requires.
     pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
         let authorities = "ca_file or ca_path: peers are verified against these CAs";
-        let identity = "cert_file and key_file: without them a server takes no TLS in";
+        let identity = "cert_file and key_file: a server needs them to accept TLS";
         match (&self.cert_file, &self.key_file) {
             (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
             (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),

@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
+/// The name that a server's certificate must have with `verify_server_hostname`.
 const NAME: &str = "server.dc1.consul";
 
 /// A temporary directory, removed on drop.
@@ -248,6 +249,7 @@ async fn accept_fails_without_certificate() {
 async fn non_tls_client_is_rejected() {
     let authority = Authority::new("a");
     let (server_io, mut client_io) = tokio::io::duplex(1_024);
+    // Arbitrary bytes that are not a TLS record.
     client_io.write_all(&[4, 0, 1, 0, 1, 0, 0]).await.unwrap();
     assert!(load(&authority.sign("x")).accept(server_io).await.is_err());
 }
@@ -271,6 +273,7 @@ fn errors_name_missing_or_invalid_files() {
     let broken = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     let broken = authority.directory.write("broken.pem", broken);
     let nowhere = authority.directory.0.join("nowhere");
+    // The certificate file is missing, then has no PEM section, then has an invalid certificate.
     let mut config = good.clone();
     config.cert_file = Some(nowhere.clone());
     let text = load_error(&config);
@@ -283,11 +286,13 @@ fn errors_name_missing_or_invalid_files() {
     let text = load_error(&config);
     let expected = format!("certificate {path}/broken.pem: ");
     assert!(text.starts_with(&expected), "{text}");
+    // The key file has no key.
     config = good;
     config.key_file = Some(empty);
     let text = load_error(&config);
     let expected = format!("cannot read key {path}/empty.pem: ");
     assert!(text.starts_with(&expected), "{text}");
+    // The CA file has an invalid certificate, and then the CA directory is missing.
     config = authority.trusting_client();
     config.ca_file = Some(broken);
     let text = load_error(&config);
@@ -321,8 +326,8 @@ fn incomplete_settings_are_rejected() {
     };
     let expected = "key_file needs cert_file: a key requires its certificate";
     assert_eq!(load_error(&no_certificate), expected);
-    let expected = "verify_incoming needs cert_file and key_file: without them a server takes no \
-                    TLS in";
+    let expected = "verify_incoming needs cert_file and key_file: a server needs them to accept \
+                    TLS";
     assert_eq!(
         error_with_only(|config| config.verify_incoming = true),
         expected

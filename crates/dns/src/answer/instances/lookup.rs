@@ -60,6 +60,7 @@ impl<'n> ServiceLabels<'n> {
         })
     }
 
+    /// Returns the tag labels.
     fn tags(self) -> Vec<&'n [u8]> {
         match self.tags {
             TagLabels::One(b"") => Vec::new(),
@@ -168,9 +169,9 @@ impl<'v> Candidates<'v> {
         }
     }
 
-    /// Checks whether an eligible instance has this address. Any other address is reported as
-    /// missing, because the label may really be a tag that no longer exists. For example, the
-    /// prefix of a commit hash looks like a hex-encoded address.
+    /// Returns [`NoMatch::Address`] if an eligible instance has this address. Any other address is
+    /// reported as missing, because the label may really be a tag that no longer exists. For
+    /// example, the prefix of a commit hash looks like a hex-encoded address.
     fn find_address(&self, ip: IpAddr, max_scan: usize) -> NoMatch {
         if self.subset.registered() - self.subset.excluded() > max_scan {
             return NoMatch::TooExpensive;
@@ -206,11 +207,13 @@ impl<'v> Candidates<'v> {
 #[derive(Clone, Copy)]
 pub(crate) struct ServiceMatch<'v> {
     pub(crate) view: &'v ServiceView,
+    /// The catalog's immutable snapshot of the service.
     pub(crate) candidates: Candidates<'v>,
     /// TTL of the service, in seconds.
     pub(crate) ttl: u32,
     /// The name, in wire format, that SRV targets must be subdomains of.
     pub(crate) target_parent: Option<&'v [u8]>,
+    /// The labels of the query name, split into service and tags.
     form: ServiceLabels<'v>,
 }
 
@@ -249,6 +252,7 @@ impl<'v> ServiceMatch<'v> {
     fn tags(&self) -> Vec<Box<[u8]>> {
         let tags = self.form.tags();
         match self.candidates.tags {
+            // The name matched the whole service, so no tag filters it.
             _ if std::ptr::eq(self.candidates.subset, &raw const self.view.all) => Vec::new(),
             Some(_) => tags.into_iter().map(Box::from).collect(),
             // The labels matched as a single tag that contains dots.
@@ -459,6 +463,7 @@ fn is_tag_label(state: &WorkerState, label: &[u8]) -> bool {
     }
 }
 
+/// Finds the instances of `view` that match the tag `labels`, which are in wire format.
 fn match_tags<'v>(
     context: &Context<'_>,
     state: &mut WorkerState,

@@ -36,6 +36,7 @@ impl Random {
     pub(crate) fn fraction(&mut self) -> f64 {
         let bits = u32::try_from(self.next_u64() >> 32).unwrap_or(0);
         // Adding 0.5 excludes 0, whose logarithm the weighted shuffle could not use.
+        // The divisor is 2^32.
         (f64::from(bits) + 0.5) / 4_294_967_296.0
     }
 }

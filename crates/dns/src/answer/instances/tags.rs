@@ -38,8 +38,8 @@ impl Tags<'_> {
 
     fn is_subset_of(self, tags: &[impl AsRef<str>]) -> bool {
         labels(self.0).all(|label| {
-            let is = |tag: &str| tag.as_bytes().eq_ignore_ascii_case(label);
-            tags.iter().any(|tag| is(tag.as_ref()))
+            let equals_label = |tag: &str| tag.as_bytes().eq_ignore_ascii_case(label);
+            tags.iter().any(|tag| equals_label(tag.as_ref()))
         })
     }
 }
@@ -96,6 +96,7 @@ fn scan_cost(view: &ServiceView, rarest: &Subset) -> usize {
     }
 }
 
+/// Returns whether any instance of `subset`, eligible or not, has all `tags`.
 fn exists(subset: &Subset, tags: Tags<'_>, is_registered: impl FnOnce(Tags<'_>) -> bool) -> bool {
     let has_all = subset.has(|view| tags.matches(view));
     // Views hold only eligible instances, but the name also exists if all its matches are excluded.

@@ -1,4 +1,5 @@
-//! Decides whether a service's answer includes instances on nodes that are marked unreachable.
+//! Decides whether a service's answer includes instances on nodes that are marked unreachable,
+//! which means that the servers cannot reach the node's agent.
 
 use herald_store::catalog::index::{Eligible, Family, InstanceView, Subset};
 
@@ -19,18 +20,19 @@ pub(crate) fn prefer_reachable<'v>(
     let qualifies = |view: &InstanceView| {
         !(only_passing && view.warning) && tags.is_none_or(|tags| tags.matches(view))
     };
+    // `eligible_for` returns the reachable group unless only the unreachable one passes the test.
     let with_any = subset.eligible_for(|group| group.has(qualifies));
     let has_address = |view: &InstanceView| qualifies(view) && view.family() != Family::Host;
-    let fits = |view: &InstanceView| match context.qtype {
+    let has_queried_family = |view: &InstanceView| match context.qtype {
         rtype::A => view.v4.is_some(),
         _ => view.v6.is_some(),
     };
     // A CNAME covers all types, so it cannot be mixed with addresses from the other group
     // (RFC 2181 §10.1).
     if matches!(context.qtype, rtype::A | rtype::AAAA) && with_any.has(has_address) {
-        let with_family =
-            subset.eligible_for(|group| group.has(|view| qualifies(view) && fits(view)));
-        if with_family.has(|view| qualifies(view) && fits(view)) {
+        let with_family = subset
+            .eligible_for(|group| group.has(|view| qualifies(view) && has_queried_family(view)));
+        if with_family.has(|view| qualifies(view) && has_queried_family(view)) {
             return with_family;
         }
     }

@@ -52,6 +52,7 @@ pub(crate) fn write_service_addresses(
     if let Some(kind) = kind {
         // Fast path: a single instance needs no shuffling.
         if let Some(instance) = candidates.single(context, kind) {
+            // The position, 0, is not used for addresses.
             let selection = std::iter::once((0, instance));
             let (_, limit) = write_addresses(context, message, destination, kind, selection);
             let truncated = limit.is_some();

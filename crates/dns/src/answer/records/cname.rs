@@ -1,7 +1,8 @@
 //! Follows CNAMEs within a worker's own catalog, without allocating (RFC 1034 §4.3.2).
 //!
 //! A chain stops at its first repeated name. A chain that cannot be finished here is recorded in
-//! `QueryState::pending_alias`, and `aliases` completes it on the slow path.
+//! `QueryState::pending_alias`. `server::aliases` then completes it on the slow path, whose tasks
+//! may allocate and wait for I/O.
 
 use super::addresses::{AddressOutcome, RecordTarget, write_node_address, write_service_addresses};
 use super::zone;
@@ -135,17 +136,18 @@ fn resolve(
         }
         QueryName::Node { labels } => {
             let guard = state.node_by_labels(name.wire(0, labels)).ok()?;
-            let step = write_node_address(context, state, message, destination, guard.as_deref()?);
-            Some((step, labels))
+            let outcome =
+                write_node_address(context, state, message, destination, guard.as_deref()?);
+            Some((outcome, labels))
         }
         QueryName::Service { labels, implied } if !implied => {
-            let step = lookup::resolve(context, state, name, labels, |state, found| {
+            let outcome = lookup::resolve(context, state, name, labels, |state, found| {
                 // Without an eligible instance the name may fail over.
                 let is_served = found.candidates.count(context, state, RecordKind::Target) > 0;
                 is_served
                     .then(|| write_service_addresses(context, state, message, destination, &found))
             });
-            Some((step.ok()??, labels))
+            Some((outcome.ok()??, labels))
         }
         _ => None,
     }

@@ -57,6 +57,7 @@ pub(crate) fn answer(
     outcome
 }
 
+/// Writes the node's metadata as TXT records.
 fn write_metadata(
     message: &mut Message<'_>,
     destination: RecordTarget<'_>,

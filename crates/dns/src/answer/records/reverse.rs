@@ -78,6 +78,7 @@ pub(crate) fn answer(
         return Some(zone::write_negative(message, Rcode::NoError, apex));
     }
     Some(match write_ptr(context, message, &owner) {
+        // The argument of `answered` sets the TC flag.
         Ok(_) => Outcome::answered(false),
         Err(WriteError::Full) => Outcome::answered(true),
         Err(WriteError::Unencodable) => {
@@ -87,6 +88,7 @@ pub(crate) fn answer(
     })
 }
 
+/// Writes the PTR record that points to the node or service that owns the address.
 fn write_ptr(
     context: &Context<'_>,
     message: &mut Message<'_>,
@@ -202,6 +204,7 @@ mod tests {
 
     #[test]
     fn invalid_names_are_neither_address_nor_prefix() {
+        // Five numbers, a number above 255, a leading zero, a letter, a sign, and another tree.
         for other in [
             "5.1.0.0.10.in-addr.arpa",
             "256.0.0.10.in-addr.arpa",

@@ -108,7 +108,9 @@ struct SrvWriter<'a, 'b> {
     ttl: u32,
     /// See [`ServiceMatch::target_parent`].
     target_parent: Option<&'a [u8]>,
+    /// Collects the target of each record, for the additional section.
     glue: &'a mut Vec<Glue>,
+    /// Number of instances that were skipped because their record cannot be encoded.
     unencodable: usize,
 }
 
@@ -146,7 +148,8 @@ impl SrvWriter<'_, '_> {
     }
 }
 
-/// Returns the target of an instance's SRV record, and the target's addresses.
+/// Returns the target of an instance's SRV record, and the target's IPv4 and IPv6 addresses. The
+/// target is `None` if the node's name cannot be encoded.
 fn target<'v>(
     message: &Message<'_>,
     instance: &'v InstanceView,
@@ -169,8 +172,8 @@ fn target<'v>(
     }
 }
 
-/// Returns a target below the query name, in the form that `NoMatch::Address` recognizes, or `None`
-/// for a host name. IPv4 is preferred, because most clients can reach it.
+/// Returns the target `<hex address>.<parent>` and its address, or `None` if the instance has only
+/// a host name. IPv4 is preferred, because most clients can reach it.
 fn target_below<'v>(
     parent: &'v [u8],
     instance: &InstanceView,
@@ -228,6 +231,7 @@ fn write_cname_chains(
             ..*context
         };
         let mark = message.mark();
+        // `follow` returns whether it ran out of space.
         if cname::follow(&context, state, message, destination, glue.target) {
             message.rewind(mark); // An alias without its address is useless.
             return Err(WriteError::Full);
@@ -259,6 +263,7 @@ fn write_metadata(
     Ok(())
 }
 
+/// Writes a node's TXT records. `name` locates the node's name if the message already contains it.
 fn write_node_metadata(
     message: &mut Message<'_>,
     node: &NodeView,

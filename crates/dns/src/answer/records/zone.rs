@@ -90,6 +90,7 @@ pub(crate) fn write_server_addresses(
     let has_address = |node: &NodeView| node.v4.is_some() || node.v6.is_some();
     let servers = pick_servers(context, state, has_address);
     let local_node = match servers {
+        // No server was found, so fall back to this agent's node.
         [None, ..] => state.node(&context.settings.node_folded),
         _ => None,
     };
@@ -156,6 +157,7 @@ fn pick_servers(
     let (kind, capacity) = (RecordKind::Target, MAX_NAME_SERVERS);
     let spans = Spans::for_kind(eligible, kind, only_passing);
     let (scratch, random) = (&mut state.scratch, &mut state.random);
+    // `false`: draw from `spans`, and not from a filtered list.
     let selection = Selection::new(eligible, kind, spans, false, capacity, scratch, random);
     for (_, instance) in selection {
         let node = &instance.node;
@@ -177,6 +179,8 @@ pub(crate) fn addresses(node: &NodeView) -> impl Iterator<Item = IpAddr> {
     v4.chain(node.v6.map(IpAddr::V6))
 }
 
+/// Copies the node's name, in wire format, into `label` and lowercases it. Returns `None` if the
+/// name cannot be encoded or does not fit.
 fn lowercase_label<'l>(node: &NodeView, label: &'l mut [u8; 64]) -> Option<&'l [u8]> {
     let wire = node.labels.as_deref()?;
     let label = label.get_mut(..wire.len())?;
@@ -204,6 +208,7 @@ pub(crate) fn answer_address(
         // Any labels may follow `addr`, but the owner name of an SOA record must exist. So use the
         // apex if those labels are not the zone or `<datacenter>.<zone>`.
         let zone = message.zone;
+        // In `<hex>.addr.<rest>`, `suffix(2)` is `<rest>`.
         let is_known = [&*zone.wire, &*zone.name_suffix].contains(&name.suffix(2));
         let owner = if is_known || name.label(1) != b"addr" {
             NameParts::question_suffix(name, 1)

@@ -98,8 +98,8 @@ keys! {
         /// The EDNS size that herald advertises, 512 to 65,535 bytes. It applies only to what
         /// herald receives.
         edns_size: u16 = 1232,
-        /// The static zones, which the slow path serves. The longest matching zone wins, even over
-        /// `domain`.
+        /// The names of the zones that are loaded from files. The longest matching zone wins, even
+        /// over `domain`.
         static_zones: Vec<String>,
         /// The name servers for all other names.
         recursors: RecursorOptions => nested(),

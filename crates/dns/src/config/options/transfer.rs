@@ -44,6 +44,7 @@ impl TransferOptions {
         !(self.notify.is_empty() && self.allow.is_empty())
     }
 
+    /// Returns whether `client` is an address that may transfer the zone.
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
         let is_client = |secondary: &SocketAddr| secondary.ip().to_canonical() == client;

@@ -26,7 +26,7 @@ const DEFAULT_EXTERNAL_UDP_BYTES: u16 = 1_232;
 /// Maximum number of answer records for a UDP client without EDNS.
 const MAX_UDP_ANSWERS: usize = 8;
 /// Length of the longest prefix generated before `<datacenter>.<zone>`: an IPv6 address in hex, and
-/// `addr`.
+/// `addr`, each with its length byte.
 const ADDRESS_LABELS_BYTES: usize = 33 + 5;
 
 /// A zone answered from the catalog, or a reverse zone.
@@ -71,7 +71,7 @@ pub(crate) enum ZoneMatch<'a> {
     Catalog(&'a Zone),
     /// Below `arpa.`. The zone is the apex that owns the SOA.
     Reverse(&'a Zone),
-    /// A static zone, which the slow path serves.
+    /// A static zone, which is loaded from a file.
     Static,
     /// None of herald's zones.
     External,
@@ -93,6 +93,7 @@ pub struct Settings {
     /// Longest first; the last one is `arpa.` itself.
     reverse_zones: Vec<Zone>,
     static_zones: HashSet<Box<[u8]>>,
+    /// Label count of the longest static zone, or `None` if there are no static zones.
     max_static_zone_labels: Option<usize>,
     /// All names above a catalog zone or a static zone, in wire format.
     zone_parents: HashSet<Box<[u8]>>,
@@ -228,13 +229,13 @@ impl Settings {
     pub(crate) fn max_datagram_bytes(&self, client: IpAddr, edns_size: Option<u16>) -> u16 {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
         let edns_size = edns_size.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
-        let (max, external) = self.max_udp_size;
+        let (local, external) = self.max_udp_size;
         // Most clients advertise no more than the limit for external clients, so the lookup of
         // their network can be skipped.
         if edns_size <= external || !self.is_local_client(client) {
             edns_size.min(external)
         } else {
-            edns_size.min(max)
+            edns_size.min(local)
         }
     }
 
@@ -261,10 +262,10 @@ impl Settings {
         };
         // Without static zones, `max_static_zone_labels` is `None` and the hash lookups are
         // skipped.
-        let longer = self
+        let static_match = self
             .max_static_zone_labels
             .filter(|_| self.in_static_zone(name, depth, &zone_match));
-        longer.map_or(zone_match, |_| ZoneMatch::Static)
+        static_match.map_or(zone_match, |_| ZoneMatch::Static)
     }
 
     /// Returns whether a static zone with more than `depth` labels covers `name`. For a name

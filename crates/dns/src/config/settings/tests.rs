@@ -37,20 +37,20 @@ fn longest_zone_matches() {
     options.static_zones = vec!["static.consul.".to_owned(), "10.in-addr.arpa".to_owned()];
     options.reverse_zones = vec!["168.192.in-addr.arpa.".to_owned()];
     let settings = Settings::new(options).unwrap();
-    // Describes the match. "slow" is a static zone, and a number is the label count of the zone.
+    // Describes the match. A number is the label count of the zone.
     let zone = |text: &str| match settings.match_zone(&name(text)) {
         ZoneMatch::Catalog(zone) => format!("catalog {}", zone.label_count),
         ZoneMatch::Reverse(zone) => format!("reverse {}", zone.label_count),
-        ZoneMatch::Static => "slow".to_owned(),
+        ZoneMatch::Static => "static".to_owned(),
         ZoneMatch::External => "outside".to_owned(),
     };
     assert_eq!(zone("web.service.CONSUL"), "catalog 1");
     assert_eq!(zone("web.service.sub.consul"), "catalog 2");
     assert_eq!(zone("consul"), "catalog 1");
-    assert_eq!(zone("www.static.consul"), "slow");
+    assert_eq!(zone("www.static.consul"), "static");
     assert_eq!(zone("xconsul"), "outside");
     assert_eq!(zone("."), "outside");
-    assert_eq!(zone("1.0.0.10.in-addr.arpa"), "slow");
+    assert_eq!(zone("1.0.0.10.in-addr.arpa"), "static");
     assert_eq!(zone("1.0.0.11.in-addr.arpa"), "reverse 2");
     assert_eq!(zone("1.0.168.192.in-addr.arpa"), "reverse 4");
     assert_eq!(zone("e164.arpa"), "reverse 1");
@@ -77,7 +77,7 @@ fn static_root_zone_matches_names_outside_other_zones() {
 }
 
 #[test]
-fn zone_too_long_for_address_names_is_rejected() {
+fn domain_that_is_too_long_or_the_root_is_rejected() {
     let mut options = options();
     let label = "a".repeat(60);
     options.domain = [label.as_str(); 4].join(".");
@@ -123,6 +123,7 @@ fn out_of_range_numbers_are_rejected_with_their_key() {
 /// In `web.consul.consul`, the first `consul` repeats the zone by mistake, unless it is the name of
 /// the datacenter.
 fn datacenter_named_like_the_zone_is_not_a_repeated_zone() {
+    // The zone starts at label 2.
     let repeats = |settings: &Settings| settings.repeats_zone(&name("web.consul.consul"), 2);
     assert!(repeats(&Settings::new(options()).unwrap()));
     let mut options = options();

@@ -42,7 +42,9 @@ pub(crate) struct LoadShedder {
 #[derive(Debug)]
 struct Window {
     start: Duration,
+    /// Number of batches recorded.
     batches: u32,
+    /// Sum of their waiting times.
     sum: Duration,
     min_wait: Duration,
     /// Whether a batch emptied the queue.
@@ -188,12 +190,13 @@ mod tests {
     const TARGET: Duration = Duration::from_millis(5);
     const FULL: usize = 4 << 20;
 
+    /// Returns the wall-clock time `millis` ms after an arbitrary start.
     fn ms(millis: u64) -> Duration {
         Duration::from_secs(1_000) + Duration::from_millis(millis)
     }
 
-    /// Feeds one batch per millisecond in `times`. `wait` maps the buffer size to the oldest
-    /// query's wait.
+    /// Feeds one batch per millisecond in `times`, and returns the last decision. `wait` maps the
+    /// buffer size to the oldest query's wait.
     fn run(
         queue: &mut LoadShedder,
         times: std::ops::Range<u64>,
@@ -211,7 +214,8 @@ mod tests {
         LoadShedder::new(DEADLINE, TARGET, FULL)
     }
 
-    /// Models a server that takes 80 ms to drain a full buffer.
+    /// Returns the wait under overload with a buffer of `bytes`, for a server that takes 80 ms to
+    /// drain a full buffer.
     fn standing(bytes: usize) -> Duration {
         let (bytes, full) = (u32::try_from(bytes).unwrap(), u32::try_from(FULL).unwrap());
         Duration::from_millis(80) * (bytes / 4_096) / (full / 4_096)
@@ -227,6 +231,7 @@ mod tests {
     fn burst_that_drains_is_fully_answered() {
         let mut queue = queue();
         run(&mut queue, 0..200, |_| Duration::from_micros(10));
+        // The burst lasts 90 ms, which is less than the deadline.
         let decision = run(&mut queue, 200..290, |_| Duration::from_millis(60));
         assert_eq!(decision, ANSWER_ALL);
         let decision = run(&mut queue, 290..400, |_| Duration::from_micros(10));
@@ -257,6 +262,7 @@ mod tests {
         let mut queue = queue();
         let decision = run(&mut queue, 0..1_000, standing);
         assert_eq!(decision.max_wait, Some(TARGET));
+        // This query arrived after the last batch was read, so the queue was empty in between.
         let decision = queue.observe(ms(1_060), Duration::from_millis(50));
         assert_eq!(decision.max_wait, None);
     }
@@ -297,6 +303,7 @@ mod tests {
         );
         let decision = run(&mut queue, 651..740, |_| Duration::from_millis(400));
         assert_eq!(decision, ANSWER_ALL);
+        // The clock is set back.
         let back = queue.observe(Duration::from_secs(1), Duration::ZERO);
         assert_eq!(back, ANSWER_ALL);
     }

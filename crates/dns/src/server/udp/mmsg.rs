@@ -165,7 +165,7 @@ impl<A: AddressFamily> Headers<A> {
             Wait::First => MsgFlags::MSG_WAITFORONE,
             Wait::No => MsgFlags::MSG_DONTWAIT,
         };
-        let mut complete = true;
+        let mut has_all_control_messages = true;
         let mut filled = 0;
         {
             let (slots, mut buffers) = batch.parts_mut();
@@ -175,12 +175,12 @@ impl<A: AddressFamily> Headers<A> {
             let messages = recvmmsg(fd, &mut self.incoming, slices.iter_mut(), flags, None)?;
             let wildcard = self.socket.is_wildcard();
             for (slot, message) in slots.iter_mut().zip(messages) {
-                complete &= fill_slot(slot, &message, wildcard);
+                has_all_control_messages &= fill_slot(slot, &message, wildcard);
                 filled += 1;
             }
         }
         batch.set_filled(filled);
-        if !complete {
+        if !has_all_control_messages {
             // The kernel shrinks each control buffer length to what the last message used, so reset
             // them.
             self.incoming = receive_headers(&self.socket);
@@ -237,6 +237,7 @@ fn next_pending(
     waiting.next().map(|(index, (slot, _))| (index, slot.local))
 }
 
+/// Allocates receive headers, with space for the control messages that `socket` delivers.
 fn receive_headers<A: AddressFamily>(socket: &DnsSocket) -> MultiHeaders<A> {
     let space = match (socket.is_wildcard(), socket.is_ipv6()) {
         (false, _) => cmsg_space!(TimeSpec),

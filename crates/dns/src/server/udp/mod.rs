@@ -50,7 +50,7 @@ pub(crate) struct Worker<H> {
     pub(crate) handler_factory: HandlerFactory<H>,
     /// One socket per address.
     pub(crate) sockets: Vec<Arc<DnsSocket>>,
-    /// Takes the queries that memory cannot answer.
+    /// Takes the queries that memory cannot answer, and answers them in a pool of tasks.
     pub(crate) slow_path: SlowPath,
     /// The engine's metrics.
     pub(crate) metrics: Arc<DnsMetrics>,
@@ -164,6 +164,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
         MAX_BATCHES_PER_POLL
     }
 
+    /// Answers the queries that are still queued at shutdown.
     fn drain<L: BatchIo>(&mut self, entries: &mut [WorkerSocket<L>], batch: &mut Batch) {
         let start = clock::monotonic();
         // The time limit keeps a continuing flood from delaying shutdown.
@@ -185,8 +186,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
         let decision = entry.shedder.observe(now, now.saturating_sub(oldest));
         self.row.batches.add(1);
         self.row.received.add(to_u64(batch.slots().len()));
-        let earliest = decision.max_wait.map(|wait| now.saturating_sub(wait));
-        let shed = self.answer_batch(&entry.socket, batch, earliest.unwrap_or_default());
+        let shed_before = decision.max_wait.map(|wait| now.saturating_sub(wait));
+        let shed = self.answer_batch(&entry.socket, batch, shed_before.unwrap_or_default());
         self.row.shed.add(shed);
         let end = clock::since_epoch();
         self.row.send_errors.add(entry.io.send(batch));

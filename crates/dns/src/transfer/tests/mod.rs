@@ -21,6 +21,7 @@ use super::*;
 use crate::Options;
 use crate::tests::fixture::{Fixture, add_tagged_address, new_query, tags};
 
+/// The address of the secondary that may transfer the zone.
 const SECONDARY: &str = "192.0.2.53:53";
 
 /// A server whose zone starts at serial 100.
@@ -214,9 +215,12 @@ async fn zone_has_services_tags_nodes_and_targets() {
     }
     let (serial, mut zone) = server.zone().await;
     zone.retain(|it| !it.contains("consul.service") && !it.contains("_consul"));
+    // Each of the five changes above raised the serial.
     assert_eq!((serial, zone), (105, expected));
     for record in server.transfer(&request(RecordType::AXFR, None)).await {
         let line = text(&record);
+        // Records of `web` have its TTL. The SOA and the `consul` service have 0, and the rest the
+        // node TTL.
         let ttl = match () {
             () if line.contains("web") => 3,
             () if line.contains("SOA")
@@ -244,6 +248,7 @@ async fn zone_matches_live_answers() {
         let random = &mut SmallRng::seed_from_u64(seed);
         (0..30).for_each(|_| apply_random_change(&mut server.fixture, random));
         let records = server.transfer(&request(RecordType::AXFR, None)).await;
+        // hickory escapes the `=` of the tag `k=v` as `\075`.
         let by_name = records
             .iter()
             .into_group_map_by(|it| it.name.to_ascii().replace("\\075", "="));
@@ -281,6 +286,7 @@ async fn zone_matches_live_answers() {
             }
         }
     }
+    // Guard against the skipped names making the test vacuous.
     assert!(compared > 1_000, "{compared}");
 }
 
@@ -316,6 +322,8 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
                 let records = server
                     .transfer(&request(RecordType::IXFR, Some(*old_serial)))
                     .await;
+                // An incremental transfer is: new SOA, old SOA, removed records, new SOA, added
+                // records, new SOA. Otherwise the whole zone lies between two SOAs.
                 let parts: Vec<_> = records.split(|it| serial(it).is_some()).collect();
                 let mut copy = old.clone();
                 if let [[], [], removed, added, []] = parts[..] {
@@ -349,7 +357,8 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
         .remove("n1", "web");
     let whole = server.transfer(&request(RecordType::AXFR, None)).await;
     // The current serial is 103, so 103 and 104 get only the SOA. Two serials get the whole zone:
-    // 99 is unknown, and the changes since 102 are larger than the zone.
+    // 99 is unknown, and the changes since 102 are larger than the zone. The changes since 101
+    // cancel out, which leaves only the four SOA records of an incremental transfer.
     for (secondary_serial, length) in [
         (103, 1),
         (104, 1),
@@ -366,6 +375,7 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
             "{secondary_serial}"
         );
     }
+    // Over UDP an IXFR gets only the SOA.
     let udp = server
         .exchange(
             &request(RecordType::IXFR, Some(101)),
@@ -388,6 +398,7 @@ async fn record_limit_is_independent_of_registration_order() {
                 .fixture
                 .instance("n1", &format!("web-{host}"), |it| it.address = address);
         }
+        // By default a name has at most 100 records of one type.
         assert_eq!(server.records_below("addr.dc1.consul.").await.len(), 100);
         assert_eq!(server.primary.0.metrics.omitted.get(), 50);
         zones.push(server.zone().await.1);

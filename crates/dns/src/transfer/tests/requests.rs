@@ -8,6 +8,7 @@ use crate::Secret;
 
 const SECRET: &[u8] = b"sixteen bytes or more";
 
+/// Builds a TSIG key that permits a clock skew of 300 s.
 fn key(name: &str, secret: &[u8]) -> TSigner {
     TSigner::new(
         secret.to_vec(),
@@ -30,6 +31,7 @@ async fn unauthorized_clients_and_bad_signatures_get_no_records() {
 
     let (keyless, keyed) = (Server::with_options(|_| {}), Server::with_options(with_key));
     let (herald, now) = (key("herald", SECRET), tsig::now());
+    // A key and the time of signing. 400 s ago is beyond the permitted skew.
     let (good, expired) = (Some((&herald, now)), Some((&herald, now - 400)));
     let keys = [key("herald", b"another secret of 16"), key("other", SECRET)];
     let [wrong_secret, unknown_key] = keys.each_ref().map(|key| Some((key, now)));
@@ -61,6 +63,7 @@ async fn unauthorized_clients_and_bad_signatures_get_no_records() {
                 (code, error)
             );
             assert_eq!(answer.all_sections().count(), 0);
+            // The response to a signed request is signed too, unless the key or signature was bad.
             let is_signed = answer.signature().is_some_and(|it| !it.data.mac.is_empty());
             assert_eq!(
                 is_signed,
@@ -68,6 +71,7 @@ async fn unauthorized_clients_and_bad_signatures_get_no_records() {
             );
         }
     }
+    // AXFR over UDP is refused even for an allowed secondary.
     let udp = keyless
         .exchange(&request(RecordType::AXFR, None), SECONDARY, Transport::Udp)
         .await;
@@ -83,6 +87,7 @@ async fn each_message_of_a_long_transfer_is_signed() {
     for node in 0..1_000 {
         server.fixture.node(&format!("node-{node}"), "10.0.0.1");
     }
+    // The zone has two names per node, the NS record, and the SOA at both ends.
     for (query_type, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
         let mut request = request(query_type, None);
         request.set_edns(Edns::new());
@@ -94,6 +99,7 @@ async fn each_message_of_a_long_transfer_is_signed() {
         let counts = messages
             .iter()
             .map(|it| verifier.verify(it).unwrap().answers.len());
+        // Only the transfer takes more than three messages.
         assert_eq!(
             (counts.sum::<usize>(), messages.len() > 3),
             (records, records > 1)
@@ -110,6 +116,7 @@ async fn malformed_request_gets_formerr() {
         rdata: hickory_proto::rr::rdata::NULL::with(vec![0]),
     };
     with_bad_record.add_authority(Record::from_rdata(Name::root(), 0, data));
+    // An IXFR without the secondary's SOA, and one whose SOA cannot be decoded.
     for request in [request(RecordType::IXFR, None), with_bad_record] {
         let messages = server.exchange(&request, SECONDARY, Transport::Tcp).await;
         let answer = Message::from_vec(&messages[0]).unwrap();

@@ -1,4 +1,5 @@
-//! The task that prefetches views for failovers, and stops the views of unused datacenters.
+//! The task that prefetches views for failovers, and stops the views of unused datacenters. A view
+//! is a local copy of one remote service or node that is kept up to date.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +37,7 @@ pub(super) async fn run(datacenters: Datacenters) {
     loop {
         let (failovers, list) = (backend.failovers.all(), datacenters.0.list.load_full());
         let is_used = list.watched().next().is_some() || !failovers.is_empty();
+        // `is_partial` is true on a client agent, and false on a server.
         let has_work = if datacenters.is_partial() {
             // A client agent may cache a service before it learns that the service has a failover
             // list. The count is above 1 once it caches any service besides `consul`.
@@ -62,6 +64,7 @@ pub(super) async fn run(datacenters: Datacenters) {
                 // the datacenter would be marked unreachable.
                 if clock::now() < deadline {
                     let (key, timeout) = (ViewKey::Service(service), clock::now() + ROUND_TIMEOUT);
+                    // `false`: the read need not reflect the leader's state.
                     let fetch = datacenters.fetch_name(datacenter, key, false, timeout);
                     fetch.await;
                 }

@@ -1,5 +1,6 @@
 //! The remote datacenters as DNS sees them: which ones exist, and the views of those that are
-//! queried.
+//! queried. A view is a local copy of one service or node that is kept up to date. A datacenter is
+//! *watched* while this agent keeps views of it.
 //!
 //! Each watched datacenter has its own partial catalog, which `herald_api::views` fills.
 //! `remote_state` holds a worker's state for them. `maintenance` is the task that prefetches
@@ -37,8 +38,8 @@ use herald_types::{Datacenter, Failover, RequestContext};
 
 /// Maximum number of watched datacenters.
 const MAX_WATCHED: usize = 64;
-/// Maximum number of queries waiting for remote datacenters, so that local names still get slow
-/// path capacity.
+/// Maximum number of queries waiting for remote datacenters, so that local names still find room in
+/// the slow path (the pool of tasks for queries that must wait).
 const MAX_WAITING: usize = 384;
 /// Maximum number of queries waiting for any one datacenter, so that an unresponsive datacenter
 /// does not starve the others.
@@ -176,7 +177,7 @@ impl Datacenters {
     }
 
     /// Awaits a client agent's `read` of a local name. On success it also waits, until `deadline`
-    /// at most, for the failover table to load.
+    /// at most, for the table of all services' failover lists to load.
     pub(crate) async fn with_failovers<T, E>(
         &self,
         read: impl Future<Output = Result<T, E>>,
@@ -336,6 +337,7 @@ impl WatchedDatacenter {
         // A new tracker counts as a leader and would never age, so start its clock.
         freshness.set_last_contact(Duration::ZERO);
         let is_unreachable = Arc::<AtomicBool>::default();
+        // Each contact with the datacenter updates its freshness, and clears `is_unreachable`.
         let shared = (Arc::clone(&freshness), Arc::clone(&is_unreachable));
         let on_contact = move |ago| {
             shared.0.set_last_contact(ago);

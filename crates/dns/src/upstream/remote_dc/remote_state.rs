@@ -32,8 +32,9 @@ pub(crate) struct RemoteState {
 /// The result of looking up a datacenter on a worker.
 pub(crate) enum RemoteLookup<'a> {
     Found(&'a mut RemoteState),
-    /// The datacenter is known, but has no views.
+    /// The datacenter is known, but this agent keeps no views (copies of its services and nodes).
     Unwatched,
+    /// No datacenter has this label.
     Unknown,
     /// This client agent has not fetched the list of datacenters yet.
     NotListed,
@@ -64,8 +65,8 @@ impl RemoteStates {
         }
     }
 
-    /// Finds a datacenter by its label. With `may_start`, which only the slow path sets, its views
-    /// are started if necessary.
+    /// Finds a datacenter by its label. With `may_start`, its views are started if necessary. A
+    /// worker thread never sets that; only the slow path's tasks do.
     #[inline]
     pub(crate) fn find(
         &mut self,
@@ -81,6 +82,7 @@ impl RemoteStates {
         }
     }
 
+    /// Builds and caches the state of a datacenter that is not in `cached` yet.
     #[cold]
     fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
         let watched = match self.list.find(label) {

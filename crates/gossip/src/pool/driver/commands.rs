@@ -89,6 +89,7 @@ impl Driver {
         }
     }
 
+    /// Sends `query` to the pool. `reply` receives the responses when the query finishes.
     fn query(
         &mut self,
         protocol: &mut Serf,
@@ -125,6 +126,7 @@ impl Driver {
     }
 }
 
+/// Encodes this node's side of a push/pull. If `offer` is false, it contains no state.
 fn encode_local_state(protocol: &mut Serf, join: bool, offer: bool) -> Vec<u8> {
     let mut content = Vec::new();
     protocol.write_push_pull(join, offer, &mut content);

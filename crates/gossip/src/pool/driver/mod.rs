@@ -63,7 +63,8 @@ const MAX_JOINS: usize = 8;
 /// when it is busy.
 const MAX_OUTBOUND_STREAMS: usize = 96;
 
-/// Maximum number of servers that act as fast probers, however many members claim to be servers.
+/// Maximum number of servers that act as fast probers, however many members claim to be servers. A
+/// fast prober pings a member after a sign of failure, to find out quickly whether it is reachable.
 const MAX_PROBERS: usize = 9;
 
 /// Maximum number of local queries in flight.
@@ -105,6 +106,7 @@ pub(super) struct Driver {
     undecryptable: ThrottledCounter,
     /// Version of the last published member list.
     published_version: u64,
+    /// The earliest time at which the member list may be published again.
     publish_due: Time,
     metrics_due: Time,
     /// Whether this node's leave has propagated.
@@ -190,6 +192,7 @@ impl Driver {
             snapshot,
             log_throttle: OncePerMinute::default(),
             undecryptable: ThrottledCounter::default(),
+            // No real version has this value, so the first iteration publishes the members.
             published_version: u64::MAX,
             publish_due: Time::ZERO,
             metrics_due: Time::ZERO,
@@ -424,7 +427,8 @@ fn prober_names(members: &[Member]) -> Vec<Name> {
         .collect()
 }
 
-/// Creates the protocol state for a pool that listens on `bound`.
+/// Creates the protocol state for a pool that listens on `bound`. `overhead` is the number of bytes
+/// that the codec adds to each packet.
 fn make_protocol(
     config: &GossipPoolConfig,
     bound: SocketAddr,

@@ -26,6 +26,7 @@ fn query<'a>(name: &'a str, payload: &'a [u8]) -> message::Query<'a> {
     }
 }
 
+/// Creates a harness whose local node `own` at 10.0.0.1 knows the member `m` at 10.0.0.2.
 fn harness_with_peer() -> Harness {
     let mut harness = Harness::new();
     harness.join("m", 2);
@@ -101,6 +102,7 @@ fn oversized_event_is_neither_sent_nor_accepted() {
     assert_eq!(fired, Err(SerfError::EventTooLarge("before")));
     let fired = (harness.layer).fire_event("e", &payload[..511], false, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("after")));
+    // A received message is dropped if it is larger than 9 KiB.
     harness.receive(&Message::Event(message::Event {
         time: 3,
         name: "e",
@@ -122,6 +124,7 @@ fn local_event_is_delivered_and_broadcast() {
     assert_eq!(harness.take_notices().len(), 1);
     let broadcasts = harness.take_broadcasts();
     assert_eq!(broadcasts.len(), 1);
+    // A peer echoes the event, which is not delivered again.
     harness.receive_bytes(&broadcasts[0]);
     assert_eq!(harness.take_notices(), []);
 }
@@ -163,6 +166,7 @@ fn responses_go_only_to_members() {
     let mut harness = harness_with_peer();
     harness.receive(&Message::Query(message::Query {
         flags: message::FLAG_ACKNOWLEDGE,
+        // No member has this address.
         address: address(200),
         ..query("_serf_ping", b"")
     }));
@@ -200,7 +204,9 @@ fn filters_limit_responders_but_not_rebroadcast() {
 
 #[test]
 fn oversized_filter_expression_matches_nothing() {
+    // The expression is short, but its compiled form exceeds the size limit.
     let expression = "\\pL{100}";
+    // The first byte, 1, marks a tag filter.
     let mut filter = vec![1];
     let mut writer = herald_base::msgpack::Writer::old_dialect(&mut filter);
     writer.map(2);
@@ -236,6 +242,7 @@ fn duplicate_and_late_responses_are_dropped() {
             payload: payload.unwrap_or_default(),
         })
     };
+    // Only the first acknowledgement and the first response of each node count.
     for message in [
         response("m", None),
         response("m", Some(b"1 day")),
@@ -302,6 +309,7 @@ fn node_responds_to_its_own_query() {
         primary: "AAECAwQFBgcICQoLDA0ODw==".to_owned(),
     };
     let (now, response) = (harness.now, sent.clone());
+    // Respond twice. Only the first response is delivered.
     harness
         .layer
         .respond_to_key_query(now, id, response.clone(), &mut harness.actions);
@@ -371,6 +379,7 @@ fn late_key_response_is_not_sent() {
     let mut harness = harness_with_peer();
     let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
     harness.receive(&Message::Query(query(&name, &payload)));
+    // The query's timeout is 2 s.
     harness.now += Duration::from_millis(2_001);
     let now = harness.now;
     harness
@@ -381,6 +390,8 @@ fn late_key_response_is_not_sent() {
 
 #[test]
 fn malformed_key_query_is_ignored() {
+    // An empty payload, a wrong type byte (a key request has 7), a missing body and a truncated
+    // key.
     for payload in [b"".as_slice(), b"\x06\x80", b"\x07", b"\x07\x81\xa3Key\xda"] {
         let mut harness = harness_with_peer();
         harness.receive(&Message::Query(query("_serf_install-key", payload)));
@@ -393,6 +404,7 @@ fn long_key_list_is_truncated_with_a_message() {
     let mut harness = harness_with_peer();
     let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
     harness.receive(&Message::Query(query(&name, &payload)));
+    // Each key is as long as 32 bytes in base64, and takes about 46 bytes in the response.
     let keys: Vec<_> = (0..100).map(|key| format!("{key:044}")).collect();
     let response = KeyResponse {
         success: true,
@@ -424,6 +436,7 @@ fn conflict_query_is_answered_unless_it_names_the_local_node() {
     let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
         panic!("{packets:?}");
     };
+    // The type byte of a conflict response, then the member `m` as a MessagePack map.
     let expected = b"\x06\x8b\xa4Addr\xa4\x0a\x00\x00\x02\xabDelegateCur\x04\xabDelegateMax\x05\
         \xabDelegateMin\x02\xa4Name\xa1m\xa4Port\xcd\x20\x6d\xabProtocolCur\x02\xabProtocolMax\x05\
         \xabProtocolMin\x01\xa6Status\x01\xa4Tags\x81\xa4role\xa3web";
@@ -432,6 +445,7 @@ fn conflict_query_is_answered_unless_it_names_the_local_node() {
     let mut harness = self::harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"nobody")));
     let packets = harness.take_packets();
+    // For an unknown name, the type byte is followed by nil.
     let nobody = self::response_from("own", Some(b"\x06\xc0"));
     assert_eq!(Message::decode(&packets[0].1), Ok(nobody));
 
@@ -456,6 +470,7 @@ fn responses_are_relayed_according_to_relay_factor() {
         relay_factor: 5,
         ..query("_serf_ping", b"")
     }));
+    // The first packet is the direct acknowledgement, and the others go to the relays.
     let packets = harness.take_packets();
     let mut relays: Vec<_> = packets[1..].iter().map(|(to, _)| *to).collect();
     relays.sort();
@@ -479,6 +494,7 @@ fn relays_are_forwarded_only_to_members() {
         })
     };
     let mut harness = harness_with_peer();
+    // The relayed message is a query response (type 5) with an empty body.
     harness.receive(&relay(2, b"\x05\x80"));
     assert_eq!(harness.take_packets(), [(address(2), b"\x05\x80".to_vec())]);
     harness.receive(&relay(200, b"\x05\x80"));
@@ -519,11 +535,13 @@ fn node_filter_limits_query_recipients() {
         .layer
         .send_query(harness.now, &request, &mut harness.actions)
         .unwrap();
+    // The filter excludes the local node, so it does not acknowledge its own query.
     assert_eq!(harness.take_notices(), []);
     let broadcasts = harness.take_broadcasts();
     let Ok(Message::Query(query)) = Message::decode(&broadcasts[0]) else {
         panic!("{broadcasts:?}");
     };
+    // A node filter (type 0) with the list `["m"]`.
     assert_eq!(query.filters, [b"\x00\x91\xa1m"]);
     assert_eq!(query.timeout_nanoseconds, 3_200_000_000);
     assert_eq!((query.address, query.source), (address(1), "own"));

@@ -61,6 +61,7 @@ impl Harness {
             &node("own", 1),
             Arc::new(AdmitAll),
             saved_state,
+            // The random seed.
             7,
             Time::ZERO,
         );
@@ -71,6 +72,7 @@ impl Harness {
         }
     }
 
+    /// Delivers a SWIM event to the layer.
     fn event(&mut self, event: Event<'_>) {
         self.layer.on_event(self.now, event, &mut self.actions);
     }
@@ -85,6 +87,7 @@ impl Harness {
         self.event(Event::Left(&node(name, number)));
     }
 
+    /// Delivers a serf message from a peer.
     fn receive(&mut self, message: &Message<'_>) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
@@ -146,6 +149,7 @@ impl Harness {
     fn take_broadcasts(&mut self) -> Vec<Vec<u8>> {
         let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
         let mut budget = PacketBudget::new(1_400, 0, &mut bytes, &mut lengths);
+        // With a retransmit limit of 1, each broadcast leaves its queue once it is packed.
         self.layer.piggyback(&mut budget, 1);
         let mut rest = bytes.as_slice();
         let mut broadcasts = Vec::new();

@@ -65,6 +65,7 @@ impl Network {
         network
     }
 
+    /// Starts node `number` with fresh state, replacing any running node with that number.
     fn start(&mut self, number: u8) {
         let config = SerfConfig {
             reconnect_timeout: Duration::from_secs(600),
@@ -98,6 +99,7 @@ impl Network {
         outcome
     }
 
+    /// Feeds one input to the node at `at`. Queues its packets and runs its stream requests.
     fn handle(&mut self, at: SocketAddr, input: Input<'_>) -> Result<Outcome, SerfError> {
         let mut actions = Actions::new();
         let node = self.nodes.get_mut(&at).unwrap();
@@ -130,6 +132,7 @@ impl Network {
             && !self.partitioned.contains(&to)
     }
 
+    /// Delivers packets until none is in flight.
     fn deliver(&mut self) {
         while let Some(sent) = self.in_flight.pop_front() {
             if !self.reaches(sent.from, sent.to) {
@@ -144,8 +147,8 @@ impl Network {
         }
     }
 
-    /// Runs a push/pull between two nodes. As on a real stream, both write their state before
-    /// either merges.
+    /// Runs a push/pull between two nodes, which counts as a join if `join` is true. As on a real
+    /// stream, both write their state before either merges.
     fn exchange(&mut self, from: SocketAddr, to: SocketAddr, join: bool) {
         if !self.reaches(from, to) {
             return;
@@ -200,6 +203,7 @@ impl Network {
         (self.nodes.keys())
             .filter(|at| **at != address(of))
             .map(|at| {
+                // A node's number is the last byte of its IP address.
                 self.status(
                     at.ip()
                         .to_string()
@@ -257,6 +261,7 @@ fn nodes_that_join_see_each_other_with_their_tags() {
         for member in &members {
             assert_eq!(member.status, MemberStatus::Alive);
             assert_eq!(member.tags["number"], member.name[1..]);
+            // The minimum, maximum and current version of memberlist, then of serf.
             assert_eq!(member.versions, [1, 5, 2, 2, 5, 4]);
         }
     }
@@ -342,6 +347,7 @@ fn respond_to_key_queries(network: &mut Network) {
 #[test]
 fn relayed_key_responses_are_deduplicated() {
     let mut network = Network::with_nodes(5);
+    // With a relay factor of 2, each response is also sent through two other members.
     let query = Query::for_key_operation(&KeyOperation::Use(vec![7; 16]), 2);
     let outcome = network.feed(4, Input::Query(query)).unwrap();
     network.advance(Duration::from_secs(1));
@@ -402,6 +408,7 @@ fn leave_waits_for_propagation_unless_alone() {
 
     let mut network = Network::with_nodes(2);
     network.feed(1, Input::Leave).unwrap();
+    // The propagation delay is 3 s.
     network.advance(Duration::from_millis(2_999));
     assert!(!network.nodes[&address(1)].has_left());
     network.advance(Duration::from_secs(15));
@@ -466,6 +473,7 @@ fn dead_node_fails_and_is_eventually_reaped() {
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(2), [Some(MemberStatus::Failed); 4]);
     assert_eq!(network.changes(1), [(MemberChange::Failed, name(2))]);
+    // The reconnect timeout of these nodes is 600 s.
     network.advance(Duration::from_secs(620));
     assert_eq!(network.statuses_of(2), [None; 4]);
     assert_eq!(network.changes(1), [(MemberChange::Reaped, name(2))]);
@@ -534,6 +542,7 @@ fn acks_carry_coordinates() {
     assert_eq!(node.coordinate_of("n1"), Some(node.coordinate()));
     assert!(node.coordinate_of("n2").is_some());
     assert_eq!(node.coordinate_of("nobody"), None);
+    // The coordinate is forgotten once the node has failed and is reaped.
     network.nodes.remove(&address(2));
     network.advance(Duration::from_secs(700));
     assert_eq!(network.nodes[&address(1)].coordinate_of("n2"), None);

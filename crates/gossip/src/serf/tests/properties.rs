@@ -74,6 +74,7 @@ proptest! {
         let all = (0..sent.len()).map(|index| sent[index]);
         let arrivals = arrivals.iter().map(|index| sent[index.index(sent.len())]);
         let mut harness = Harness::new();
+        // Deliver a random selection first, with repeats, and then every event once more.
         for (time, payload) in arrivals.chain(all) {
             let payload = &[payload];
             let event = message::Event { time, name: "e", payload, coalesce: false };
@@ -123,6 +124,7 @@ proptest! {
             Message::Relay(message::Relay { address: address(2), node: "m", inner }),
         ];
         let mut bytes = Vec::new();
+        // The last value of `which` has no message, and selects the state of a push/pull instead.
         if let Some(message) = messages.get(which) {
             message.encode(&mut bytes);
         } else {

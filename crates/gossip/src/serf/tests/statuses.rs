@@ -183,6 +183,7 @@ fn pruning_a_leaving_member_is_delayed() {
     let mut harness = harness_with(Alive);
     harness.leave_intent("m", 11, true);
     harness.leave_intent("m", 12, true);
+    // The broadcast timeout plus the propagation delay.
     let wait = Duration::from_secs(5 + 3);
     assert_eq!(harness.layer.deadline(), harness.now + wait);
     harness.advance(Duration::from_millis(7_999));
@@ -213,6 +214,7 @@ fn failed_and_left_members_are_reaped_after_timeout() {
         harness.advance(time);
         assert!(harness.status("m").is_some(), "{status:?}");
         harness.take_notices();
+        // The next scan for members to reap runs 15 s later.
         harness.advance(Duration::from_secs(15));
         assert_eq!(harness.status("m"), None, "{status:?}");
         assert_eq!(harness.changes(), [(MemberChange::Reaped, "m".to_owned())]);
@@ -275,6 +277,7 @@ fn member_and_clock_changes_are_persisted() {
     harness.die("m", 3);
     harness.join_intent("m", 40);
     harness.layer.finish_input(&mut harness.actions);
+    // The second call must not persist the clock again.
     harness.layer.finish_input(&mut harness.actions);
     let records: Vec<_> = (harness.take_notices().into_iter())
         .filter_map(|notice| match notice {
@@ -355,6 +358,7 @@ fn name_conflict_is_reported_at_most_once_a_minute() {
 fn node_with_malformed_tags_is_rejected() {
     let mut harness = Harness::new();
     let mut bad = node("bad", 2);
+    // The encoded map ends after its first key.
     bad.meta = b"\xff\x81\xa1k".as_slice().into();
     let result = harness.layer.check_node(&bad, swim::SwimState::Alive);
     assert!(result.unwrap_err().0.contains("'bad' has invalid tags"));
@@ -369,6 +373,7 @@ fn node_with_malformed_tags_is_rejected() {
 #[test]
 fn full_member_table_evicts_the_member_that_died_first() {
     let own = node("own", 1);
+    // The table holds at most three members.
     let mut members = crate::serf::members::Members::new(&own, 3);
     members.insert(&node("a", 2));
     members.insert(&node("b", 3));
@@ -389,6 +394,7 @@ fn push_pull_carries_left_members_and_status_times() {
     let mut bytes = Vec::new();
     sender.layer.write_state(true, &mut bytes);
     let state = PushPullState::decode(&bytes).unwrap();
+    // `going` is omitted, because it is still leaving.
     assert_eq!(state.statuses, [("here", 12), ("m", 10), ("own", 0)]);
     assert_eq!(state.left, ["m"]);
     assert_eq!((state.time, state.event_time, state.query_time), (14, 1, 1));

@@ -19,6 +19,7 @@ struct Recorded {
     decoded: Value,
 }
 
+/// Loads the recorded packets and streams from `tests/vectors/gossip`.
 fn load_vectors() -> Vec<Value> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/gossip");
     [
@@ -200,6 +201,7 @@ fn recorded_states_match_reference_decoder() {
             continue;
         }
         let bytes = unhex(vector["hex"].as_str().unwrap());
+        // Type 9 is a compressed message.
         let plain = if bytes[0] == 9 {
             inflate(&bytes[1..])
         } else {
@@ -208,6 +210,7 @@ fn recorded_states_match_reference_decoder() {
         let length = tree["header"]["UserStateLen"].as_u64().unwrap();
         let length = usize::try_from(length).unwrap();
         let id = &vector["id"];
+        // The serf state is the last part of a push/pull.
         let parsed = PushPullState::decode(&plain[plain.len() - length..]).unwrap();
         assert_eq!(state["LTime"], parsed.time, "{id}");
         assert_eq!(state["EventLTime"], parsed.event_time, "{id}");

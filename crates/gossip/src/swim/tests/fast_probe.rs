@@ -129,6 +129,8 @@ fn suspicion_starts_a_probe_round() {
 #[test]
 fn unreachable_needs_a_majority_of_probers() {
     let five = ["own", "a", "b", "c", "d"];
+    // Columns: the probers, the nodes that nack, and the number of `unreachable` events. A single
+    // prober uses ordinary nodes as helpers. In the last row, the local node is not a prober.
     for (probers, replies, event_count) in [
         (&five[..3], nacks(&[]), 0),
         (&five[..3], nacks(&["c", "d"]), 0),
@@ -207,6 +209,7 @@ fn stalled_prober_restarts_its_rounds() {
     let mut fixture = pool(&["own", "a", "b"]);
     fixture.receive_indirect_ping(true);
     fixture.run(SECOND / 2, nacks(&["a"]));
+    // Stall for half a second: the clock advances without ticks.
     fixture.now += SECOND / 2;
     assert!(fixture.run(SECOND / 2, nacks(&["a"])).is_empty());
     assert_eq!(fixture.run(SECOND / 5, nacks(&["a"])), ["unreachable x"]);
@@ -215,6 +218,7 @@ fn stalled_prober_restarts_its_rounds() {
 #[test]
 fn ping_for_another_prober_starts_no_round_and_carries_no_broadcasts() {
     let mut fixture = pool(&["own", "a", "b"]);
+    // Queue a broadcast that could be piggybacked.
     fixture.receive(Message::Alive(alive("d", 2)));
     fixture.receive_indirect_ping(false);
     assert_eq!(fixture.sent()[0].2, ["ping x"]);
@@ -229,6 +233,8 @@ fn probe_timeout_sends_an_indirect_ping_to_one_prober() {
     for _ in all {
         let (target, sequence) = fixture.next_ping();
         let sent = fixture.advance(SECOND / 2);
+        // `it.0` is a packet's destination and `it.2` its messages. An indirect ping is written as
+        // `ask`.
         let requests = sent.iter().filter(|it| it.2[0].starts_with("ask"));
         let notified = requests.filter(|it| it.0 == address_of("a")).count();
         assert_eq!(notified, usize::from(&*target != "a"), "{sent:?}");

@@ -5,6 +5,7 @@ use super::*;
 #[test]
 fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d"]);
+    // Each entry is a name, an incarnation and a state. The local node `own` refutes its death.
     let remote = [
         ("a", 2, SwimState::Suspect),
         ("b", 1, SwimState::Dead),
@@ -40,6 +41,7 @@ fn rejected_node_fails_a_join_but_not_a_periodic_push_pull() {
     let remote = [("a", 1, SwimState::Alive), ("b", 1, SwimState::Alive)];
     let mut fixture = Fixture::with_peers(&[]);
     fixture.delegate.rejected_name = Some("b");
+    // The first argument says whether the push/pull is a join.
     let error = fixture.exchange(true, &remote).unwrap_err();
     assert_eq!(
         error,
@@ -92,6 +94,7 @@ fn merge_requires_compatible_versions() {
 fn push_pull_contains_all_nodes_or_none() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.receive(Message::Dead(accusation("b", 1, "a")));
+    // State 0 is alive and 2 is dead.
     for (include_nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
         let mut out = Vec::new();
         fixture
@@ -109,6 +112,7 @@ fn push_pull_contains_all_nodes_or_none() {
             .map(|node| (node.name, node.state))
             .collect();
         assert_eq!(found, expected);
+        // The test delegate writes its state as the byte 9 and the `join` flag.
         assert_eq!(
             written.user_state,
             if include_nodes { &[9, 1][..] } else { &[] }
@@ -143,6 +147,7 @@ fn periodic_push_pulls_target_alive_nodes() {
 fn gossip_goes_to_three_nodes_until_queue_is_empty() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     fixture.receive(Message::Alive(alive("a", 2)));
+    // Runs the next gossip round, with probes postponed so that they send nothing.
     let gossip = |fixture: &mut Fixture| {
         fixture.now = fixture.swim.schedule.gossip;
         fixture.swim.probes.postpone(Duration::from_secs(1));
@@ -170,6 +175,7 @@ fn gossip_goes_to_three_nodes_until_queue_is_empty() {
 fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.receive(Message::Dead(accusation("a", 1, "b")));
+    // A dead message from the node itself is a leave.
     fixture.receive(Message::Dead(accusation("b", 1, "b")));
     // Queues a broadcast and ticks at `after` seconds. Returns the addresses that were sent to.
     let mut broadcasts = |after: u64| {
@@ -191,6 +197,7 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
 fn delegate_broadcasts_follow_swim_broadcasts() {
     let mut fixture = Fixture::with_peers(&["a"]);
     fixture.receive(Message::Suspect(accusation("a", 1, "b")));
+    // Type 8 is a message of the layer above. The two bytes after it are its content.
     fixture
         .delegate
         .broadcasts

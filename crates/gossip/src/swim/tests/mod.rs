@@ -81,6 +81,7 @@ impl Delegate for RecordingDelegate {
     }
 
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>) {
+        // An arbitrary marker byte and the `join` flag, which tests can recognize.
         out.extend([9, u8::from(join)]);
     }
 

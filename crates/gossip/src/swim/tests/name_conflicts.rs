@@ -62,6 +62,8 @@ fn moved_node_is_accepted_after_a_second_without_ack() {
 #[test]
 fn duplicate_name_is_rejected_and_both_sides_are_notified_once_a_minute() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
+    // The holder acks, so the claim is rejected. Returns the events, and the destination and first
+    // message of each packet that is sent.
     let reject_claim = |fixture: &mut Fixture| {
         fixture.receive(moved(9));
         let (_, sequence) = fixture.take_stream_ping().unwrap();
@@ -98,6 +100,7 @@ fn rejected_claimant_gets_the_name_when_the_holder_stops_responding() {
         fixture.handle(Input::StreamAck { sequence }).unwrap();
         fixture.now += Duration::from_secs(20);
         state_updates::apply_update(&mut fixture, kind, "a", 1);
+        // A suspect holder is pinged once more. A dead holder has already lost the name.
         if let Some((_, sequence)) = fixture.take_stream_ping() {
             fixture.handle(Input::StreamRefused { sequence }).unwrap();
             // The holder may only be restarting, so it keeps the name for now.
@@ -119,6 +122,7 @@ fn rejected_claimant_cannot_make_the_holder_leave() {
     fixture.receive(moved(1));
     let (_, sequence) = fixture.take_stream_ping().unwrap();
     fixture.handle(Input::StreamAck { sequence }).unwrap();
+    // A leave under the disputed name (`L`) may come from the claimant.
     state_updates::apply_update(&mut fixture, 'L', "a", 1);
     assert_eq!(fixture.state("a"), Some((SwimState::Alive, 1)));
     // The claimant withdrew its claim by leaving, so it does not get the name when the holder dies.
@@ -209,6 +213,7 @@ fn claims_are_bounded_and_rate_limited() {
             ..alive("a", 1)
         }));
     }
+    // At most 256 claims are tracked, and each causes one TCP ping.
     assert_eq!(fixture.actions.requests.len(), 256);
     fixture.actions.clear();
     fixture.receive(moved(1));

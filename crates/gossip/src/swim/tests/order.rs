@@ -27,7 +27,7 @@ fn merge_side(fixture: &mut Fixture, side: Side) {
     let nodes: Vec<_> = NAMES
         .iter()
         .zip(side)
-        .map(|(name, (s, i))| (*name, i, s))
+        .map(|(name, (state, incarnation))| (*name, incarnation, state))
         .collect();
     fixture.exchange(false, &nodes).unwrap();
 }
@@ -143,6 +143,8 @@ fn exchange(one: &mut Fixture, other: &mut Fixture) {
         let Ok(crate::wire::StreamMessage::PushPull(mut remote)) = decoded else {
             panic!("{bytes:?} is not a push/pull");
         };
+        // Both fixtures are named `own`, so each would take the other's entry for a claim about
+        // itself.
         remote.nodes.retain(|node| node.name != "own");
         let from = address_of("z");
         fixture.handle(Input::PushPull { from, remote }).unwrap();

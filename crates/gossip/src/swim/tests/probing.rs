@@ -25,6 +25,7 @@ fn ack_reports_round_trip_and_improves_health() {
         [(address_of("a"), false, vec!["ping a".to_owned()])]
     );
     fixture.now += Duration::from_millis(20);
+    // An ack with another sequence number is ignored, and so is the duplicate of the right ack.
     fixture.receive(ack(sequence.wrapping_add(1)));
     assert_eq!(fixture.events(), Vec::<String>::new());
     fixture.receive(ack(sequence));
@@ -119,6 +120,7 @@ fn isolation_is_detected_before_any_node_is_declared_dead() {
 fn peers_with_protocol_version_2_get_no_tcp_ping_or_nack_request() {
     let mut fixture = Fixture::with_peers(&[]);
     for name in ["a", "b"] {
+        // The second number is the maximum version of memberlist that the node supports.
         let versions = Versions([1, 2, 2, 2, 5, 4]);
         fixture.receive(Message::Alive(Alive {
             versions,
@@ -200,9 +202,12 @@ fn late_ack_prevents_suspicion() {
 
 #[test]
 fn missing_nacks_worsen_health_score() {
+    // Three nodes are asked for an indirect ping, and each missing nack adds one to the score.
     for (nacks, score) in [(0, 3), (1, 2), (3, 0), (9, 0)] {
         let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
         let (name, sequence) = fixture.next_ping();
+        // A nack does not count before the indirect pings are sent, or with another sequence
+        // number.
         fixture.receive(Message::Nack { sequence });
         fixture.advance(Duration::from_millis(600));
         fixture.receive(Message::Nack {
@@ -236,6 +241,7 @@ fn ping_to_suspect_carries_the_suspicion() {
     fixture.swim.queue.prune(0);
     fixture.next_ping();
     let expected = ["ping a".to_owned(), "suspect a 1 own".to_owned()];
+    // Each packet is its destination, whether it has a checksum, and its messages.
     assert_eq!(fixture.sent(), [(address_of("a"), true, expected.to_vec())]);
 }
 
@@ -382,5 +388,6 @@ fn timeout_equal_to_interval_skips_indirect_pings() {
     fixture.sent();
     let sent = fixture.advance(Duration::from_secs(1));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
+    // The fixture writes an indirect ping as `ask`.
     assert!(!format!("{sent:?}").contains("ask"), "{sent:?}");
 }

@@ -68,6 +68,7 @@ fn only_alive_messages_add_unknown_nodes() {
     for kind in ['S', 'D', 'L'] {
         apply_update(&mut fixture, kind, "a", 3);
     }
+    // Incarnation 0 is invalid, so this message does not add the node either.
     apply_update(&mut fixture, 'A', "a", 0);
     assert_eq!((fixture.state("a"), fixture.events().len()), (None, 0));
     apply_update(&mut fixture, 'A', "a", 1);
@@ -194,6 +195,7 @@ fn incarnation_headroom_is_reserved_for_refutation() {
 #[test]
 fn own_incarnation_saturates() {
     let mut fixture = Fixture::with_peers(&["a"]);
+    // Slot 0 is the local node.
     fixture.swim.members.get_mut(0).unwrap().incarnation = u32::MAX - 1;
     for _ in 0..3 {
         let own = fixture.state("own").unwrap().1;
@@ -242,6 +244,8 @@ fn invalid_alive_messages_are_ignored() {
             meta: &[0; 513],
             ..base
         },
+        // The first two versions are the minimum and maximum of memberlist. They must form a range
+        // that starts at 1 or above.
         Alive {
             versions: Versions([0, 5, 2, 2, 5, 4]),
             ..base
@@ -361,6 +365,7 @@ fn new_confirmation_is_rebroadcast() {
         ("b", &[]),
         ("c", &["suspect a 1 c"]),
         ("d", &["suspect a 1 d"]),
+        // Two confirmations already give the minimum timeout, so a third is not rebroadcast.
         ("e", &[]),
     ] {
         fixture.receive(Message::Suspect(accusation("a", 1, from)));
@@ -407,6 +412,7 @@ fn meta_update_is_broadcast_with_next_incarnation() {
         "meta has 513 bytes, at most 512 are allowed"
     );
     assert_eq!(fixture.take_broadcasts().len(), 0);
+    // Once the node is leaving, an update has no effect.
     fixture.handle(Input::Leave).unwrap();
     fixture.take_broadcasts();
     fixture.handle(Input::Update { meta: meta() }).unwrap();
@@ -427,6 +433,7 @@ fn leave_is_retransmitted_and_stops_refutation() {
     let leaves = sent
         .iter()
         .filter(|(_, _, texts)| texts.contains(&"dead own 1 own".to_owned()));
+    // The retransmit limit of a pool this small is four.
     assert_eq!(leaves.count(), 4);
     assert_eq!(fixture.events(), ["leave spread"]);
 }

@@ -177,17 +177,23 @@ fn versions_are_six_bytes_or_an_array_of_six() {
         Ok(_) => panic!("no alive message"),
         Err(MessageError(reason)) => Err(reason),
     };
+    // An array of six numbers, the third of them encoded as a 64-bit integer.
     let array = b"\x96\x01\x05\xd3\x00\x00\x00\x00\x00\x00\x00\x02\x02\x05\x04";
     assert_eq!(read(VERSIONS), Ok(Versions::OWN));
+    // The six bytes as a MessagePack binary value.
     assert_eq!(read(b"\xc4\x06\x01\x05\x02\x02\x05\x04"), Ok(Versions::OWN));
     assert_eq!(read(array), Ok(Versions::OWN));
+    // An empty string, nil and an empty array.
     for none in [&b"\xa0"[..], b"\xc0", b"\x90"] {
         assert_eq!(read(none), Err("alive message without versions"));
     }
+    // The minimum, maximum and current version of memberlist. Neither bound may be zero, and the
+    // minimum may not exceed the maximum.
     for nonsense in [[0, 5, 2], [1, 0, 2], [3, 2, 2]] {
         let versions = [&[0xa6][..], &nonsense, &[2, 5, 4]].concat();
         assert_eq!(read(&versions), Err("bad protocol versions"));
     }
+    // An array whose first number is 257.
     let large = b"\x96\xcd\x01\x01\x05\x02\x02\x05\x04";
     assert_eq!(read(large), Err("number out of range"));
 }
@@ -255,6 +261,7 @@ fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
     let bytes = message(5, 5, |writer| {
         writer.string("Node");
         writer.string("s1");
+        // An unknown field, whose value is a map with nested values of several types.
         writer.string("Later");
         writer.raw(b"\x82\x01\x93\xc0\xc2\xcb\0\0\0\0\0\0\0\0\xa1a\xd4\0\0");
         writer.string("From");
@@ -262,6 +269,7 @@ fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
         writer.string("node"); // skipped, because field names are case-sensitive
         writer.string("s3");
         writer.string("Incarnation");
+        // 256 as a signed 16-bit integer.
         writer.raw(b"\xd1\x01\x00");
     });
     let accusation = Accusation {
@@ -289,7 +297,9 @@ fn negative_sequence_number_is_rejected() {
 #[test]
 fn non_packet_message_types_are_rejected() {
     assert_rejected(&[], "message without a type");
+    // Type 8 is a user message.
     assert_rejected(&[8], "user message is empty");
+    // Stream messages, framing layers and unknown types, each with an empty map.
     for kind in [6, 7, 9, 10, 12, 13, 14, 200, 244] {
         assert_rejected(&[kind, 0x80], "message type is not supported on packets");
     }
@@ -306,6 +316,7 @@ fn push_pull(nodes: &[&dyn Fn(&mut Writer<'_>)]) -> Vec<u8> {
     for node in nodes {
         node(&mut Writer::old_dialect(&mut bytes));
     }
+    // The three bytes of user state.
     bytes.extend_from_slice(&[2, 0x80, 0xc0]);
     bytes
 }
@@ -325,6 +336,7 @@ fn invalid_node_is_skipped_in_a_push_pull() {
             writer.array(0);
         }
     };
+    // The invalid entries have no name, a three-byte address, an unknown state, and nil for a map.
     let bytes = push_pull(&[
         &node("s1", LOCAL, 0),
         &node("", LOCAL, 0),

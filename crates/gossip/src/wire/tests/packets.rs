@@ -85,6 +85,7 @@ fn misplaced_layer_is_rejected() {
 #[test]
 fn intact_parts_are_delivered_despite_a_malformed_one() {
     let mut codec = codec("", None);
+    // The second part is empty, and the third has an unknown type.
     let whole = compound(&[&ping(1), &[], &[200], &ping(2)]);
     let expected = (malformed("message without a type"), vec![ping(1), ping(2)]);
     assert_eq!(open(&mut codec, &whole), expected);
@@ -98,6 +99,7 @@ fn compound_with_truncated_lengths_delivers_nothing() {
     let mut codec = codec("", None);
     let whole = compound(&[&ping(1), &ping(2)]);
     let truncated_lengths = malformed("lengths of a compound are truncated");
+    // The type, the count and the two lengths take six bytes.
     for bytes in 1..6 {
         assert_eq!(
             open(&mut codec, &whole[..bytes]),
@@ -106,6 +108,7 @@ fn compound_with_truncated_lengths_delivers_nothing() {
     }
     let truncated_parts = malformed("parts of a compound are truncated");
     assert_eq!(open(&mut codec, &whole[..6]), (truncated_parts, vec![]));
+    // A compound (type 7) with no parts is valid.
     assert_eq!(open(&mut codec, &[7, 0]), (Ok(()), vec![]));
 }
 
@@ -120,6 +123,7 @@ fn a_compound_has_255_parts_at_most() {
 
 #[test]
 fn decompression_is_limited_to_64_kib_per_packet() {
+    // Builds a user message (type 8) of `bytes` bytes.
     let user = |bytes: usize| [&[8][..], &vec![7; bytes - 1]].concat();
     let (half, over_half) = (user(32 << 10), user((32 << 10) + 1));
     let mut codec = codec("", None);
@@ -150,6 +154,7 @@ fn packet_label_must_match_the_pool() {
     let payload = ping(1);
     let mut blue = codec("blue", None);
     let datagram = seal(&mut blue, &payload, false);
+    // The label header is the type byte 0xf4, the length and the label.
     assert_eq!(datagram, [b"\xf4\x04blue", payload.as_slice()].concat());
     assert_eq!(open(&mut blue, &datagram), (Ok(()), vec![payload.clone()]));
     let label_error = (Err(DropReason::Label), vec![]);
@@ -159,6 +164,7 @@ fn packet_label_must_match_the_pool() {
     for bytes in 0..6 {
         assert_eq!(open(&mut blue, &datagram[..bytes]), label_error, "{bytes}");
     }
+    // A header with an empty label is not the same as no header.
     let empty = [&[0xf4, 0], payload.as_slice()].concat();
     assert_eq!(open(&mut codec("", None), &empty), label_error);
 }
@@ -168,6 +174,7 @@ fn label_is_authenticated() {
     let mut blue = codec("blue", Some(keyring(1)));
     let mut datagram = seal(&mut blue, &ping(1), false);
     assert_eq!(open(&mut blue, &datagram).0, Ok(()));
+    // Replace the label, which follows its type byte and length.
     datagram[2..6].copy_from_slice(b"teal");
     let mut teal = codec("teal", Some(keyring(1)));
     assert_eq!(open(&mut teal, &datagram), (Err(DropReason::Key), vec![]));
@@ -273,6 +280,7 @@ proptest! {
         parts in prop::collection::vec(prop::collection::vec(0..4u8, 1..200), 0..20),
         checksum: bool, compress: bool, keyed: bool, label in "[a-z]{0,9}",
     ) {
+        // Each part is a user message (type 8).
         let parts: Vec<_> = parts.into_iter().map(|part| [vec![8], part].concat()).collect();
         let slices: Vec<_> = parts.iter().map(Vec::as_slice).collect();
         let settings = WireSettings { compress, ..settings(&label) };

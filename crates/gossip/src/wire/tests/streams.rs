@@ -165,11 +165,14 @@ fn stream_label_must_match_the_pool() {
 #[test]
 fn oversized_stream_is_rejected_before_it_is_read() {
     let too_long = malformed("remote node state is larger than the limit of 20 MiB");
+    // An encrypted stream (type 10) that announces 20 MiB plus one byte, then exactly 20 MiB.
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x01"), too_long);
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x00"), Ok(None));
     let limit = malformed("value is longer than the limit");
+    // A compressed stream (type 9) with a 20 MiB buffer, and a ping (type 0) with a 64 KiB name.
     assert_eq!(plain().push(b"\x09\x81\xa3Buf\xdb\x01\x40\x00\x00"), limit);
     assert_eq!(plain().push(b"\x00\x81\xa4Node\xdb\x00\x01\x00\x00"), limit);
+    // A push/pull (type 6) with one node, up to the four-byte length of its meta.
     let head = b"\x06\x81\xa5Nodes\x01\x81\xa4Meta\xdb";
     let node = |bytes: u32| [&head[..], &bytes.to_be_bytes()].concat();
     assert_eq!(plain().push(&node(20 << 20)), limit);

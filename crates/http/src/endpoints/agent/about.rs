@@ -46,11 +46,11 @@ struct VersionResponse<'a> {
 /// Answer: object.
 async fn version(State(app): State<SharedApp>) -> Response {
     let description = app.control.description();
-    let view = VersionResponse {
+    let response = VersionResponse {
         sha: &description.revision,
         build_date: &description.build_date,
         human_version: &description.version,
         fips: "",
     };
-    Json(view).into_response()
+    Json(response).into_response()
 }

@@ -39,11 +39,11 @@ impl<'a> ServiceHealth<'a> {
     fn new(local: &'a Local, state: &'a LocalState, service: &'a Service) -> Self {
         let node = local.node_name().as_str();
         let checks = state.checks_affecting(&service.id).into_iter();
-        let view = checks.map(|check| AgentCheck::new(node, check).into_health_form());
+        let converted = checks.map(|check| AgentCheck::new(node, check).into_health_form());
         Self {
             aggregated_status: state.health(&service.id).as_str(),
             service: Some(AgentService::new(service)),
-            checks: Some(view.collect()),
+            checks: Some(converted.collect()),
         }
     }
 }
@@ -78,9 +78,9 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
         return Ok(health_response(status, reason, as_text, unknown));
     };
     let health = state.health(&service.id);
-    let view = ServiceHealth::new(&app.local, &state, &service);
+    let body = ServiceHealth::new(&app.local, &state, &service);
     let (status, reason) = (status_code(health), health.as_str().to_owned());
-    Ok(health_response(status, reason, as_text, view))
+    Ok(health_response(status, reason, as_text, body))
 }
 
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
@@ -113,27 +113,27 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         Some(worst) => worst.as_str().to_owned(),
         None => format!("ServiceName {name} Not Found"),
     };
-    let view: Vec<_> = instances
+    let body: Vec<_> = instances
         .into_iter()
         .map(|service| ServiceHealth::new(&app.local, &state, service))
         .collect();
-    Ok(health_response(status, reason, as_text, view))
+    Ok(health_response(status, reason, as_text, body))
 }
 
-/// Builds the response: `reason` as plain text if `as_text` is set, otherwise `view` as JSON. The
+/// Builds the response: `reason` as plain text if `as_text` is set, otherwise `body` as JSON. The
 /// reason is also sent as a header.
 fn health_response(
     status: StatusCode,
     reason: String,
     as_text: bool,
-    view: impl Serialize,
+    body: impl Serialize,
 ) -> Response {
     // A name taken from the path may contain characters that are invalid in a header.
     let header = HeaderValue::from_str(&reason);
     let mut response = if as_text {
         (status, [(CONTENT_TYPE, TEXT)], reason).into_response()
     } else {
-        (status, Json(view)).into_response()
+        (status, Json(body)).into_response()
     };
     if let Ok(header) = header {
         response.headers_mut().insert(REASON, header);

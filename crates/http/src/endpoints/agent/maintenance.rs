@@ -38,6 +38,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: `enable` is missing or invalid.
 async fn node_maintenance(State(app): State<SharedApp>, query: Query) -> ApiResult<()> {
     let reason = maintenance_reason(&query)?;
+    // Only persisting can fail: a change of node maintenance is never rejected.
     match app.local.set_node_maintenance(reason).await {
         Ok(()) => Ok(()),
         Err(ChangeError::Persist(error)) => Err(error.into()),

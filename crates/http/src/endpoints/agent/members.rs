@@ -50,10 +50,10 @@ async fn members(State(app): State<SharedApp>, query: Query) -> ApiResult<Respon
         let matching = members
             .iter()
             .filter(|member| filter.is_none_or(|filter| filter.matches(&MemberRow(member))));
-        let view: Vec<_> = matching.map(AgentMember::new).collect();
+        let rows: Vec<_> = matching.map(AgentMember::new).collect();
         // A pool always contains this agent, so an empty list means that the agent is not in the
         // requested pool. The response is then `null`.
-        Json((!members.is_empty()).then_some(view)).into_response()
+        Json((!members.is_empty()).then_some(rows)).into_response()
     })
     .await
 }
@@ -72,7 +72,7 @@ async fn join(LocalCall(call): LocalCall) -> ApiResult<()> {
     } else {
         &membership.lan
     };
-    // Ignore events that were broadcast before this agent joined.
+    // With `true`, the pool ignores user events that were broadcast before this agent joined.
     match pool.join(&[address], true).await {
         JoinOutcome { reached: 0, failed } => Err(join_error(&failed)),
         // A name may resolve to several addresses. Reaching one of them is enough.

@@ -271,6 +271,7 @@ mod tests {
         time.observe(4.5);
         metrics.register_standard_counter("process_cpu_seconds", "Time", || 8.0);
         metrics.register_gauge_family_fn("checks", "Checks", "status", || [("passing", 2.0)]);
+        // The registry is two seconds old, so each rate is half of the sum.
         let summary = Summary::new(&metrics.families(), Duration::from_secs(2));
         let json = serde_json::to_value(&summary).unwrap();
         assert_eq!(
@@ -282,6 +283,8 @@ mod tests {
                  "Max": 0.0, "Mean": 0.0, "Stddev": 0.0, "Labels": {}},
             ])
         );
+        // `time` has several values, so its minimum and maximum are the bounds of their bucket, 1
+        // and 5.
         assert_eq!(
             json["Samples"],
             serde_json::json!([

@@ -93,6 +93,7 @@ struct SelfConfig<'a> {
 /// Answer: object.
 async fn agent_self(State(app): State<SharedApp>) -> Response {
     let description = app.control.description();
+    // `false` selects the LAN pool.
     let members = app.control.members(false);
     let local_member = members
         .iter()
@@ -168,18 +169,18 @@ async fn checks(State(app): State<SharedApp>, query: Query) -> ApiResult<Respons
     let (local, state) = (app.local.clone(), app.local.state());
     respond_filtered(&app, filter, move |filter| {
         let node = local.node_name().as_str();
-        let matching = state.checks().filter(|local| {
-            let service_name = local.service_name.as_ref();
+        let matching = state.checks().filter(|entry| {
+            let service_name = entry.service_name.as_ref();
             let row = CheckRow {
                 node,
-                check: &local.check,
+                check: &entry.check,
                 service_name: service_name.map_or("", |name| name.as_str()),
-                service_tags: &local.service_tags,
+                service_tags: &entry.service_tags,
             };
             filter.is_none_or(|filter| filter.matches(&row))
         });
         let response: BTreeMap<_, _> = matching
-            .map(|local| (local.check.id.as_str(), AgentCheck::new(node, local)))
+            .map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry)))
             .collect();
         Json(response).into_response()
     })
@@ -235,6 +236,7 @@ async fn service(call: Call) -> ApiResult<Response> {
 /// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
 fn content_hash(response: &AgentService<'_>) -> ApiResult<String> {
     let text = json::to_vec(response)?;
+    // The constants are FNV's offset basis and prime.
     let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });

@@ -88,6 +88,7 @@ fn parse_level(name: &str) -> ApiResult<Level> {
 /// A response body that streams log lines until the agent stops.
 struct LogStream {
     listener: Listener,
+    /// Counts this stream against the limit of its client address.
     _permit: ConnectionPermit,
     stopping: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
@@ -116,6 +117,8 @@ mod tests {
     fn accepts_the_same_levels_as_the_configuration() {
         for name in ["trace", "DEBUG", "Info", "warn", "warning", "err", "error"] {
             let level = parse_level(name).unwrap().as_str().to_ascii_lowercase();
+            // Only three letters are compared, so that `err` matches `error` and `warning` matches
+            // `warn`.
             assert!(level.starts_with(&name.to_ascii_lowercase()[..3]));
         }
         let error = parse_level("bogus").unwrap_err();

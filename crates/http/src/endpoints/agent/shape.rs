@@ -30,9 +30,11 @@ pub(crate) struct AgentCheck<'a> {
     modify_index: u64,
 }
 
+/// A check's `Definition` field, which never reveals the real definition.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum Definition {
+    /// Serialized as `{}`.
     None {},
     Zero(ZeroDefinition),
 }

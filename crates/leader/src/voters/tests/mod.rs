@@ -1,5 +1,9 @@
 //! Tests the leader's decisions to add, promote and remove servers, one decision at a time.
 //! `lifecycle` tests sequences of them.
+//!
+//! Servers are identified by number, and server 1 leads. `server(number, 0)` is a server's gossip
+//! member, without `bootstrap_expect`; `voter` and `learner` are its entry in the Raft
+//! configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -190,6 +194,7 @@ fn single_voter_does_not_promote_a_lone_learner() {
 #[test]
 fn stable_learner_is_promoted_if_that_makes_the_voter_count_odd() {
     let servers = [voter(1), voter(2), learner(3)];
+    // Just below the default stabilization time of 10 s.
     let early = Duration::from_millis(9_999);
     let scenario = Scenario::new(&alive(1..=3), &servers).caught_up(3, early);
     assert!(scenario.plan().recheck_soon);
@@ -294,6 +299,7 @@ fn left_voter_stays_if_removal_would_lose_the_majority() {
 
 #[test]
 fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
+    // The rebuilt machine has the new ID 9. Server names are case-insensitive, so `S3` is `s3`.
     let rebuilt = Member {
         name: "S3".to_owned(),
         ..server(9, 0)
@@ -399,6 +405,7 @@ fn local_address_comes_from_configuration() {
     };
     let scenario = Scenario::new(&[elsewhere], &voters(1..=1));
     assert_eq!(scenario.plan(), Plan::default());
+    // The Raft configuration has an outdated name and address for the local server.
     let before = Server {
         peer: peer(9),
         ..voter(1)
@@ -435,8 +442,10 @@ async fn rejections_are_deduplicated_and_rate_limited_in_the_log() {
     let names = |names: std::ops::Range<u32>| names.map(|name| name.to_string()).collect();
     assert_eq!(rejections.log(names(0..3), start), 3);
     assert_eq!(rejections.log(names(0..3), start), 0);
+    // Ten rejections are logged per minute, and three already have been.
     assert_eq!(rejections.log(names(0..1_000), start), 7);
     let later = start + Duration::from_secs(60);
     assert_eq!(rejections.log(names(0..1_000), later), 10);
+    // A rejection that still applies is logged again after `REPEAT_INTERVAL`.
     assert_eq!(rejections.log(names(0..3), start + REPEAT_INTERVAL), 3);
 }

@@ -85,6 +85,7 @@ impl Core {
         let mut moved = BTreeMap::new();
         for service in services {
             for id in self.state.checks_of(service) {
+                // `definition.id` is only set on a check that was moved. It holds the requested ID.
                 let local = self.state.check(&id);
                 if let Some(requested) = local.and_then(|local| local.definition.id.as_ref()) {
                     moved.insert((service, requested), id);

@@ -32,6 +32,7 @@ fn files(services: &[(&str, &str)]) -> FileDefinitions {
     }
 }
 
+/// Returns a TTL check that is defined outside any service definition.
 fn standalone(id: &str, service: Option<&str>) -> Located<CheckDefinition> {
     Located {
         location: "checks.json:1".into(),
@@ -53,7 +54,8 @@ fn file_services_sharing_a_check_id_each_get_a_check() {
         "service:c:1 of c: critical",
     ];
     assert_eq!(owners(&fixture), expected);
-    // A reload of these files changes nothing.
+    // A reload of these files changes nothing. `take_dirty` takes the IDs that await a catalog
+    // sync.
     fixture.take_dirty();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
@@ -101,6 +103,7 @@ fn standalone_file_checks_do_not_replace_service_checks() {
 #[test]
 fn latest_registration_gets_the_check_id_and_older_check_is_renamed() {
     let mut fixture = Fixture::new();
+    // `ttl(id, seconds)` is a TTL check. The last argument is `replace_checks`.
     let register = |fixture: &mut Fixture, id: &str| {
         fixture
             .try_register("web", id, &[ttl("api", 60)], false)
@@ -186,6 +189,7 @@ fn restart_does_not_restore_status_to_the_wrong_check() {
     fixture.load(&files(&[("b", "api")])).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.restart();
+    // `a` now gets the ID `api`, and must not inherit the passing status that `b` saved under it.
     fixture.load(&files(&[("a", "api"), ("b", "api")])).unwrap();
     let expected = ["api of a: critical", "service:b:1 of b: critical"];
     assert_eq!(owners(&fixture), expected);

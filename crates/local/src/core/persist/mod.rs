@@ -19,8 +19,9 @@ use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::journal::{JournalContent, Record, SavedHealth};
 use super::{Core, ServiceMaintenance, is_removed_by_registration};
 
-/// The check name under which the journal stores a drain that ends when its hold time is over.
-/// Earlier builds can read this, which they could not if it were a new record type.
+/// The check name under which the journal stores a drain (a temporary service maintenance) that
+/// ends when its `drain_hold_time` is over. Earlier builds can read this, which they could not if
+/// it were a new record type.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
 /// The IDs whose journal records may be out of date, and the data still to be restored after
@@ -31,6 +32,7 @@ pub(super) struct UnsavedChanges {
     enabled: bool,
     services: BTreeSet<ServiceId>,
     checks: BTreeSet<CheckId>,
+    /// The checks whose status or output may be out of date.
     states: BTreeSet<CheckId>,
     /// Incremented on every change of a check state.
     state_changes: u64,

@@ -8,6 +8,8 @@ use herald_types::Status;
 
 use super::super::tests::{WALL, restarted};
 
+/// Returns the core of a client agent with an empty journal and a fixed random seed. `WALL` is the
+/// wall-clock time at the start of a test.
 fn core() -> Core {
     let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
     core.restore(clock::now(), WALL, JournalContent::default());
@@ -21,6 +23,7 @@ fn register(core: &mut Core, port: u16, checks: &[CheckDefinition]) {
         .unwrap();
 }
 
+/// Returns a definition of the service `web` with this port and these checks.
 fn with_port(port: u16, checks: &[CheckDefinition]) -> ServiceDefinition {
     let mut web = service("web", "web");
     web.port = port;
@@ -66,8 +69,10 @@ const SECOND: Duration = Duration::from_secs(1);
 fn restored_report_keeps_its_remaining_ttl() {
     let now = clock::now();
     let mut before = core();
+    // A TTL check of 10 s. It has no ID of its own, so it gets `service:web`.
     register(&mut before, 80, &[ttl("", 10)]);
     report(&mut before, now, Status::Passing, "well");
+    // The restart takes 4 s by the wall clock, which leaves 6 s of the TTL.
     let mut core = restarted(&before, now, WALL + 4 * SECOND);
     assert_eq!(last_result(&core), (Status::Passing, "well"));
     core.tick(now + 5 * SECOND);
@@ -195,6 +200,7 @@ fn files_override_journal_and_keep_checks_added_over_http() {
     load_files(&mut core, vec![with_port(81, &[])]);
     let port = |core: &Core| core.state().service(&"web".parse().unwrap()).unwrap().port;
     assert_eq!(port(&core), 81);
+    // The service now belongs to the files, so it is removed from the journal.
     let removals = core.take_registrations();
     assert_eq!(removals, [Record::RemoveService("web".parse().unwrap())]);
     let added = CheckDefinition {
@@ -206,6 +212,7 @@ fn files_override_journal_and_keep_checks_added_over_http() {
     let persisted = core.all_registrations();
     assert!(matches!(persisted.as_slice(), [Record::Check(check, _)] if *check == id("added")));
     let mut core = restarted(&core, now, WALL);
+    // The added check is only restored once the files have supplied its service.
     assert!(core.state().check(&id("added")).is_none());
     load_files(&mut core, vec![with_port(82, &[])]);
     assert_eq!(port(&core), 82);
@@ -229,6 +236,7 @@ fn planned_records_match_applied_state() {
     assert!(core.take_registrations().is_empty());
     let second = with_port(81, &[ttl("own", 30)]);
     let plan = core.plan_register_service(&second, true).unwrap();
+    // The last argument, `replace_checks`, removes the check that the new definition omits.
     assert!(plan.contains(&Record::RemoveCheck(id("service:web:1"))));
     core.register_service(now, second, true).unwrap();
     core.reconcile_written(&plan);

@@ -217,6 +217,7 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
     let program = with_check(located("p.json:7", script()));
     for (definitions, text) in [
         (&consul, "consul.json:1: service id \"consul\" is managed"),
+        // `a` is only in the previous files, so a check of the new files cannot refer to it.
         (&unknown, "x.json:1: ServiceID \"a\" does not exist"),
         (&reserved, "serfHealth.json:1: check id"),
         (
@@ -303,7 +304,9 @@ fn limits_apply_to_the_resulting_state() {
     let many: &[(&str, u64)] = &[("x", 1), ("y", 1), ("z", 1)];
     let error = fixture.load(&services(&[("e", many)])).unwrap_err();
     assert!(
-        error.to_string().contains("3 checks, 2 are allowed"),
+        error
+            .to_string()
+            .contains("3 checks, but only 2 are allowed"),
         "{error}"
     );
     assert_eq!(fixture.checks(), ["x critical", "y critical"]);
@@ -355,6 +358,7 @@ mod arbitrary {
         ]
     }
 
+    /// Returns files that define the service `s<n>` with the check `c-s<n>` for each number.
     fn definitions(numbers: &BTreeSet<u8>) -> FileDefinitions {
         let names: Vec<String> = numbers.iter().map(|number| format!("s{number}")).collect();
         let checks: Vec<(String, u64)> = names.iter().map(|id| (format!("c-{id}"), 60)).collect();

@@ -34,6 +34,7 @@ pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
     next
 }
 
+/// The core of a server agent with a fixed random seed, and a clock that the test advances.
 pub(super) struct Fixture {
     pub(super) core: Core,
     pub(super) now: Instant,
@@ -72,6 +73,7 @@ impl Fixture {
         self.core.register_service(self.now, definition, replace)
     }
 
+    /// Sends a TTL update for the check `id`.
     pub(super) fn report(
         &mut self,
         id: &str,
@@ -114,6 +116,7 @@ impl Fixture {
     }
 }
 
+/// Parses a check ID.
 fn check(id: &str) -> CheckId {
     id.parse().unwrap()
 }
@@ -121,6 +124,7 @@ fn check(id: &str) -> CheckId {
 #[test]
 fn registration_marks_service_and_checks_dirty() {
     let mut agent = Fixture::new();
+    // `ttl(id, seconds)` is a TTL check. With an empty ID, the agent assigns one.
     agent.register("web", &[ttl("", 10)]);
     assert_eq!(agent.take_dirty(), ["w1", "service:w1"]);
     assert_eq!(agent.checks(), ["service:w1 critical"]);
@@ -207,6 +211,7 @@ fn output_sync_is_deferred_but_status_sync_is_immediate() {
     agent.report("a", Status::Passing, "two").unwrap();
     assert_eq!(agent.checks(), ["a passing two"]);
     assert!(agent.core.is_output_deferred(&check("a")));
+    // The output is synced after `check_update_interval`, 300 s, counted from its first change.
     agent.advance_secs(299);
     agent.report("a", Status::Passing, "three").unwrap();
     assert_eq!(agent.take_dirty(), [] as [&str; 0]);
@@ -237,6 +242,7 @@ fn service_critical_for_too_long_is_removed_with_its_checks() {
     reaping.deregister_critical_service_after = Some(seconds(5));
     reaping.status = Some(Status::Passing);
     agent.register("web", &[reaping, ttl("b", 100)]);
+    // The TTL expires after 10 s, and the service is removed 5 s later.
     agent.advance_secs(10);
     agent.advance_secs(4);
     assert_eq!(agent.core.state().services().count(), 1);
@@ -291,6 +297,7 @@ fn drain_survives_reregistration_for_its_hold_time() {
         agent
             .try_register("web", "w1", &[], replace_checks)
             .unwrap();
+        // The default `drain_hold_time` is 30 s.
         agent.advance_secs(29);
         assert!(is_drained(&agent));
         agent.advance_secs(1);

@@ -18,6 +18,7 @@ fn tcp(id: &str, target: &str, interval: u64) -> CheckDefinition {
     }
 }
 
+/// Returns an alias check that mirrors the health of the local service `service`.
 fn alias(id: &str, service: &str) -> CheckDefinition {
     let settings = CheckSettings {
         alias_service: service.to_owned(),
@@ -165,6 +166,7 @@ fn runs_are_spread_over_the_interval() {
             }
         }
         assert_eq!(in_second.iter().sum::<u32>(), 1_000, "round {round}");
+        // About 100 runs are expected in each second.
         let even = in_second.iter().all(|count| (60..=140).contains(count));
         assert!(even, "round {round}: {in_second:?}");
     }
@@ -186,11 +188,13 @@ fn same_seed_gives_same_schedule() {
 fn unchanged_check_keeps_its_schedule() {
     let mut agent = Fixture::new();
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
+    // Skip the first interval, which also has the immediate run of a new check.
     agent.runs_in(10);
     let first = agent.runs_in(10);
     let [run_time] = first[..] else {
         panic!("expected one run per interval: {first:?}");
     };
+    // Register the same check again every second.
     let mut again = Vec::new();
     for second in 1..=10 {
         agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
@@ -360,5 +364,6 @@ fn checks_are_counted_by_status() {
     assert_eq!(counts(&agent), [1, 1, 1]);
     agent.core.deregister_check(agent.now, &check("b")).unwrap();
     agent.advance_secs(10);
+    // The TTL of `a` has expired, and `c` never passed.
     assert_eq!(counts(&agent), [0, 0, 2]);
 }

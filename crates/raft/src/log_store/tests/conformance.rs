@@ -94,6 +94,7 @@ impl RaftStateMachine<Types> for MinimalStateMachine {
     }
 }
 
+/// Builds a new log and state machine for each test of the suite.
 struct Builder {
     on_disk: bool,
     max_recent_bytes: usize,

@@ -34,6 +34,7 @@ async fn run_as_child(directory: &str) {
         if appended.await.is_ok() {
             waiting.push_back((index, pending));
         }
+        // Wait for the oldest write once 16 are in flight. After a failure, drain the rest.
         if waiting.len() == 16 || log.subscribe_status().borrow().clone() != LogStatus::Open {
             let Some((index, pending)) = waiting.pop_front() else {
                 break;
@@ -112,12 +113,14 @@ async fn acknowledged_entries_survive_a_kill() {
 #[tokio::test]
 async fn failed_write_closes_the_log_without_loss() {
     let directory = TempDir::new();
-    // Simulate a full disk with a file size limit. Depending on the shell, `ulimit -f` counts
-    // blocks of 512 or 1,024 bytes, so the limit is 3 or 6 MB.
+    // Make a write fail with a file size limit, ignoring the signal that exceeding it raises.
+    // Depending on the shell, `ulimit -f` counts blocks of 512 or 1,024 bytes, so the limit is 3 or
+    // 6 MB.
     let child = spawn_child(&directory, "trap '' XFSZ; ulimit -f 6000;");
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let last = text.lines().filter_map(parse_acknowledged).next_back();
+    // `run_as_child` prints "failed" and then the error, which starts with "log <path>".
     assert!(text.contains("failed log "), "{text}");
     assert!(
         text.contains("later the log accepts no more writes: "),
@@ -155,7 +158,7 @@ async fn create_log(directory: &TempDir) -> Vec<u8> {
 async fn flipped_bit_is_reported_with_the_remedy() {
     let directory = TempDir::new();
     let mut bytes = create_log(&directory).await;
-    // Find the payload of entry 77 in the file, and flip one of its bits.
+    // Find the payload of entry 77, which repeats its index, and flip one of its bits.
     let value = 77_u64.to_be_bytes().repeat(12);
     let at = bytes
         .windows(value.len())
@@ -184,6 +187,7 @@ async fn corruption_is_detected_or_harmless() {
     let tasks = Tasks::new();
     let mut rejected = 0;
     let nonzero_offsets: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+    // Flip a bit at about 40 evenly spaced offsets, one at a time.
     for at in nonzero_offsets.iter().step_by(nonzero_offsets.len() / 40) {
         let mut damaged = bytes.clone();
         damaged[*at] ^= 0x10;
@@ -224,6 +228,7 @@ async fn truncated_file_is_rejected_or_intact() {
 async fn newer_format_is_rejected_and_left_unchanged() {
     let directory = TempDir::new();
     create_log(&directory).await;
+    // Rewrite the format version in the file's metadata table to 2.
     {
         let database = redb::Database::open(directory.file()).unwrap();
         let write = database.begin_write().unwrap();
@@ -234,6 +239,7 @@ async fn newer_format_is_rejected_and_left_unchanged() {
         drop(table);
         write.commit().unwrap();
     }
+    // The second attempt shows that the first one left the version unchanged.
     for _ in 0..2 {
         let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
         assert!(

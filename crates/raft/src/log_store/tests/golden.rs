@@ -70,6 +70,7 @@ async fn golden_log_of_format_1_is_readable() {
     GzDecoder::new(file).read_to_end(&mut bytes).unwrap();
     fs::write(directory.file(), bytes).unwrap();
     let mut log = open(&directory, &Tasks::new());
+    // The entries up to index 3 were purged.
     assert_eq!(read_all(&mut log).await, entries()[4..]);
     assert_eq!(log.read_vote().await.unwrap(), Some(vote()));
     assert_eq!(log.cluster_id(), Some(0x0123_4567_89ab_cdef));

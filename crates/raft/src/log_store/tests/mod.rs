@@ -48,6 +48,7 @@ impl Drop for TempDir {
     }
 }
 
+/// Returns the id of an entry that server 7 wrote as the leader of `term`.
 fn make_log_id(term: u64, index: u64) -> LogIdOf<Types> {
     let node_id = ServerId(7);
     LogIdOf::<Types>::new(LeaderId { term, node_id }, index)
@@ -126,6 +127,7 @@ fn entries_round_trip_and_corruption_is_detected() {
         let bytes = encode_entry(&entry).unwrap();
         let index = entry.log_id.index;
         assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
+        // Flipping any single bit must be detected.
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
@@ -178,6 +180,7 @@ async fn everything_survives_a_restart() {
 #[tokio::test]
 async fn evicted_entries_are_read_from_disk() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
+    // A cache of 10,000 bytes holds only the last few dozen of the 1,000 entries.
     let mut log = LogStore::open_with(Some(&directory.0), 10_000, &tasks).unwrap();
     for start in (0..1_000).step_by(100) {
         append(&mut log, commands(start..start + 100))
@@ -200,6 +203,7 @@ async fn limited_read_is_bounded_in_size() {
     for on_disk in [false, true] {
         let (directory, tasks) = (TempDir::new(), Tasks::new());
         let path = on_disk.then_some(directory.0.as_path());
+        // With a cache of 1 byte, the on-disk log serves every read from its file.
         let mut log = LogStore::open_with(path, 1, &tasks).unwrap();
         let entries: Vec<_> = (0..10).map(|index| command(1, index, 400_000)).collect();
         append(&mut log, entries.clone()).await.unwrap();
@@ -219,6 +223,7 @@ async fn non_contiguous_append_changes_nothing() {
     let tasks = Tasks::new();
     let mut log = LogStore::open(None, &tasks).unwrap();
     append(&mut log, commands(0..3)).await.unwrap();
+    // A gap after the log, an overlap with the log, and a gap within the batch.
     for entries in [
         commands(4..5),
         commands(2..3),
@@ -292,6 +297,7 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
         append(&mut log, commands(round * 500..(round + 1) * 500))
             .await
             .unwrap();
+        // Retain only about the last 1,500 entries.
         if let Some(purge_to) = (round * 500).checked_sub(1_000) {
             log.purge(make_log_id(1, purge_to)).await.unwrap();
         }

@@ -73,6 +73,7 @@ impl Model {
                 append(log, entries).await.unwrap();
             }
             Step::Truncate { kept } => {
+                // Entries that replace the truncated ones come from a later term.
                 self.term += 1;
                 let kept = self.entries.values().take(usize::try_from(kept).unwrap());
                 let kept = kept.last().map(|entry| entry.log_id).or(self.purged);
@@ -98,12 +99,14 @@ impl Model {
                 log.save_committed(self.last()).await.unwrap();
             }
             Step::Read { from, count } => {
+                // Start up to 5 indexes before the first entry, to cover reads of purged entries.
                 let range = self.first().saturating_sub(5) + from..;
                 let range = range.start..range.start + count;
                 let expected = self.entries.range(range.clone()).map(|(_, entry)| entry);
                 let read = log.try_get_log_entries(range).await.unwrap();
                 assert!(read.iter().eq(expected));
             }
+            // `run` has already reopened the log.
             Step::Reopen => {}
         }
     }

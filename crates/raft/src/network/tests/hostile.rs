@@ -101,6 +101,7 @@ async fn huge_length_is_rejected_immediately() {
 async fn garbage_is_rejected_immediately() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
+    // A frame of six bytes: version 1, then four bytes that are not a `Hello`.
     let bytes = [0, 0, 0, 6, 0, 1, 9, 9, 9, 9];
     connection.write_all(&bytes).await.unwrap();
     wait_for_close(&mut connection).await;
@@ -112,6 +113,7 @@ async fn silent_peer_is_disconnected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut sent_nothing = raw_connection(&fixture).await;
     let mut sent_partial_handshake = raw_connection(&fixture).await;
+    // Announce a frame of nine bytes, but send only one.
     sent_partial_handshake
         .write_all(&[0, 0, 0, 9, 0])
         .await
@@ -128,6 +130,7 @@ async fn partial_message_after_the_handshake_times_out() {
     let bytes = message::encode_handshake(VERSION, &hello(Purpose::Log)).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { id: FOLLOWER, .. }));
+    // Announce a frame of 7 MiB, but send only three bytes.
     connection
         .write_all(&[0, 0x70, 0, 0, 1, 2, 3])
         .await
@@ -294,6 +297,7 @@ async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
 async fn connections_with_made_up_ids_do_not_lock_out_members() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let connections = fill_connection_limit(&fixture).await;
+    // 32 is the limit for one address outside the cluster.
     assert!(connections.len() <= 32, "{}", connections.len());
     fixture.wait_for_rejection(RejectReason::Crowded).await;
     *fixture.node.is_member.lock() = true;
@@ -350,6 +354,7 @@ async fn silence_after_the_handshake_times_out() {
             let mut rest = Vec::new();
             connection.read_to_end(&mut rest).await.unwrap();
             let took = start.elapsed().as_secs();
+            // The first request must arrive within 10 s, and pings do not count.
             assert!((9..=11).contains(&took), "{purpose:?}: {took} s");
         }
     }
@@ -368,6 +373,7 @@ async fn idle_non_member_is_disconnected_but_a_member_is_not() {
         let mut rest = Vec::new();
         let ended = connection.read_to_end(&mut rest);
         let ended = tokio::time::timeout(Duration::from_secs(3_600), ended).await;
+        // A timeout means that the connection was still open after an hour.
         assert_eq!(ended.is_err(), is_member);
     }
 }

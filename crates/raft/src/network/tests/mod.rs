@@ -111,6 +111,7 @@ impl PeerService for MockNode {
         })
     }
 
+    /// Grants every vote and denies every pre-vote, so that tests can tell the two apart.
     async fn vote(
         &self,
         request: VoteRequest<Types>,
@@ -150,6 +151,7 @@ impl PeerService for MockNode {
         }
     }
 
+    /// Reports each command's length as its log index, so that tests can match results to commands.
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
         let result = |command: Bytes| {
             if command == busy_command() {
@@ -320,6 +322,8 @@ fn deregister_command(node: &str, times: usize) -> Bytes {
 
 /// Returns a command from a newer release, with a body of the given size.
 fn newer_release_command(bytes: usize) -> Bytes {
+    // The stored form of a command: a header with an unknown kind (0xffff), the body's length, the
+    // body, and a checksum.
     let mut out = vec![1, 0, 0xff, 0xff];
     out.extend(u32::try_from(bytes).unwrap().to_le_bytes());
     out.resize(out.len() + bytes, 7);
@@ -333,7 +337,8 @@ fn option() -> RPCOption {
     RPCOption::new(Duration::from_secs(20))
 }
 
-/// Returns an append request for these indexes, each with a command of about the given size.
+/// Returns an append request for these indexes, each with a command of about the given size. With a
+/// size of 0, the entries are blank.
 fn entries(indexes: std::ops::RangeInclusive<u64>, bytes: usize) -> AppendEntriesRequest<Types> {
     let previous = indexes.start().checked_sub(1);
     let command = newer_release_command(bytes);
@@ -379,6 +384,7 @@ async fn every_request_gets_its_response() {
     assert!(failed.unwrap_err().to_string().contains("not me"));
     let appended = client.append_entries(entries(4..=6, 100), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    // These entries follow indexes 666 and 777, which trigger `MockNode`'s special responses.
     let conflict = client.append_entries(entries(667..=667, 0), option()).await;
     assert_eq!(conflict.unwrap(), AppendEntriesResponse::Conflict);
     let higher = client.append_entries(entries(778..=778, 0), option()).await;
@@ -459,6 +465,7 @@ async fn a_conflict_ends_the_stream() {
     let mut client = fixture.client().await;
     let requests = [
         entries(665..=665, 0),
+        // Follows index 666, which `MockNode` answers with a conflict.
         entries(667..=667, 0),
         entries(668..=668, 0),
     ];
@@ -478,6 +485,7 @@ async fn large_appends_are_split() {
     let results = client.stream_append(input, option()).await.unwrap();
     let last = results.map(|result| result.unwrap().unwrap().unwrap().index);
     let last: Vec<u64> = last.collect().await;
+    // Two entries fit in the 1 MiB of a part, and each part is acknowledged with its last index.
     assert_eq!(last, (1..=20).map(|part| part * 2).collect::<Vec<_>>());
 }
 
@@ -642,6 +650,8 @@ fn outcomes_keep_their_wire_format() {
 
     let (node, name, owner) = ("n".into(), "n".into(), "o".into());
     let replies = vec![Reply::Condition(true)];
+    // The first byte is the variant of `WireOutcome`. Its fields follow, each string with a length
+    // prefix.
     for (outcome, bytes) in [
         (Outcome::applied(Index(7)), &b"\0\x07"[..]),
         (
@@ -678,6 +688,7 @@ fn errors_and_consistency_modes_keep_their_wire_format() {
         postcard::to_stdvec(value).unwrap()
     }
     let limit = Duration::from_secs(5);
+    // In postcard, the variant's index comes first, then its fields. Integers are varints.
     assert_eq!(encoded(&ProposeError::Busy { limit: 300 }), [0, 0xac, 2]);
     assert_eq!(encoded(&ProposeError::Deadline { limit }), [1, 5, 0]);
     assert_eq!(encoded(&ProposeError::NoLeader), [2]);
@@ -694,6 +705,7 @@ fn errors_and_consistency_modes_keep_their_wire_format() {
         Consistency::Consistent,
         Consistency::Stale,
     ];
+    // 8, 5 and 7 below are the indexes of the variants of `Request`.
     assert_eq!(encoded(&all.map(Request::ReadIndex)), [8, 0, 8, 1, 8, 2]);
     assert_eq!(
         encoded(&Request::SnapshotChunk(ByteString("ab".into()))),

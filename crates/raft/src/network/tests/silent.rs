@@ -38,6 +38,7 @@ async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
     let mut connection = connect_in_memory(&fixture, Purpose::Snapshot).await;
     let begun = call(&mut connection, 1, Request::SnapshotBegin).await;
     assert!(matches!(begun, Response::SnapshotAck), "{begun:?}");
+    // Each chunk arrives just in time, and restarts the timeout.
     for number in 2..5 {
         tokio::time::sleep(CHUNK_TIMEOUT.saturating_sub(SECOND)).await;
         let ack = call(&mut connection, number, chunk()).await;
@@ -85,6 +86,7 @@ async fn unacknowledged_chunk_times_out() {
     let reading = FrameReader::new(reading, MAX_FRAME_BYTES);
     let metrics = NetworkMetrics::from_registry(&Metrics::new());
     let link = Link::start(reading, writing, Purpose::Snapshot, &metrics, &tasks);
+    // One snapshot fits in a single chunk. The other has more chunks than may be in flight.
     for bytes in [1_000, 5_000_000] {
         let snapshot = Snapshot {
             meta: meta(),
@@ -132,5 +134,6 @@ async fn pings_alone_do_not_keep_a_connection_open() {
         tokio::time::sleep(SECOND).await;
     }
     let elapsed = start.elapsed();
+    // The 10 s timeout for the first request closed the connection.
     assert!((10 * SECOND..13 * SECOND).contains(&elapsed), "{elapsed:?}");
 }

@@ -7,6 +7,7 @@ use super::*;
 /// Returns a fixture whose follower is not listening.
 async fn without_follower() -> Fixture {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    // Bind a port and release it on return, so that nothing listens there.
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     fixture.address = socket.local_addr().unwrap();
     fixture

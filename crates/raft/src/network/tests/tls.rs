@@ -10,6 +10,7 @@ use herald_rpc::{BoxFuture, Call, CallResult, Config, Handlers, Listener, Servic
 
 use super::*;
 
+/// The name in a server's certificate.
 const SERVERS: &str = "server.dc1.consul";
 
 /// A service that rejects every call.

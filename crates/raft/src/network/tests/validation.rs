@@ -54,6 +54,7 @@ fn append_with(change: impl FnOnce(&mut Entries)) -> Request {
     Request::Append(request)
 }
 
+/// Returns a command with one bit flipped, so that its checksum is wrong.
 fn corrupt_command() -> Bytes {
     let mut bytes = command(1).to_vec();
     bytes[20] ^= 1;
@@ -62,6 +63,7 @@ fn corrupt_command() -> Bytes {
 
 /// Returns a command of a known kind with an invalid body.
 fn undecodable_command() -> Bytes {
+    // The stored form of a command: the header, a body length of 1, the body (9), then a checksum.
     let mut out = vec![1, 0, 0, 0, 1, 0, 0, 0, 9];
     let checksum = crc32c::crc32c(&out);
     out.extend(checksum.to_le_bytes());
@@ -111,6 +113,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
     let candidate_vote = |term| VoteOf::<Types>::new(term, LEADER);
     let leader_vote = |term| VoteOf::<Types>::new_committed(term, LEADER);
     let at = |term, index| Some(log_id::<Types>(term, LEADER, index));
+    // No term or index may exceed 2^62.
     let terms = [u64::MAX, (1 << 62) + 1];
     let mut requests = Vec::new();
     for pre_vote in [false, true] {
@@ -129,6 +132,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
         requests.push(Request::Transfer(transfer));
         requests.push(append_with(|request| request.vote = leader_vote(term)));
     }
+    // An index may be at most 2^48 ahead of the local one.
     for index in [u64::MAX, (1 << 62) + 1, (1 << 48) + 1] {
         let request = VoteRequest::new(candidate_vote(1), at(1, index));
         let pre_vote = false;
@@ -160,6 +164,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
 async fn server_with_a_log_rejects_a_leader_far_ahead() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     *fixture.node.position.lock() = LogPosition { term: 1, index: 1 };
+    // A leader may be at most 2^32 terms ahead. This term exceeds that limit by one.
     let term = 2 + (1 << 32);
     let request = append_with(|request| {
         request.vote = VoteOf::<Types>::new_committed(term, LEADER);
@@ -175,7 +180,9 @@ async fn server_with_a_log_rejects_a_leader_far_ahead() {
 async fn response_with_an_implausible_term_is_rejected() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+    // The request has term 1, so this is the highest plausible term.
     *fixture.node.higher_term.lock() = (1 << 32) + 1;
+    // `MockNode` answers entries that follow index 777 with a vote in `higher_term`.
     let higher = entries(778..=778, 0);
     let response = client.append_entries(higher.clone(), option()).await;
     let accepted = AppendEntriesResponse::HigherVote(vote((1 << 32) + 1));
@@ -224,6 +231,7 @@ async fn oversized_membership_is_rejected() {
         append_with(|request| request.entries[1].payload = EntryPayload::Membership(servers))
     };
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    // A cluster has at most 64 servers.
     let response = send_request(&fixture, Purpose::Log, append_with_members(64)).await;
     let accepted = Response::Append(AppendEntriesResponse::Success);
     assert_eq!(response, Some(accepted));
@@ -245,10 +253,12 @@ async fn server_may_only_send_its_own_vote() {
     let transfer = |vote| Request::Transfer(TransferLeaderRequest::new(vote, FOLLOWER, None));
     let requests = vec![
         append_with(|request| request.vote = other_leaders_vote),
+        // Only an elected leader may append.
         append_with(|request| request.vote = candidate(1)),
         vote_request(VoteOf::<Types>::new(1, other)),
         // The sender may not use the receiver's ID either.
         vote_request(VoteOf::<Types>::new(1, FOLLOWER)),
+        // A vote request must not claim that its sender is already elected.
         vote_request(vote(1)),
         transfer(other_leaders_vote),
         transfer(candidate(1)),
@@ -315,6 +325,7 @@ async fn membership_without_voters_is_rejected() {
 
 #[tokio::test]
 async fn messages_with_too_many_items_are_rejected() {
+    // A message has at most 512 commands or 4,096 entries.
     let propose = Request::Propose(vec![Proposal(command(1)); 513]);
     assert_rejected(Purpose::Forwarding, vec![propose]).await;
     let many = Request::Append(entries(1..=4_097, 0));
@@ -331,6 +342,7 @@ async fn sender_respects_the_item_limits() {
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    // `appended` has the first index of each request, so the entries were sent in parts of 4,096.
     assert_eq!(*fixture.node.appended.lock(), [1, 4_097, 8_193]);
     let forwarder = fixture.network.peer_client();
     let commands = vec![command(1); 1_300];

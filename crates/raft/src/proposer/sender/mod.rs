@@ -52,12 +52,15 @@ pub(super) struct Batcher {
 /// Commands that are sent to the leader together.
 #[derive(Default)]
 struct Batch {
+    /// Commands from this server's own callers.
     local: Vec<QueuedCommand>,
+    /// Commands that followers have forwarded to this server.
     forwarded: Vec<ForwardedBatch>,
 }
 
 /// The outcomes for this server's own callers.
 struct LocalOutcomes {
+    /// The value of `Batcher::epoch` when the batch was sent.
     epoch: u64,
     local: Vec<(Caller, Result<Outcome, SubmitError>)>,
 }

@@ -83,6 +83,7 @@ fn queued_command() -> (
         sent: false,
     };
     let command = command();
+    // An empty reservation: these tests do not limit the backlog.
     let reservation = Quota::new(0).try_reserve(0).unwrap().into();
     (
         QueuedCommand {
@@ -98,7 +99,7 @@ fn queued_command() -> (
 async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
     let tasks = Tasks::new();
     let raft = start_raft(&tasks).await;
-    // Send commands until the maximum number of batches is in flight to the leader.
+    // Make the server look like a follower of server 2, which never responds.
     let mut core = raft.node.core.clone();
     let (recorder, mut batches) = mpsc::channel(MAX_REMOTE_BATCHES + 1);
     core.peer_client = Arc::new(SilentClient(recorder));
@@ -113,6 +114,7 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
             outcomes.push(outcome);
             assert!(queue.send(queued).await.is_ok());
         };
+        // Send commands until the maximum number of batches is in flight to the leader.
         for _ in 0..MAX_REMOTE_BATCHES {
             push().await;
             assert_eq!(batches.recv().await, Some((ServerId(2), 1)));
@@ -202,6 +204,7 @@ async fn each_caller_gets_its_own_outcomes() {
     assert!(index(&local_outcomes[0]) < index(&local_outcomes[1]));
     assert!(forwarded_outcomes.is_sorted_by_key(index));
     all.sort_by_key(index);
+    // Indexes 0 and 1 are the bootstrap entry and the leader's blank entry.
     assert_eq!(all.iter().map(index).collect::<Vec<_>>(), [2, 3, 4, 5, 6]);
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }

@@ -1,4 +1,9 @@
 //! Tests of sequential and concurrent calls.
+//!
+//! Bodies are msgpack: `\x80` is an empty map, and `\x05` is the number 5.
+//! `frame(kind, flags, stream, payload)` encodes a yamux frame, where kind 0 is data and kind 1 is
+//! a window update. `next_frame` returns the same four fields as a tuple. A call to `Test.Park`
+//! never completes.
 
 use super::*;
 use crate::serve::CallTransport;
@@ -95,6 +100,7 @@ async fn malformed_or_oversized_request_is_reported_and_closes_its_stream() {
     let listener = TestListener::start(config());
     for (body, reason) in [
         (&b"\xc1"[..], "byte 0xc1 does not begin a value"),
+        // The headers of a string and of a map, each with a length of 2^32 - 1.
         (
             b"\xdb\xff\xff\xff\xff",
             "value is longer than 1048576 bytes",
@@ -147,6 +153,7 @@ async fn calls_are_cancelled_with_their_stream_mux_or_connection() {
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&park).await.unwrap();
     listener.wait_for_parked(1).await;
+    // With a linger time of zero, closing the socket sends a TCP reset.
     plain.set_zero_linger().unwrap();
     drop(plain);
     listener.wait_for_parked(0).await;
@@ -177,6 +184,7 @@ async fn service_panic_resets_only_its_stream() {
 async fn snapshot_connection_is_answered_once_and_closed() {
     let listener = TestListener::start(config());
     let mut stream = listener.connect(&[protocol::SNAPSHOT]).await;
+    // The request is `{"Op": 0}`, and the test service responds with `[1, request]`.
     stream.write_all(b"\x81\xa2Op\x00").await.unwrap();
     assert_eq!(
         read_until_closed(&mut stream).await,
@@ -197,6 +205,7 @@ async fn snapshot_connection_is_answered_once_and_closed() {
 async fn large_responses_arrive_intact() {
     let listener = TestListener::start(config());
     let mut plain = listener.connect(&[protocol::RPC]).await;
+    // `Test.Large` responds with as many MiB as its body says.
     plain
         .write_all(&request(1, "Test.Large", b"\x05"))
         .await
@@ -209,11 +218,11 @@ async fn large_responses_arrive_intact() {
 async fn waiting_call_uses_little_memory() {
     let listener = TestListener::start(config());
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-    let (source, (_near, far)) = (listener.server.peer_context(peer, false), duplex(100));
+    let (context, (_near, far)) = (listener.server.peer_context(peer, false), duplex(100));
     let serving = listener
         .server
         .calls
-        .serve(far, &source, CallTransport::Stream);
+        .serve(far, &context, CallTransport::Stream);
     // A stream with a waiting call uses memory for this future and for its request. The runtime and
     // the mux add about the same amount again.
     let bytes = size_of_val(&serving);

@@ -1,4 +1,8 @@
 //! Tests of rejected connections and resource limits.
+//!
+//! `frame(kind, flags, stream, payload)` encodes a yamux frame, where kind 0 is data and kind 1 is
+//! a window update. `Test.Large` responds with as many MiB as its one-byte body says, and a call to
+//! `Test.Park` never completes.
 
 use std::sync::atomic::Ordering;
 
@@ -200,6 +204,7 @@ async fn stream_over_the_per_peer_limit_is_reset() {
         let call = frame(0, SYN, stream_id, &echo);
         second.write_all(&call).await.unwrap();
         let reply = next_frame(&mut second).await;
+        // A data frame, rather than a reset.
         if reply.0 == 0 {
             break reply;
         }

@@ -61,11 +61,12 @@ impl Service for TestService {
     }
 
     fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        // Responds with the msgpack array `[1, request]`.
         Box::pin(async move { [b"\x92\x01", request].concat() })
     }
 }
 
-/// Returns a value whose size in MiB is the first byte of `body`.
+/// Returns a msgpack string whose size in MiB is the first byte of `body`.
 fn large_value(body: &[u8]) -> Vec<u8> {
     let length = usize::from(body[0]) << 20;
     let mut value = vec![0xdb];

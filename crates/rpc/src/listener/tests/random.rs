@@ -13,6 +13,7 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
         Just(protocol::TLS),
         any::<u8>(),
     ];
+    // The type, flags, stream ID and payload of a yamux frame.
     let frames = (
         0_u8..4,
         0_u16..16,
@@ -24,7 +25,7 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
         frames.prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),
         prop::collection::vec(any::<u8>(), 0..8).prop_map(|body| frame(
             0,
-            1,
+            SYN,
             1,
             &request(1, "Test.Echo", &body)
         )),
@@ -49,11 +50,12 @@ fn arbitrary_input_affects_no_other_connection_or_stream() {
             // Send the same input on one stream of a mux. A second stream must still be served.
             let mut mux = listener.connect(&[protocol::MUX]).await;
             let bytes = parts.concat();
-            mux.write_all(&frame(0, 1, 1, &bytes)).await.unwrap();
+            mux.write_all(&frame(0, SYN, 1, &bytes)).await.unwrap();
             let echo = request(9, "Test.Echo", b"\x05");
-            mux.write_all(&frame(0, 1, 3, &echo)).await.unwrap();
+            mux.write_all(&frame(0, SYN, 3, &echo)).await.unwrap();
             loop {
                 let frame = next_frame(&mut mux).await;
+                // A frame is `(type, flags, stream ID, payload)`, and type 0 is data.
                 if frame.2 == 3 {
                     let expected = response(9, "Test.Echo", "", b"\x05");
                     assert_eq!(frame, (0, 0, 3, expected));

@@ -48,7 +48,8 @@ async fn assert_receives(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
     }
     let mut recorded = recorded;
     while !recorded.is_empty() {
-        // Ignore a trailing window update or acknowledgement.
+        // Ignore a trailing window update or acknowledgement: a 12-byte header of type 1 that has
+        // neither FIN nor RST (0x0c) set.
         if recorded.len() == 12 && recorded[1] == 1 && recorded[3] & 0x0c == 0 {
             return;
         }
@@ -59,6 +60,7 @@ async fn assert_receives(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
 
 async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
     let mut stream = TcpStream::connect(listener.address).await.unwrap();
+    // The first step is the protocol byte, and 0x04 selects yamux.
     let mux = steps[0].1 == "04";
     for (sent, hex) in steps {
         if *sent {
@@ -68,6 +70,7 @@ async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
             // Ignore Consul's recorded reaction. herald's is checked after the loop.
         } else if hex.starts_with('<') {
             let last = read_until_closed(&mut stream).await;
+            // A yamux GoAway frame is a 12-byte header with version 0 and type 3.
             let go_away = last.get(..2) == Some(&[0, 3]) && last.len() == 12;
             assert!(last.is_empty() || go_away, "{name}: {last:?}");
         } else {
@@ -75,6 +78,7 @@ async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
         }
     }
     if CONSUL_BUGS.contains(&name) {
+        // Wait for the response on the second stream, whose ID is 3.
         let reply = loop {
             let frame = next_frame(&mut stream).await;
             if frame.2 == 3 {

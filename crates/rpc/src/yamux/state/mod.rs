@@ -1,5 +1,5 @@
-//! The state machine of a mux, without I/O: it handles frames and stream operations, and decides
-//! which frames to send.
+//! The state machine of a yamux session (a mux), without I/O: it handles frames and stream
+//! operations, and decides which frames to send.
 //!
 //! **Invariant**: a stream stays in the table while it has a handle or a frame to send. After that
 //! it stays only if it is waiting for the peer's FIN, and at most [`MAX_LINGERING_STREAMS`] such
@@ -74,7 +74,8 @@ pub(super) struct MuxState {
     /// Counts the streams that were reset for exceeding `max_unread`.
     overflows: Counter,
     streams: HashMap<u32, StreamState>,
-    /// Streams that only await the peer's FIN, oldest first.
+    /// The lingering streams, oldest first. Their handle is gone, and they only await the peer's
+    /// FIN.
     lingering: VecDeque<u32>,
     /// Round-robin queue of streams with something to send. May include removed streams.
     ready: VecDeque<u32>,
@@ -274,6 +275,7 @@ impl MuxState {
         }))
     }
 
+    /// Handles a window update. Always returns `None`, since such a frame has no payload.
     fn handle_update(&mut self, header: Header) -> Option<Body> {
         if let Some(entry) = self.streams.get_mut(&header.stream) {
             let was_lingering = entry.is_lingering();

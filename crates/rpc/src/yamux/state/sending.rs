@@ -1,4 +1,4 @@
-//! Collects the output of a mux: control frames, then stream frames in round-robin order.
+//! Collects the output of a yamux session: control frames, then stream frames in round-robin order.
 
 use std::task::Waker;
 
@@ -69,6 +69,7 @@ impl MuxState {
             return;
         };
         entry.queued = false;
+        // `write_frames` returns whether the stream can be removed.
         if entry.write_frames(stream, out, &mut self.wakes) {
             self.remove(stream);
         } else if entry.has_output() {

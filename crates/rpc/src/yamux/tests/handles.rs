@@ -1,5 +1,8 @@
 //! Tests of operations on stream handles, and of the frames that the peer sees as a result.
 //!
+//! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. `data` and
+//! `Frame::data` take its flags, stream ID and payload.
+//!
 //! A stream *lingers* if it has been shut down and dropped locally, but the peer has not sent FIN
 //! yet.
 
@@ -69,6 +72,7 @@ async fn lingering_stream_discards_data_and_is_reset_once_its_window_is_used_up(
     let expected = [Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     assert_eq!((mux.streams(), mux.memory() < 1_000), (1, true));
+    // Ten bytes of the window have been used: "unread" and "more".
     let rest = usize::try_from(WINDOW).unwrap() - 10;
     mux.peer.send(&data(0, 1, &vec![1; rest])).await;
     let expected = [Frame::bare(UPDATE, RST, 1, 0)];
@@ -124,6 +128,7 @@ async fn peer_reset_wakes_all_waiters() {
     let (first, second) = (stream.broken(), stream.broken());
     mux.peer.send(&data(0, 1, b"request")).await;
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
+    // FIN alone does not break the stream.
     let early = tokio::time::timeout(Duration::from_secs(1), stream.broken());
     early.await.unwrap_err();
     mux.peer.send(&header(UPDATE, RST, 1, 0)).await;
@@ -181,6 +186,7 @@ async fn window_reopens_on_read_not_on_receive() {
     let half = usize::try_from(WINDOW / 2).unwrap();
     mux.peer.send(&data(0, 1, &vec![1; 2 * half])).await;
     assert_eq!(mux.peer.frames().await, []);
+    // A window update is sent once half of the window has been read.
     let mut bytes = vec![0; half - 1];
     stream.read_exact(&mut bytes).await.unwrap();
     assert_eq!(mux.peer.frames().await, []);
@@ -284,6 +290,7 @@ async fn exhausted_stream_ids_are_an_error() {
     for _ in 0..10 {
         last = state.open().unwrap();
     }
+    // The opening side uses odd IDs, so the tenth is 19.
     assert_eq!(last, 19);
     state.skip_to(u32::MAX);
     assert_eq!(state.open().unwrap(), u32::MAX);
@@ -318,6 +325,7 @@ async fn streams_are_interleaved() {
     second.write_all(&vec![1; 50_000]).await.unwrap();
     let received = mux.peer.frames().await;
     let order: Vec<u32> = received.iter().map(|frame| frame.stream).collect();
+    // Each stream needs four frames of at most 16 KiB.
     assert_eq!(order, [1, 3, 1, 3, 1, 3, 1, 3]);
 }
 
@@ -330,6 +338,7 @@ async fn idle_connections_have_no_buffers() {
     let mut driver = Driver::new(ours, settings(), shared);
     peer.send(&data(SYN, 1, b"request")).await;
     let mut streams = Vec::new();
+    // The first run accepts the stream, and the second run sends the data written after the first.
     for _ in 0..2 {
         let run = driver.run(|stream| streams.push(stream));
         let timeout = tokio::time::timeout(Duration::from_secs(1), run);

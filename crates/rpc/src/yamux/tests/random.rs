@@ -21,6 +21,7 @@ enum Action {
 /// Generates almost valid frames for a few streams.
 fn frame() -> impl Strategy<Value = Vec<u8>> {
     let length = prop_oneof![0..20_u32, Just(WINDOW), Just(WINDOW + 1), Just(u32::MAX)];
+    // The type (4 is invalid), flags, stream ID, announced length and payload length.
     let fields = (0..5_u8, 0..16_u16, 0..6_u32, length, 0..40_000_usize);
     fields.prop_map(|(kind, flags, stream, length, payload_len)| {
         let payload_len = match kind {

@@ -1,4 +1,8 @@
 //! Tests of pings and unresponsive peers.
+//!
+//! With `settings()`, a mux (a yamux session) pings after 30 s and waits 10 s for a response.
+//! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. In a ping, the
+//! length field holds a token that the response echoes.
 
 use herald_base::clock;
 
@@ -86,6 +90,7 @@ async fn slow_reader_does_not_time_out() {
     let mut stream = mux.open(1).await;
     stream.write_all(&[1; 10_000]).await.unwrap();
     let (mut received, mut part) = (0, [0; 1_024]);
+    // The payload plus its 12-byte header.
     while received < 10_012 {
         tokio::time::sleep(Duration::from_secs(9)).await;
         received += mux.peer.0.read(&mut part).await.unwrap();

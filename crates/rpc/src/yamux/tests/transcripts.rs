@@ -111,6 +111,7 @@ async fn serve_stream(mut stream: Stream, responses: Responses) {
         }
         if let Some(reply) = responses.get(&request) {
             stream.write_all(reply).await.unwrap();
+            // Consul closes the stream after a call of an unknown method.
             if String::from_utf8_lossy(reply).contains("can't find") {
                 break;
             }
@@ -199,6 +200,7 @@ async fn protocol_violations_close_the_mux_as_in_consul() {
             let (received, closed) = replay(transcript, &responses, length).await;
             assert!(closed, "{}", transcript.name);
             let last = received.last().unwrap();
+            // Code 1 means a protocol error.
             assert_eq!(*last, Frame::bare(GO_AWAY, 0, 0, 1), "{}", transcript.name);
         }
     }
@@ -222,6 +224,7 @@ async fn empty_streams_do_not_affect_others() {
         for length in [1, 24, 1 << 20] {
             let (received, closed) = replay(transcript, &responses, length).await;
             assert!(!closed, "{}", transcript.name);
+            // The last recorded frame is a request on stream 3, which must still be answered.
             let request = parse_frames(&transcript.bytes(">")).pop().unwrap();
             assert_eq!(payloads(&received)[&3], responses[&request.payload]);
         }

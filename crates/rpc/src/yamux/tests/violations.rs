@@ -1,4 +1,8 @@
 //! Tests of peers that violate the protocol or exceed limits.
+//!
+//! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. `data` and
+//! `Frame::data` take its flags, stream ID and payload. In a go-away frame, a length of 1 means a
+//! protocol error.
 
 use super::*;
 use crate::yamux::WINDOW;
@@ -52,6 +56,7 @@ async fn window_update_that_overflows_resets_only_its_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_stream_may_be_opened_with_a_larger_window() {
     let mut mux = AcceptingMux::start(settings());
+    // The SYN enlarges the window by 10 bytes, so only 10 of the 11 extra bytes below can be sent.
     mux.peer.send(&header(UPDATE, SYN, 1, 10)).await;
     let mut stream = mux.accept().await;
     stream.write_all(&vec![1; window()]).await.unwrap();
@@ -219,6 +224,8 @@ async fn unsent_bytes_are_bounded_across_streams() {
         more.await.unwrap_err();
     }
     let memory = mux.memory();
+    // Once 2 MiB are unsent, each of the 100 streams may buffer only 4 KiB. A queue may allocate
+    // twice its length.
     assert!(memory < 2 * ((2 << 20) + 100 * 4_096), "{memory}");
     // Each stream continues once its window reopens.
     for (stream, number) in streams.iter_mut().zip((1..200).step_by(2)) {

@@ -93,6 +93,8 @@ impl Editor<'_> {
             (old.filter(is_node_check), new.filter(is_node_check));
         replace_in(&mut entry.own_checks, old_node_check, new_node_check);
         let instances = entry.replace_in_instances(old, new)?;
+        // The `touch_*` methods advance the indexes of the affected reads, and record which
+        // blocking queries to wake.
         self.touch_check_keys(node);
         // The service entries share these instances and must point to the new copies.
         for (old, new) in instances {

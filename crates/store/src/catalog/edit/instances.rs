@@ -36,17 +36,19 @@ impl Editor<'_> {
             service: Arc::new(service),
         });
         // Reads of checks include the name and tags of the service, so they see a change of either.
-        let checks = previous.is_some_and(|old| {
+        let affects_checks = previous.is_some_and(|old| {
             let same = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
             !old.checks.is_empty() && !same
         });
-        let affects = Affects::instances(checks);
+        let affects = Affects::instances(affects_checks);
         if let Some(old) = &old {
+            // The last argument of the `count_*` methods is true for an added entry, and false for
+            // a removed one.
             self.state.totals.count_instance(&old.service, false);
         }
         self.state.totals.count_instance(&new.service, true);
-        let entry = self.touch_node_services(node, checks)?;
+        let entry = self.touch_node_services(node, affects_checks)?;
         entry.instances.insert(ById(Arc::clone(&new)));
         let versions = Versions::new(previous.map(|old| &old.service), Some(&new.service));
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
@@ -163,7 +165,8 @@ impl Editor<'_> {
         let (services, totals) = (&mut self.state.services, &mut self.state.totals);
         let entry = services.entry(name.clone()).or_insert_with(|| {
             totals.count_service(name, true);
-            // Reuse the published slot, because DNS workers may have cached it.
+            // Reuse the published slot (the cell that holds the service's DNS view), because DNS
+            // workers may have cached it.
             let known = published.services.get(name);
             let slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
             Arc::new(ServiceEntry::new(name.clone(), slot, index))
@@ -244,7 +247,7 @@ mod tests {
 
     #[test]
     fn many_tags_are_deduplicated_quickly() {
-        // A quadratic algorithm would take minutes.
+        // Each tag has 200 digits and occurs twice. A quadratic algorithm would take minutes.
         let tags: Vec<Arc<str>> = (0..400_000)
             .map(|n| format!("{:0200}", n / 2).into())
             .collect();

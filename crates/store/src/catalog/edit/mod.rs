@@ -79,7 +79,8 @@ pub(crate) enum NodeEvent {
 #[derive(Debug)]
 pub(super) struct Editor<'a> {
     pub(super) state: &'a mut Catalog,
-    /// The catalog that readers see. A name that exists there keeps its slot.
+    /// The catalog that readers see. A name that exists there keeps its slot, the cell in which its
+    /// DNS view is published.
     pub(super) published: &'a Catalog,
     pub(super) changes: &'a mut Changes,
     pub(super) index: Index,
@@ -117,17 +118,21 @@ impl Editor<'_> {
         self.touch_key(WatchKey::NodeServices(name.clone()));
     }
 
-    /// Records that an instance on `node` changed, and returns the node's entry. `checks` says
-    /// whether reads of the node's checks see the change too.
-    fn touch_node_services(&mut self, node: &NodeName, checks: bool) -> EditResult<&mut NodeEntry> {
+    /// Records that an instance on `node` changed, and returns the node's entry. `affects_checks`
+    /// says whether reads of the node's checks see the change too.
+    fn touch_node_services(
+        &mut self,
+        node: &NodeName,
+        affects_checks: bool,
+    ) -> EditResult<&mut NodeEntry> {
         let index = self.index;
         self.touch_key(WatchKey::NodeServices(node.clone()));
-        if checks {
+        if affects_checks {
             self.touch_check_keys(node);
         }
         let entry = self.node_mut(node)?;
         entry.services_index = index;
-        if checks {
+        if affects_checks {
             entry.checks_index = index;
         }
         Ok(entry)
@@ -155,6 +160,7 @@ impl Editor<'_> {
         self.touch_key(WatchKey::Checks);
     }
 
+    /// Advances the indexes of the affected reads of a service, and records their watch keys.
     fn touch_service(&mut self, name: &ServiceName, affects: Affects) -> EditResult {
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
         let entry = entry.ok_or(InvariantViolation("an expected service is missing"))?;
@@ -188,6 +194,7 @@ impl Affects {
         instances: false,
         checks: true,
     };
+    /// A change that only health reads see, such as one of a node check.
     const HEALTH: Self = Self {
         instances: false,
         checks: false,

@@ -115,7 +115,8 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Sets or clears the unreachable mark of an existing node. Only health reads are affected.
+    /// Sets or clears the unreachable mark of an existing node, which means that the servers cannot
+    /// reach it although gossip has not declared it dead. Only health reads are affected.
     pub(crate) fn set_unreachable(&mut self, name: &NodeName, unreachable: bool) -> EditResult {
         if self.node(name)?.unreachable == unreachable {
             return Ok(());
@@ -137,12 +138,15 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Returns the published slot of a name, or a new slot.
+    /// Returns the published slot of a name, or a new slot. A slot is the cell that holds the
+    /// node's DNS view.
     fn slot_of(&self, name: &NodeName) -> Arc<Slot<NodeView>> {
         let known = self.published.nodes.get(name);
         known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
 
+    /// Stores and indexes `entry`, and records the change. `before` is the node that it replaces,
+    /// if any.
     fn insert_node(&mut self, before: Option<&Arc<Node>>, entry: NodeEntry) {
         let node = Arc::clone(&entry.node);
         self.record(Transition::Node(Versions::new(before, Some(&node))));

@@ -2,7 +2,7 @@
 //! indexes.
 //!
 //! Derived data is rebuilt by the same rules as after a change, so the result equals the state that
-//! the log produces. Slots are new and empty, since nothing is published yet.
+//! the log produces. The slots, in which DNS views are published, are new and empty.
 
 use std::sync::Arc;
 
@@ -82,6 +82,7 @@ impl NodeBuilder {
         // totals.
         let mut totals = Totals::default();
         for check in &checks {
+            // In the `count_*` calls, `true` means that the entry is added, not removed.
             totals.count_check(check, true);
         }
         for row in &self.instances {

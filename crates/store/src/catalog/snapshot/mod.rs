@@ -144,7 +144,9 @@ impl EntryDecoder {
 pub(crate) struct StateBuilder {
     builder: CatalogBuilder,
     header: Option<SnapshotHeader>,
+    /// The numbers of entries that were read.
     actual: EntryCounts,
+    /// The numbers of entries that the end of the snapshot declares.
     declared: Option<EntryCounts>,
 }
 

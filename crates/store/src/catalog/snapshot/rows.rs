@@ -92,6 +92,7 @@ pub(super) fn encode_service(service: &ServiceEntry, fields: &mut Record<'_>) {
 
 pub(super) fn decode_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
     from.record("bytes after the last index of a service", |fields| {
+        // The arguments are the name, an empty DNS slot, and `instances_index`.
         let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
         entry.checks_index = fields.required()?;
         entry.health_index = fields.required()?;
@@ -170,7 +171,7 @@ fn decode_node(
     fields: &mut Decoder<'_>,
     extension: &mut impl NodeExtension,
 ) -> Result<NodeEntry, StoredError> {
-    // The second argument is an empty slot: nothing is linked until the state is published.
+    // The arguments are the node, an empty DNS slot (nothing is published yet), and `create_index`.
     let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
     entry.modify_index = fields.required()?;
     entry.services_index = fields.required()?;

@@ -92,12 +92,12 @@ impl ServiceBuilders {
         state.totals.add(self.totals);
         // The address index is one large sort, so build it alongside the per-service sets.
         let (addresses, sets) = thread::scope(|scope| {
-            let counting = || Multiset::from_sorted(addresses(&self.all));
-            let counting = thread::Builder::new().spawn_scoped(scope, counting);
+            let build_addresses = || Multiset::from_sorted(addresses(&self.all));
+            let spawned = thread::Builder::new().spawn_scoped(scope, build_addresses);
             let sets = parallel::map(&self.all, ServiceBuilder::instance_set);
             // If the thread could not be spawned, do its work here.
-            let addresses = match counting {
-                Ok(counting) => counting.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            let addresses = match spawned {
+                Ok(handle) => handle.join().unwrap_or_else(|panic| resume_unwind(panic)),
                 Err(_) => Multiset::from_sorted(addresses(&self.all)),
             };
             (addresses, sets)

@@ -1,5 +1,9 @@
 //! Tests of the DNS index. Each service or node name has a slot, which holds the current view: an
 //! immutable copy of the data that DNS answers are built from.
+//!
+//! The builders come from the parent module: `service(id, name, tags, address)` and
+//! `check(id, service_id, status)`. `eligible(false)` returns the instances that DNS may answer
+//! with, including those with a warning.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,6 +60,7 @@ fn instances_are_sorted_by_address_family_and_status() {
     let view = view(&catalog, "web");
     let all = &view.all;
     assert_eq!(ids(all), ["v4-1", "v4-9", "warns", "both", "v6", "host"]);
+    // The second argument of `range` selects the instances with a warning.
     assert_eq!(all.eligible(false).range(Family::V4, false), 0..2);
     assert_eq!(all.eligible(false).range(Family::V4, true), 2..3);
     assert_eq!(all.eligible(false).range(Family::Both, false), 3..4);
@@ -68,6 +73,7 @@ fn instances_are_sorted_by_address_family_and_status() {
         .iter()
         .map(|view| view.weight)
         .collect();
+    // The test services weigh 3 when passing and 2 with a warning.
     assert_eq!(weights, [3, 3, 2, 3, 3, 3]);
 }
 
@@ -93,6 +99,7 @@ fn excluded_instances_are_counted_once() {
             check(maintenance, Some("m"), Status::Critical),
         ],
     );
+    // This host name cannot be encoded: a label has at most 63 bytes.
     register("long", &"a".repeat(64), vec![]);
     let web = view(&catalog, "web");
     for subset in [&web.all, web.tagged(b"x").unwrap()] {
@@ -116,6 +123,7 @@ fn service_with_only_failing_instances_keeps_its_tags() {
     let view = view(&catalog, "web");
     assert_eq!(view.tagged(b"blue").unwrap().critical, 1);
     assert!(view.tagged(b"red").is_none());
+    // A tag that is longer than any DNS name.
     assert!(view.tagged(&[b'x'; 300]).is_none());
 }
 
@@ -154,6 +162,7 @@ fn equal_addresses_count_as_duplicates() {
     assert_eq!(register("c", "10.0.0.5", Status::Warning), 1);
     assert_eq!(register("c", "10.0.0.5", Status::Critical), 0);
     assert_eq!(register("h", "a.example", Status::Passing), 0);
+    // Host names compare without regard to case or a trailing dot.
     assert_eq!(register("i", "A.example.", Status::Passing), 1);
 }
 
@@ -169,6 +178,7 @@ fn instance_without_address_uses_node_address() {
     let host = b"\x04host\x07example\0";
     assert_eq!(instance.target, Target::Host(host[..].into()));
     assert_eq!(instance.host(), Some(&b"\x04host\x07example\0"[..]));
+    // Neither the instance nor its node has an address.
     let web = view(&store_with_instance("", &[], ""), "web");
     assert_eq!(web.all.unencodable, 1);
 }
@@ -181,6 +191,7 @@ fn tagged_addresses_override_the_address() {
     assert_eq!(instance.v4, Some([10, 0, 0, 4].into()));
     assert_eq!(instance.target, Target::V6("2001:db8::6".parse().unwrap()));
     assert_eq!(instance.v6, Some("2001:db8::6".parse().unwrap()));
+    // With only `lan_ipv4` tagged, the instance's own IPv6 address remains.
     let web = view(
         &store_with_instance("2001:db8::1", &tagged[..1], "10.0.0.9"),
         "web",
@@ -279,6 +290,7 @@ fn lookup_does_not_wait_for_the_writer() {
     let catalog = store_with_instance("", &[], "10.0.0.1");
     let dns = catalog.reader.dns();
     let (web, n1) = (dns.service(b"web").unwrap(), dns.node(b"n1").unwrap());
+    // Hold the locks of the map shards, as the writer does while it adds a name.
     let _shards = (dns.services.lock_shard(b"web"), dns.nodes.lock_shard(b"n1"));
     assert!(Arc::ptr_eq(&dns.service(b"web").unwrap(), &web));
     assert!(Arc::ptr_eq(&dns.node(b"n1").unwrap(), &n1));

@@ -92,6 +92,7 @@ fn commands() -> Vec<(&'static str, Command)> {
 /// Like `commands`, for the kinds of operation that were added to the format later.
 fn later_commands() -> Vec<(&'static str, Command)> {
     let (mut service, mut check) = (full_service(), full_check());
+    // Passthrough fields are MessagePack: `{"Tags": []}` and `{"Interval": "10s"}`.
     service.passthrough = PassthroughFields::new(*b"\x81\xa4Tags\x90");
     check.passthrough = PassthroughFields::new(*b"\x81\xa8Interval\xa310s");
     let registration = registration(full_node(), Some(service), vec![check]);
@@ -159,6 +160,7 @@ fn golden_snapshot_round_trips() {
 
 #[test]
 fn snapshot_without_change_counter_round_trips() {
+    // This file was written before the header had the `instance_changes` counter.
     let bytes = fs::read(path("catalog.snapshot")).unwrap();
     let state = snapshot::read(&mut &bytes[..]).unwrap();
     assert_eq!(state.catalog.nodes().count(), 3);

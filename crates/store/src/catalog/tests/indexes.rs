@@ -53,7 +53,7 @@ fn catalog() -> TestStore {
 }
 
 /// Applies `operation` and returns the labels of the keys whose index advanced. Asserts that
-/// exactly the watchers of those keys are woken.
+/// exactly the watchers of those keys are woken. The tests write an empty result as `[""; 0]`.
 fn advanced_keys(catalog: &mut TestStore, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();
@@ -92,6 +92,7 @@ fn instance_change_advances_its_service_and_node() {
     changed.port = 81;
     let changed = register_on("n1", Some(changed), vec![]);
     assert_eq!(advanced_keys(&mut catalog, changed.clone()), expected);
+    // Repeating a registration changes nothing.
     assert_eq!(advanced_keys(&mut catalog, changed), [""; 0]);
     let removed = deregister_service("n1", "web2");
     assert_eq!(advanced_keys(&mut catalog, removed), expected);
@@ -192,6 +193,7 @@ fn coordinate_advances_only_coordinate_indexes() {
         advanced_keys(&mut catalog, set_coordinate("n1", 1)),
         expected
     );
+    // The same coordinate again: node names are case-insensitive.
     assert_eq!(
         advanced_keys(&mut catalog, set_coordinate("N1", 1)),
         [""; 0]
@@ -200,12 +202,14 @@ fn coordinate_advances_only_coordinate_indexes() {
         advanced_keys(&mut catalog, set_coordinate("n1", 2)),
         expected
     );
+    // The coordinate of an unknown node is ignored.
     assert_eq!(
         advanced_keys(&mut catalog, set_coordinate("n9", 2)),
         [""; 0]
     );
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
+    // The node itself is unchanged since its registration.
     assert_eq!(entry.modify_index, Index(1));
     let coordinate = &state.coordinates.for_node(&name("n1")).unwrap().value;
     assert_eq!(
@@ -234,6 +238,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
         vec![],
     )]);
     catalog.apply_ok([set_coordinate("n1", 3)]);
+    // The same ID under a new name renames the node.
     let renamed = catalog.apply_ok([registration(
         node_with_id("n2", "10.0.0.1", 1),
         None,
@@ -267,6 +272,7 @@ fn missing_service_has_index_of_last_service_removal_or_else_of_table() {
         Some(service("a", "web", &[], "")),
         vec![],
     )]);
+    // No service has been removed yet, so this is the index of the services table.
     assert_eq!(catalog.index(&missing), Index(2));
     let removed_at = catalog.apply_ok([deregister_service("n1", "a")]);
     catalog.apply_ok([register_on("n1", Some(service("b", "db", &[], "")), vec![])]);

@@ -71,6 +71,7 @@ fn node(name: &str, address: &str) -> Node {
     }
 }
 
+/// Returns a node whose UUID ends in the byte `id`.
 fn node_with_id(name: &str, address: &str, id: u8) -> Node {
     let id = format!("00000000-0000-0000-0000-0000000000{id:02x}");
     Node {
@@ -79,6 +80,7 @@ fn node_with_id(name: &str, address: &str, id: u8) -> Node {
     }
 }
 
+/// Returns an instance on port 80, with the weights 3 (passing) and 2 (warning).
 fn service(id: &str, name: &str, tags: &[&str], address: &str) -> Service {
     Service {
         id: id.parse().unwrap(),
@@ -108,6 +110,7 @@ fn with_tagged(mut service: Service, label: &str, address: &str) -> Service {
     service
 }
 
+/// Returns a check of the instance with the ID `service`, or a node check for `None`.
 fn check(id: &str, service: Option<&str>, status: Status) -> Check {
     Check {
         id: id.parse().unwrap(),

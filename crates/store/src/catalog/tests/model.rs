@@ -22,6 +22,8 @@ use crate::catalog::size;
 use crate::catalog::state::AddressOwner;
 use crate::catalog::view::NodeView;
 
+// The pools of values are small, so that commands often hit the same entries. Some values differ
+// only in letter case.
 const NODES: [&str; 5] = ["n1", "N1", "n2", "a.n1", "n3"];
 const SERVICES: [&str; 3] = ["web", "WEB", "db"];
 const IDS: [&str; 4] = ["x", "X", "y", "z"];
@@ -46,6 +48,7 @@ struct ModelNode {
     node: Node,
     services: BTreeMap<ServiceId, Service>,
     checks: BTreeMap<CheckId, Check>,
+    /// The node's network coordinate.
     location: Option<Coordinate>,
     unreachable: bool,
 }
@@ -200,6 +203,7 @@ impl Model {
 }
 
 impl ModelNode {
+    /// Appends this node's part of what a read of `key` returns.
     fn render(&self, key: &Scope, lines: &mut Vec<String>) {
         let mut show = |value: &dyn Debug| lines.push(format!("{} {value:?}", self.node.name));
         let of_service = |name: &ServiceName| {
@@ -365,7 +369,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     });
     // Use each node only once, for the same reason as with the check IDs.
     let positions = prop::collection::btree_map(select(&NODES[..]).prop_map(name), 0..3_u8, 1..3);
-    let locate = positions.prop_map(|positions| {
+    let set_coordinates = positions.prop_map(|positions| {
         let positions = positions.into_iter();
         Operation::Coordinate(
             positions
@@ -377,7 +381,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     let set_unreachable = set_unreachable.prop_map(|(node, unreachable)| {
         Operation::Catalog(Change::SetUnreachable(name(node), unreachable))
     });
-    prop_oneof![8 => register, 2 => deregister, 1 => locate, 1 => set_unreachable]
+    prop_oneof![8 => register, 2 => deregister, 1 => set_coordinates, 1 => set_unreachable]
 }
 
 /// Generates a sequence of commands, each given as its list of operations.
@@ -387,6 +391,7 @@ pub(super) fn any_log() -> impl Strategy<Value = Vec<Vec<Operation>>> {
     vec(prop_oneof![3 => one, 1 => several], 1..40)
 }
 
+/// Checks each node, with its instances, checks and coordinate, against the model.
 fn check_contents(state: &State, model: &Model) {
     assert_eq!(state.catalog.nodes().count(), model.0.len());
     for (entry, expected) in state.catalog.nodes().zip(model.0.values()) {
@@ -467,6 +472,7 @@ fn total_bytes(state: &State) -> u64 {
     nodes.sum::<u64>() + services.sum::<u64>()
 }
 
+/// Checks that each service lists exactly its instances on all nodes, and their tags.
 fn check_services(state: &State, model: &Model) {
     let names: BTreeSet<_> = model.services().map(|s| s.name.clone()).collect();
     assert!(state.catalog.services().map(|s| s.name.clone()).eq(names));
@@ -575,6 +581,8 @@ fn check_subset(subset: &Subset) {
             .any(|before| share_address(before, view))
     };
     let duplicates = all.iter().enumerate().filter(is_duplicate).count();
+    // With dual-stack instances, `duplicates` is not exact, but it must not miss that there are
+    // any.
     assert!(duplicates == 0 || subset.eligible(false).duplicates() > 0);
     if !all.iter().any(|view| view.family() == Family::Both) {
         assert_eq!(subset.eligible(false).duplicates(), duplicates);
@@ -671,9 +679,11 @@ proptest! {
 
     #[test]
     fn views_of_large_services_stay_correct(
+        // Each change is (instance number, kind of operation, check status).
         changes in vec((0..400_u16, 0..5_u8, select(&[Status::Passing, Status::Warning, Status::Critical][..])), 1..200),
     ) {
         let mut catalog = TestStore::new();
+        // Some of the 400 instances share an address. They are spread over 50 nodes.
         let address = |number: u16| format!("10.0.{}.{}", number % 3, number / 4);
         let put = |number: u16, status| {
             let id = format!("i{number}");

@@ -1,4 +1,8 @@
 //! Tests of the semantics of registration and deregistration.
+//!
+//! The builders come from the parent module: `service(id, name, tags, address)` and
+//! `check(id, service_id, status)`. `register_on` registers on a node without updating the node
+//! itself.
 
 use herald_types::NodeName;
 
@@ -29,6 +33,7 @@ fn instances_are_sorted_by_node_and_id() {
             vec![],
         )]);
     }
+    // Names sort case-insensitively. `N1` and `n1` are one node, which has the latest spelling.
     assert_eq!(ids(&catalog, "WEB"), ["n1/A", "n1/b", "n10/c", "n2/a"]);
 }
 
@@ -108,6 +113,7 @@ fn name_of_live_node_cannot_be_taken() {
             CatalogError::NodeNameTaken { .. }
         ))
     ));
+    // Once its holder is dead, the name can be taken.
     let dead = vec![check("serfHealth", None, Status::Critical)];
     catalog.apply_ok([register_on("n1", None, dead)]);
     catalog.apply_ok([impostor]);
@@ -204,6 +210,7 @@ fn deregistration_removes_dependent_checks() {
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), service, checks)]);
     catalog.apply_ok([deregister_service("N1", "A")]);
     let state = catalog.reader.state();
+    // Each item is (node, check, instance).
     let checks: Vec<_> = state.catalog.checks_in(None).collect();
     assert_eq!(checks.len(), 1);
     assert_eq!(checks[0].1.check.id.as_str(), "c2");
@@ -264,6 +271,7 @@ fn check_can_move_to_another_service() {
     let moved = vec![check("c", Some("b"), Status::Critical)];
     catalog.apply_ok([register_on("n1", api, moved)]);
     let state = catalog.reader.state();
+    // Each item is (node, check, instance).
     let critical: Vec<_> = state.catalog.checks_in(Some(Status::Critical)).collect();
     assert_eq!(critical[0].2.unwrap().service.name.as_str(), "api");
     assert_eq!(
@@ -351,6 +359,7 @@ fn equal_tags_share_memory() {
     let state = catalog.reader.state();
     let entry = state.catalog.service(&name("web")).unwrap();
     let tags: Vec<_> = entry.instances().map(|i| &i.service.tags).collect();
+    // `a` and `b` share their whole tag list, and `c` shares the string "y" with them.
     assert!(std::sync::Arc::ptr_eq(tags[0], tags[1]));
     assert!(std::sync::Arc::ptr_eq(&tags[0][1], &tags[2][0]));
 }

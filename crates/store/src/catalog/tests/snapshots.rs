@@ -66,6 +66,8 @@ proptest! {
         cut in any::<prop::sample::Index>(),
         lag in any::<prop::sample::Index>(),
     ) {
+        // The snapshot is taken after `cut` commands. A lagging store has applied only `lag`
+        // commands.
         let cut = cut.index(log.len() + 1);
         let lag = lag.index(cut + 1);
         let mut original = TestStore::new();
@@ -89,7 +91,7 @@ proptest! {
     fn recovery_publishes_snapshot_and_log_only_when_finished(
         log in any_log(),
         cut in any::<prop::sample::Index>(),
-        length in 1..20_usize,
+        batch_len in 1..20_usize,
     ) {
         let cut = cut.index(log.len() + 1);
         let mut original = TestStore::new();
@@ -98,7 +100,7 @@ proptest! {
         apply_all(&mut original, &log[cut..]);
         let (writer, reader) = open_server();
         let mut recovery = writer.recover(snapshot).unwrap();
-        for operations in log[cut..].chunks(length) {
+        for operations in log[cut..].chunks(batch_len) {
             let mut index = recovery.applied();
             let batch = operations.iter().map(|operations| {
                 index = index.next();
@@ -122,6 +124,7 @@ proptest! {
         let (mut one, mut other) = (TestStore::new(), TestStore::new());
         apply_all(&mut one, &before);
         apply_all(&mut other, &after);
+        // Only a newer snapshot can be installed, so advance the index with empty commands.
         while other.writer.applied() <= one.writer.applied() {
             other.apply(Vec::new());
         }
@@ -226,6 +229,7 @@ fn bytes_after_the_end_are_left_to_the_caller() {
 fn errors_say_what_is_wrong() {
     let original = snapshot_bytes(&web().reader.state());
     let error = |bytes: &[u8]| read(&mut &bytes[..]).unwrap_err();
+    // The start of a ZIP file, which is shorter than the snapshot's magic number.
     assert!(matches!(error(b"PK"), SnapshotError::NotASnapshot));
     assert!(matches!(error(&[b'x'; 100]), SnapshotError::NotASnapshot));
     let cut = error(&original[..original.len() - 1]).to_string();
@@ -236,6 +240,8 @@ fn errors_say_what_is_wrong() {
     // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
     let cut = error(&original[..original.len() - 17]);
     assert!(matches!(cut, SnapshotError::Truncated { .. }), "{cut}");
+    // Returns the error after setting one byte. The format is at byte 8. The first chunk has its
+    // section at byte 10, its version at byte 12 and its payload from byte 18.
     let change = |position: usize, byte: u8| {
         let mut changed = original.clone();
         changed[position] = byte;
@@ -275,6 +281,7 @@ fn errors_say_what_is_wrong() {
 #[test]
 fn oversized_chunk_is_rejected_before_it_is_read() {
     let mut bytes = snapshot_bytes(&web().reader.state());
+    // Overwrite the length field of the first chunk, which starts at byte 10.
     bytes[14..18].copy_from_slice(&u32::MAX.to_le_bytes());
     let error = read(&mut &bytes[..]).unwrap_err();
     assert!(
@@ -291,6 +298,8 @@ fn entries_longer_than_a_chunk_are_split_and_rejoined() {
     catalog.apply_ok([register_on("n1", None, vec![long])]);
     let state = catalog.reader.state();
     let bytes = snapshot_bytes(&state);
+    // Walk the chunks after the 10-byte file header: none may exceed 1 MiB. Each has 12 bytes of
+    // header and checksum.
     let mut at = 10;
     while at < bytes.len() {
         let length = u32::from_le_bytes(bytes[at + 4..at + 8].try_into().unwrap());
@@ -405,6 +414,7 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     other.apply_ok([deregister_node("n1"), deregister_node("n2")]);
     let watch = |key: &Scope| catalog.reader.watch(key);
     let mut vanished = watch(&Scope::Catalog(Key::ServiceHealth(name("web"))));
+    // A service that never existed has the index of the last service removal, so it advances too.
     let mut missing = watch(&Scope::Catalog(Key::ServiceHealth(name("none"))));
     let mut node = watch(&Scope::Catalog(Key::NodeServices(name("n1"))));
     let mut same = watch(&Scope::Catalog(Key::ServiceHealth(name("db"))));

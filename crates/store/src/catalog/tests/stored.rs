@@ -71,6 +71,8 @@ fn any_service() -> impl Strategy<Value = Service> {
         any_passthrough(),
     );
     (names, any_address(), any::<u16>(), any_meta(), rest).prop_map(
+        // `rest` is ((passing weight, warning weight), tag override, tagged addresses, passthrough
+        // fields).
         |((id, name, tags), address, port, meta, rest)| Service {
             id,
             name,
@@ -215,7 +217,9 @@ fn debug_string(value: &dyn std::fmt::Debug) -> String {
     format!("{value:?}")
 }
 
-/// Wraps a command body in a valid frame.
+/// Wraps a command body in a valid frame: format, kind, length, body and checksum. The current
+/// format is 1. A kind is the number of an operation: 1 registers, 2 deregisters and 3 sets
+/// coordinates.
 fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = format.to_le_bytes().to_vec();
     bytes.extend(kind.to_le_bytes());
@@ -278,6 +282,7 @@ proptest! {
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let bytes = encode(&command);
+        // The body, without the 8-byte header and the 4-byte checksum.
         let mut changed = bytes[8..bytes.len() - 4].to_vec();
         for (position, byte) in changes {
             let position = position.index(changed.len());
@@ -331,6 +336,8 @@ fn frame_matches_documented_layout() {
         request: 0x0102,
         operations: vec![deregister_node("web")],
     });
+    // The 16-byte request ID, little endian. Then kind 2, the record's length, tag 0 (a node), and
+    // the name with its length.
     let body = [&[2, 1], &[0; 14][..], &[2, 5, 0, 3, b'w', b'e', b'b']].concat();
     assert_eq!(bytes, framed(1, 2, &body));
     assert_eq!(bytes[..8], [1, 0, 2, 0, 23, 0, 0, 0]);
@@ -353,6 +360,8 @@ fn data_from_a_later_release_is_rejected() {
         Err(StoredError::Newer { what, number }) => (what, number),
         other => panic!("{other:?}"),
     };
+    // A deregistration of node `a`: tag 0, then the name with its length. The cases below vary one
+    // part of it.
     let plain = body(2, &[0, 1, b'a']);
     assert!(decode(&framed(1, 2, &plain)).is_ok());
     let zero = decode(&framed(0, 2, &plain));
@@ -366,9 +375,11 @@ fn data_from_a_later_release_is_rejected() {
         newer(&framed(1, 2, &variant)),
         ("kind of deregistration", 3)
     );
+    // Two unknown bytes follow the name.
     let longer = body(2, &[0, 1, b'a', 7, 7]);
     let beyond = "bytes after the last field of an operation";
     assert_eq!(newer(&framed(1, 2, &longer)), (beyond, 2));
+    // A registration whose node has its name, four empty fields and two unknown bytes.
     let node = body(1, &[8, 1, b'a', 0, 0, 0, 0, 9, 9]);
     let beyond = "bytes after the last field of a node";
     assert_eq!(newer(&framed(1, 1, &node)), (beyond, 2));
@@ -377,6 +388,8 @@ fn data_from_a_later_release_is_rejected() {
 #[test]
 fn declared_lengths_are_not_trusted() {
     let max_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+    // The records have a tag that is far too large, a name that claims 256 MiB, and a name that
+    // claims one byte too many.
     for record in [&max_varint[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
         let read = decode(&framed(1, 2, &body(2, record)));
         assert!(
@@ -384,6 +397,7 @@ fn declared_lengths_are_not_trusted() {
             "{read:?}"
         );
     }
+    // After the request ID, a 10-byte operation of kind 3 whose list claims `u64::MAX` coordinates.
     let mut list = vec![0; 16];
     list.extend([3, 10]);
     list.extend(max_varint);
@@ -400,6 +414,7 @@ fn errors_say_what_and_where() {
     let error = read.unwrap_err().to_string();
     assert_eq!(error, "malformed at byte 30: a string is not valid UTF-8");
     let mut bytes = framed(1, 2, &body(2, &[0, 1, b'a']));
+    // Damage one byte of the body.
     bytes[27] ^= 1;
     let error = decode(&bytes).unwrap_err().to_string();
     assert!(error.ends_with("the bytes are damaged"), "{error}");
@@ -409,6 +424,7 @@ fn errors_say_what_and_where() {
 fn downgrade_drops_optional_operations_and_fails_on_required_ones() {
     let mark = Operation::Catalog(Change::SetUnreachable(name("n1"), true));
     let command = Command::new(0, [mark, set_coordinate("n1", 1)]);
+    // `SetUnreachable` is kind 6 and optional. Setting coordinates is kind 3 and required.
     assert_eq!(command.clone().downgrade_to(6).as_ref(), Ok(&command));
     assert_eq!(
         command.clone().downgrade_to(3).unwrap().operations,

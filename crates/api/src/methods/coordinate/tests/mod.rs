@@ -45,6 +45,7 @@ async fn set_coordinate(fixture: &Fixture, node: &str, record: &CoordinateRecord
         .await;
 }
 
+/// The recordings, in `tests/vectors/rpc`.
 const FILES: [&str; 2] = ["agent_coordinate.json", "check_coordinate.json"];
 
 #[tokio::test]
@@ -137,6 +138,7 @@ async fn update_is_visible_after_the_next_batch_write() {
         .reader()
         .watch(&Scope::from(Coordinates::scope_of(&"n1".parse().unwrap())));
     let request = update_request("n1", Some(&Coordinate::ORIGIN));
+    // `0x80` is an empty map, the reply of a write that returns nothing.
     assert_eq!(fixture.call_ok("Coordinate.Update", &request).await, [0x80]);
     watcher.changed().await;
     let reply = fixture
@@ -239,6 +241,7 @@ async fn blocking_query_wakes_only_for_its_node() {
         height: 1.0,
         ..(&Coordinate::ORIGIN).into()
     };
+    // Start the read, and move the other node while it waits.
     tokio::select! {
         biased;
         _ = &mut read_b => panic!("the read did not wait"),
@@ -283,6 +286,7 @@ fn member(name: &str, datacenter: Option<&str>, status: MemberStatus) -> Member 
         port: 8302,
         tags: std::sync::Arc::new(tag.into_iter().collect()),
         status,
+        // The protocol versions do not matter here.
         versions: [1, 5, 2, 2, 5, 4],
     }
 }
@@ -294,7 +298,9 @@ fn servers_are_grouped_by_datacenter_and_named_without_its_suffix() {
         member("b.dc2", Some("dc2"), MemberStatus::Failed),
         member("a.dc2", Some("dc2"), MemberStatus::Alive),
         member("gone.dc2", Some("dc2"), MemberStatus::Left),
+        // This server has no coordinate.
         member("silent.dc3", Some("dc3"), MemberStatus::Alive),
+        // This server's name lacks the datacenter suffix.
         member("odd", Some("dc2"), MemberStatus::Alive),
         member("untagged.dc2", None, MemberStatus::Alive),
     ];

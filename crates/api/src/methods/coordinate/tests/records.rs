@@ -37,9 +37,11 @@ fn excess_components_are_counted_but_not_stored() {
 
 #[test]
 fn missing_coordinate_differs_from_an_empty_one() {
+    // The msgpack for `{"Coord": nil}`.
     let missing: CoordinateUpdate<'_> =
         read(&[0x81, 0xa5, b'C', b'o', b'o', b'r', b'd', 0xc0]).unwrap();
     assert_eq!(missing.coordinate, None);
+    // The msgpack for `{"Coord": {}}`.
     let empty: CoordinateUpdate<'_> =
         read(&[0x81, 0xa5, b'C', b'o', b'o', b'r', b'd', 0x80]).unwrap();
     assert_eq!(empty.coordinate, Some(CoordinateRecord::default()));

@@ -3,6 +3,7 @@
 use super::*;
 use crate::wire::Map;
 
+/// Sorts the members' messages in each response by member name.
 fn sorted(mut reply: KeyringReply<'_>) -> KeyringReply<'_> {
     for response in &mut reply.responses {
         if let Some(Map(messages)) = &mut response.messages {
@@ -74,6 +75,7 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
 async fn key_changes_query_both_pools_and_report_failures() {
     let fixture = Fixture::new().await;
     for operation in ["install", "use", "remove"] {
+        // The key is valid: 16 bytes, in base64.
         let request = keyring_request(operation, "YmJiYmJiYmJiYmJiYmJiYg==");
         let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
         let reply: KeyringReply<'_> = from_msgpack(&reply);
@@ -92,6 +94,7 @@ async fn key_changes_query_both_pools_and_report_failures() {
 #[tokio::test]
 async fn invalid_keyring_request_is_rejected_up_front() {
     let fixture = Fixture::new().await;
+    // A valid key: 16 bytes, in base64.
     let key = "YmJiYmJiYmJiYmJiYmJiYg==";
     let relay_factor_error = "Relay factor must be in range: [0, 5]";
     let local_only_error = "argument LocalOnly can only be used for list operations";
@@ -134,6 +137,7 @@ async fn keyring_operations_require_a_verified_certificate() {
         ("remove", key),
     ] {
         let body = to_msgpack(&keyring_request(operation, key));
+        // `false`: the caller has no verified certificate.
         let pending = fixture.call_as(false, "Internal.KeyringOperation", &body);
         let Err(ServiceError::Method(text)) = pending.await else {
             panic!("{operation} was executed");

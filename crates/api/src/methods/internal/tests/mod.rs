@@ -101,6 +101,7 @@ fn full_registration(node: &str) -> Registration {
 
 #[tokio::test]
 async fn node_info_matches_the_recordings() {
+    // The suffix of the names, the node ID and the index of the registration in each recording.
     let nodes = [
         ("69f624", "e9d59d6a-0000-4000-8000-b6f46cfa9c13", 329),
         ("b06925", "066b383c-0000-4000-8000-ccfaaa2eaa71", 233),
@@ -141,6 +142,8 @@ fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Builds a request for `node`. Here and in the builders below, a non-zero `index` makes the
+/// request a blocking query.
 fn node_request(node: &str, index: u64) -> NodeRequest<'_> {
     NodeRequest {
         datacenter: "dc1".into(),
@@ -407,6 +410,7 @@ async fn invalid_event_is_rejected() {
     assert_eq!(fire_error(&"x".repeat(600), b"").await, text(too_long));
 }
 
+/// The `Internal` methods, without that prefix.
 const METHODS: [&str; 5] = [
     "EventFire",
     "NodeInfo",

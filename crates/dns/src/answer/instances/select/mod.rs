@@ -78,6 +78,7 @@ impl Spans {
         };
         for (slot, family) in families.iter().enumerate() {
             // Within a family, passing instances directly precede those in warning state.
+            // The second argument of `range` selects the instances in warning state.
             let passing = eligible.range(*family, false);
             let end = if only_passing {
                 passing.end
@@ -106,6 +107,7 @@ impl Spans {
         self.list.iter().flat_map(Clone::clone)
     }
 
+    /// Returns the position with index `number`, counting through the ranges in order.
     fn position(&self, mut number: usize) -> Option<usize> {
         for range in &self.list {
             match number.checked_sub(range.len()) {
@@ -182,8 +184,10 @@ enum DrawMethod {
 pub(crate) struct Selection<'v, 't> {
     instances: &'v Sequence<Arc<InstanceView>>,
     spans: Spans,
+    /// Whether the positions come from `scratch.listed` instead of `spans`.
     is_listed: bool,
     kind: RecordKind,
+    /// Whether two instances may produce the same record.
     may_repeat: bool,
     scratch: &'t mut Scratch,
     random: &'t mut Random,
@@ -272,6 +276,7 @@ impl<'v, 't> Selection<'v, 't> {
         self.remaining > 0
     }
 
+    /// Maps a drawn index, which is below `total`, to a position among the eligible instances.
     fn position_of(&self, number: usize) -> Option<usize> {
         if self.is_listed {
             self.scratch.listed.get(number).copied()
@@ -285,6 +290,7 @@ impl<'v, 't> Selection<'v, 't> {
         self.instances.get(position).map(|view| &**view)
     }
 
+    /// Draws the next index, or returns `None` if none is left.
     fn draw(&mut self) -> Option<usize> {
         if self.remaining == 0 {
             return None;
@@ -462,6 +468,7 @@ fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) 
         }
 }
 
+/// Returns the identity of the record of `kind` that `instance` produces, if it produces one.
 fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
     match kind {
         RecordKind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
@@ -482,7 +489,7 @@ fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
     }
 }
 
-/// A case-insensitive 128-bit FNV-1a hash. `namespace` distinguishes node names from host names.
+/// A case-insensitive 128-bit FNV-1a hash. `namespace` is 0 for node names and 1 for host names.
 fn hash(namespace: u8, name: &[u8]) -> u128 {
     let mut state = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
     for byte in [namespace].iter().chain(name) {

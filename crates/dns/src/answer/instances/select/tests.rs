@@ -22,6 +22,7 @@ fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
 /// Calls `action` with the instances of `web` that may appear in answers.
 fn with_eligible<R>(fixture: &Fixture, action: impl FnOnce(&Eligible) -> R) -> R {
     let slot = fixture.sources.catalog.dns().service(b"web").unwrap();
+    // `false`: `only_passing` is off, here and in the calls of `Spans::for_kind` below.
     action(slot.load().as_ref().unwrap().all.eligible(false))
 }
 
@@ -114,6 +115,7 @@ fn each_instance_is_first_about_equally_often() {
                 let (_, drawn) = draw(eligible, capacity, &mut random);
                 *counts.entry(drawn[0]).or_default() += 1;
             }
+            // Each instance is expected to come first 200 times.
             assert_eq!(counts.len(), 40);
             assert!(
                 counts.values().all(|count| (130..270).contains(count)),
@@ -132,6 +134,7 @@ fn filtered_selection_draws_only_matching_instances() {
         let spans = Spans::for_kind(eligible, RecordKind::Target, false);
         let count = scratch.list(eligible, &spans, |view| view.v4.unwrap().octets()[3] < 10);
         assert_eq!(count, 10);
+        // `true` makes the selection draw from the positions that `list` has just stored.
         let selection = Selection::new(
             eligible,
             RecordKind::Target,

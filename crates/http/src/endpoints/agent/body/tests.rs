@@ -76,6 +76,7 @@ fn python_consul_sends_lowercase_keys() {
         definition.service.weights,
         Weights::validated(3, 1).unwrap()
     );
+    // Checks from the `checks` list come before the single `check`.
     let [ttl, http] = &definition.checks[..] else {
         panic!("{:?}", definition.checks);
     };
@@ -94,6 +95,8 @@ fn python_consul_registers_standalone_checks() {
 
 #[test]
 fn every_check_field_is_accepted_in_every_spelling() {
+    // `CHECK_FIELDS` pairs the snake_case name of each check field with a sample value in JSON. The
+    // values asserted below are those samples.
     let spellings = [
         |name: &str| name.to_owned(),
         |name: &str| name.replace('_', ""),
@@ -131,6 +134,7 @@ fn service_accepts_fields_of_newer_consul_versions() {
         let definition = service(&format!(r#"{{"Name":"web",{fields}}}"#))?;
         Ok::<_, String>(definition.service.port)
     };
+    // Without `Port`, the service's port is the default entry of `Ports`, or else the first entry.
     let ports = r#""Ports":[{"Name":"a","Port":81},{"Name":"b","Port":82,"Default":true}]"#;
     assert_eq!(port(ports), Ok(82));
     assert_eq!(port(r#""ports":[{"name":"a","port":81}]"#), Ok(81));
@@ -292,6 +296,7 @@ fn invalid_services_are_rejected() {
 
 #[test]
 fn metadata_limits_are_enforced() {
+    // Each of these exceeds its limit by one.
     let (key, value) = ("k".repeat(129), "v".repeat(513));
     let many: Vec<_> = (0..65).map(|n| format!(r#""k{n}":"""#)).collect();
     let many = many.join(",");
@@ -449,6 +454,7 @@ proptest! {
         let body = serde_json::json!({"Name": name, "Port": port}).to_string();
         let is_label = (1..=63).contains(&name.len()) && !name.contains('.');
         let is_port = (0..=65_535).contains(&port);
+        // A valid name and port are always accepted, and an invalid port never is.
         prop_assert!(service(&body).is_ok() || !(is_label && is_port));
         prop_assert!(service(&body).is_err() || is_port);
     }
