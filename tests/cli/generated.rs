@@ -113,8 +113,7 @@ async fn there_is_a_manual_page_for_each_command() {
     let start = "herald\\-maint \\- Controls maintenance mode of a node or service\n\
                  .SH SYNOPSIS\n\\fBherald maint\\fR [options]\n.SH DESCRIPTION\n";
     assert!(text.contains(start), "{text}");
-    let flag =
-        "\\fB\\-reason\\fR \\fI<text>\\fR\nReason for the maintenance; only with \\-enable\n";
+    let flag = "\\fB\\-reason\\fR \\fI<text>\\fR\nReason for the maintenance; requires \\-enable\n";
     assert!(text.contains(flag), "{text}");
 }
 

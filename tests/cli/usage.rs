@@ -174,8 +174,9 @@ async fn help_says_what_each_flag_does() {
 Usage: herald validate [options] [FILES...]
 
   Checks that an agent would start from these configuration files and
-  directories. Files with only services, checks and watches can be checked
-  without the agent's other files, but a check needs its service
+  directories. Files that contain only services, checks and watches can be
+  validated on their own, but a health check that refers to a service needs that
+  service's file too
 
   -config-format=<language>
      Format of all files, regardless of extension: hcl or json

@@ -26,7 +26,7 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("the name of this datacenter, 'dc1': 's31.dc1' at"),
+        error.contains("also uses the datacenter name 'dc1': 's31.dc1' at"),
         "{error}"
     );
 
