@@ -38,8 +38,8 @@ pub(super) struct ConnectionFlags {
     /// `unix:///path`. Also `HERALD_HTTP_ADDR` or `CONSUL_HTTP_ADDR`. Default 127.0.0.1:8500.
     #[arg(long, value_name = "address")]
     http_addr: Option<String>,
-    /// Accepted for compatibility with old Consul versions, as in host:8400. The port is ignored:
-    /// the command uses HTTP on port 8500 of that host.
+    /// Address of the agent in the form that old Consul versions used, such as host:8400. The port
+    /// is ignored: the command uses HTTP on port 8500 of that host.
     #[arg(long, value_name = "address")]
     rpc_addr: Option<String>,
     /// Server name to verify the agent's certificate against. Also `HERALD_TLS_SERVER_NAME` or

@@ -12,8 +12,9 @@ use super::table::{row, table};
 use super::text::{escape, escape_except_tabs, format_since};
 use super::{block_on, print, suggestion};
 
-/// Explains how a DNS question is answered: which rule matches the name, why each instance is
-/// included or excluded, what is omitted because of limits, and where the TTL comes from.
+/// Explains how a DNS question is answered: which form of name it asks for (such as a service or a
+/// node), why each instance is included or excluded, what is omitted because of limits, and where
+/// the TTL comes from.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -16,9 +16,9 @@ use super::table::{row, table};
 use super::text::{Format, truncate_to_seconds};
 use super::{block_on, print};
 
-/// Lists recent status, registration, membership and leadership changes, oldest first. The servers
-/// retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so the command
-/// works without a leader.
+/// Lists recent changes of health status, registrations, membership and leadership, oldest first.
+/// The servers retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so
+/// the command works without a leader.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -60,7 +60,7 @@ keys! {
         swim: swim::SwimConfig => nested(),
         /// Serf timing.
         serf: serf::SerfConfig => nested(),
-        /// Networks whose agents may be members of the pool. Default: all.
+        /// Networks whose agents may be members of the gossip pool. Default: all.
         allowed: Vec<Network>
             => key::<Vec<_>>("serf_lan_allowed_cidrs|serf_wan_allowed_cidrs")
                 .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(as_string).collect()),

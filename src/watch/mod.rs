@@ -36,7 +36,7 @@ metrics! {
     struct WatchMetrics {
         watches: Gauge = "watches", "Watches that this agent runs";
         runs: Counter[outcome] = "watch_handler_runs", "Watch handler runs, by outcome";
-        read_failures: Counter = "watch_read_failures", "Failed watch reads";
+        read_failures: Counter = "watch_read_failures", "Failed queries for watched data";
     }
 }
 

@@ -48,8 +48,8 @@ keys! {
         stabilization_time: Duration = Duration::from_secs(10)
             => key("autopilot.server_stabilization_time")
                 .shown_as("AutopilotServerStabilizationTime", as_go_duration),
-        /// Whether the leader removes dead servers from the voters. It does so only when that
-        /// lowers the quorum.
+        /// Whether the leader removes dead servers from the voters. It does so only if the removal
+        /// lowers the number of votes needed for a quorum, as when five voters become three.
         cleanup_dead_servers: bool = true
             => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
         /// The minimum number of voters that must remain after dead servers are removed. The value

@@ -45,8 +45,9 @@ keys! {
         /// long before it syncs the new output to the catalog.
         check_update_interval: Duration = Duration::from_secs(300)
             => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", as_go_duration),
-        /// Minimum duration of a drain, counted from its start, if the instance registers again
-        /// with the same address and port.
+        /// `herald services drain` removes an instance from lookups until the instance is
+        /// registered again over HTTP. If the new registration has the same address and port, the
+        /// drain still lasts at least this long, counted from its start.
         drain_hold_time: Duration = Duration::from_secs(30) => key("drain_hold_time").reloads(),
         /// Allows script checks, which run programs, whether they are defined in configuration
         /// files or registered over HTTP.

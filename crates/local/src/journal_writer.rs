@@ -55,7 +55,7 @@ metrics! {
         writes: Counter = "local_journal_writes",
             "Number of times that registrations were written to the journal on disk";
         failures: Counter = "local_journal_failures",
-            "Number of failed writes to the journal on disk";
+            "Number of failed writes to the on-disk journal of this agent's registrations";
     }
 }
 

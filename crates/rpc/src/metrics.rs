@@ -38,7 +38,7 @@ metrics! {
         pub(super) streams: Gauge = "rpc_streams", "Open streams in inbound yamux sessions";
         pub(super) streams_rejected: Counter = "rpc_streams_rejected",
             "Streams reset because the limit on open streams was reached";
-        pub(super) calls: Counter = "rpc_calls", "Calls answered";
+        pub(super) calls: Counter = "rpc_calls", "RPC calls that this server answered";
         pub(super) failures: Counter = "rpc_calls_failed", "Calls answered with an error";
         pub(super) abandoned: Counter = "rpc_calls_abandoned",
             "Calls whose caller disconnected before the response";

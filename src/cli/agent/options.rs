@@ -96,7 +96,7 @@ flags! {
     "disable-keyring-file" Boolean => "disable_keyring_file",
     /// Port for DNS; -1 disables it, 0 lets the system choose. Default 8600.
     "dns-port" Number("port") => "ports.dns",
-    /// DNS domain to serve. Default consul.
+    /// DNS domain to serve. Default `consul`.
     "domain" Text("domain") => "domain",
     /// Allow script checks defined in this agent's configuration files.
     "enable-local-script-checks" Boolean => "enable_local_script_checks",
@@ -114,7 +114,8 @@ flags! {
     /// Server of another datacenter to join, as with `-join`.
     "join-wan" Item("address") => "start_join_wan",
     /// Log file to write in addition to standard output. The file's creation time is added to its
-    /// name. If the path is a directory, the file is herald.log in that directory.
+    /// name. If the path is a directory, the file is created there and named
+    /// `herald-<timestamp>.log`.
     "log-file" Text("path") => "log_file",
     /// Size in bytes at which the log file is rotated; 0 means unlimited. Default 0.
     "log-rotate-bytes" Number("bytes") => "log_rotate_bytes",

@@ -32,10 +32,11 @@ const DEFAULT_DNS_PORT: u16 = 8600;
 /// The domain to use if neither a flag nor an agent supplies one.
 const DEFAULT_DOMAIN: &str = "consul";
 
-/// Prints settings that make a resolver forward herald's names to this agent. The first lines of
-/// the output say which file the settings belong in. The resolver is one of systemd-resolved,
-/// dnsmasq, unbound, bind, coredns, knot-resolver, pdns-recursor and resolv.conf. With -secondary,
-/// the command prints settings for a name server that transfers the zone.
+/// Prints settings that make a resolver forward queries for herald's domains to this agent. The
+/// first lines of the output say which file the settings belong in. The resolver is one of
+/// systemd-resolved, dnsmasq, unbound, bind, coredns, knot-resolver, pdns-recursor and resolv.conf.
+/// With -secondary, the command prints settings for a secondary name server, which copies herald's
+/// records by zone transfer.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -45,7 +46,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "address", value_parser = parse_server)]
     dns_addr: Vec<SocketAddr>,
     /// Domain to forward; may be repeated. Default: `domain` and `alt_domain` of the agent, or
-    /// consul with -dns-addr.
+    /// `consul` if -dns-addr is given.
     #[arg(long, value_name = "name", value_parser = parse_domain)]
     domain: Vec<String>,
     /// Network whose reverse lookups go to herald, such as 10.1.0.0/16; may be repeated. Default:
@@ -53,8 +54,9 @@ pub(super) struct Options {
     #[arg(long, value_name = "network", value_parser = reverse::parse_network)]
     reverse: Vec<Network>,
     /// Secondary name server to print settings for, instead of a resolver: bind, knot, nsd or
-    /// powerdns. It transfers the zone from the -dns-addr addresses or, by default, from all herald
-    /// servers, using the same DNS port as this agent.
+    /// powerdns. The secondary transfers the zone from the -dns-addr addresses. Without -dns-addr,
+    /// it transfers the zone from the herald servers, which are assumed to use the same DNS port as
+    /// this agent.
     #[arg(long, value_name = "name")]
     secondary: Option<Secondary>,
     /// Name of the TSIG key, for -secondary. Default: `dns_config.transfer.key_name` of the agent.

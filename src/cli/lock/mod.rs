@@ -45,8 +45,8 @@ const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
 
 /// Waits for the lock on a prefix, runs a program with `CONSUL_LOCK_HELD=true`, and releases the
 /// lock. If the lock is lost or this command is interrupted, the program's process group gets
-/// SIGTERM, and SIGKILL five seconds later. Other signals are forwarded, and the program may prompt
-/// on the terminal. Reads are always consistent: -stale has no effect.
+/// SIGTERM, and SIGKILL five seconds later. Other signals are forwarded to the program, which can
+/// also read input from the terminal. Reads are always consistent: -stale has no effect.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
@@ -54,7 +54,8 @@ pub(super) struct Options {
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
-    /// Exit with 2 if the program fails or is killed. Otherwise its failure is only reported.
+    /// Exit with 2 if the program fails or is killed. Without this flag, the failure is reported
+    /// but does not affect the exit code.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     child_exit_code: bool,
     /// Number of retries, one second apart, if monitoring the lock fails. After that the lock is

@@ -23,8 +23,9 @@ pub(super) struct Options {
     /// Data directory of the server, which must be stopped.
     #[arg(long, value_name = "path")]
     data_dir: Option<PathBuf>,
-    /// ID of the one server whose data to keep. Choose the server with the highest term and, on a
-    /// tie, the highest index; it has everything that the others have.
+    /// ID of the one server whose data to keep. Choose the server with the highest Raft term and,
+    /// on a tie, the highest log index, as reported without -keep. That server has everything that
+    /// the others have.
     #[arg(long, value_name = "id")]
     keep: Vec<NodeId>,
 }

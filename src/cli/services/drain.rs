@@ -23,10 +23,11 @@ const UNKNOWN_INSTANCE: &str = "No service registered";
 /// Removes a service instance registered with this agent from lookups, and returns once every live
 /// server has confirmed the removal.
 ///
-/// Run it before stopping the instance. The drain lasts until -undo, or until the instance is
-/// registered again over HTTP. If the new registration has the same address and port, the drain
-/// ends no sooner than the agent's `drain_hold_time` after it began. The exit code is 2 if a server
-/// does not confirm in time; the change still reaches that server later.
+/// Run this command before stopping the instance. The removal, called a drain, lasts until you run
+/// the command with -undo, or until the instance is registered again over HTTP. If the new
+/// registration has the same address and port, the drain ends no sooner than the agent's
+/// `drain_hold_time` after it began. The exit code is 2 if a server does not confirm in time; the
+/// change still reaches that server later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

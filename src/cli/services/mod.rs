@@ -57,8 +57,9 @@ struct RegisterOptions {
     files: Vec<String>,
 }
 
-/// Deregisters a service by ID, or the services in JSON or HCL files, from an agent. If the agent
-/// does not have one of them, the others are still deregistered and the exit code is 1.
+/// Deregisters services from an agent: either the one given by -id, or those defined in JSON or HCL
+/// files. If the agent does not have one of them, the others are still deregistered and the exit
+/// code is 1.
 #[derive(Debug, clap::Parser)]
 struct DeregisterOptions {
     #[command(flatten)]

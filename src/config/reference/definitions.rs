@@ -22,7 +22,7 @@ tagged_addresses: Additional addresses by name, each with `address` and `port`.
 meta: Metadata of the instance.
 weights.passing: Weight in SRV records while all checks pass. Default: 1.
 weights.warning: Weight in SRV records while a check is in the warning state. Default: 1.
-enable_tag_override: Lets catalog writes change the tags without the agent restoring its own.
+enable_tag_override: Stops the agent from reverting tags that are changed directly in the catalog.
 check: Checks of the instance: one definition or a list.
 checks: Additional checks: one definition or a list.
 locality: Has no effect in a file.
@@ -32,7 +32,8 @@ token: Has no effect.";
 /// The fields of a check, one per line.
 pub(super) const CHECK: &str = "\
 name: Name of the check. A check outside a service needs a name or an ID.
-id: ID of the check on its node. Default: the name; within a service `service:<id>`, numbered if there are several.
+id: ID of the check on its node. Default: the name. Inside a service, the default is \
+`service:<service ID>`, followed by `:1`, `:2` and so on if the service has several checks.
 check_id: Alias of `id`.
 service_id: Instance that the check belongs to. Without it, a check outside a service applies to the whole node.
 notes: Free-form, human-readable notes.
@@ -64,8 +65,8 @@ script_args: Alias of `args`.
 docker_container_id: Runs `args` in this Docker container.
 shell: Shell inside the container.
 os_service: Defines a check of this operating system service.
-alias_service: Defines an alias check, which mirrors the health of this instance.
-alias_node: Node of `alias_service`. Without `alias_service`, the check mirrors the health of this node.
+alias_service: Defines an alias check, which mirrors the health of the instance with this ID.
+alias_node: Node of `alias_service`. Without `alias_service`, the check mirrors that node's health.
 token: Has no effect.";
 
 /// The fields of a watch, one per line.

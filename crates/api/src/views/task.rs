@@ -117,10 +117,10 @@ struct Waiters {
 metrics! {
     /// The counters of the views.
     struct ViewMetrics {
-        fetches: Counter = "views_reads", "Fetches of names that DNS did not have in its cache";
+        fetches: Counter = "views_reads", "Requests to servers for DNS names that were not cached";
         rejected: Counter = "views_rejected",
-            "Fetches of uncached names that were rejected by the rate or concurrency limit";
-        failed: Counter = "views_failures", "Fetches of uncached names that failed";
+            "Requests for uncached DNS names that the rate or concurrency limit rejected";
+        failed: Counter = "views_failures", "Failed requests for uncached DNS names";
     }
 }
 
@@ -170,11 +170,11 @@ impl ViewTask {
             let count = Arc::clone(count);
             metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
         };
-        let help = "Names that are cached and watched for DNS";
+        let help = "DNS names that this client agent caches and keeps up to date";
         gauge("views", help, &view_count);
         gauge(
             "views_missing",
-            "Names in the negative cache",
+            "DNS names that this client agent has cached as nonexistent",
             &missing_count,
         );
         let now = clock::now();

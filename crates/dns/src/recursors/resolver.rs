@@ -38,7 +38,8 @@ const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 metrics! {
     /// The metrics of the recursors.
     pub(super) struct RecursorMetrics {
-        lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of external names, by outcome";
+        lookups: Counter[outcome] = "dns_recursor_lookups",
+            "Lookups of names that are resolved through the recursors, by outcome";
         timeouts: Counter = "dns_recursor_timeouts", "Queries to a recursor that timed out";
     }
 }

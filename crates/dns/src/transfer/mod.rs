@@ -50,9 +50,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 metrics! {
     /// The metrics of zone transfer.
     struct TransferMetrics {
-        transfers: Counter[outcome] = "dns_transfers", "Requests for the zone, by outcome";
+        transfers: Counter[outcome] = "dns_transfers", "Zone transfer requests, by outcome";
         notifies: Counter[outcome] = "dns_notifies", "NOTIFY messages, by outcome";
-        omitted: Gauge = "dns_transfer_omitted", "Instances omitted from transfers by the record limit";
+        omitted: Gauge = "dns_transfer_omitted",
+            "Instances omitted from zone transfers by dns_config.transfer.max_records_per_type";
     }
 }
 

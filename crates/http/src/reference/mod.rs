@@ -28,7 +28,7 @@ consistent: Makes the leader confirm with a quorum that it is still the leader.
 dc: Datacenter to query; the agent's own by default.
 filter: Expression that filters the results.
 index: Makes this a blocking query, which waits for a change after this `X-Consul-Index`.
-max_stale: A duration; equivalent to `stale`.
+max_stale: Equivalent to `stale`. The value must be a duration, but does not limit staleness.
 near: Sorts by round-trip time from this node; `_agent` means the agent's own node.
 node-meta: Returns only nodes with this metadata `key:value`; may be repeated.
 pretty: Pretty-prints the JSON.
@@ -147,7 +147,7 @@ fn limits(config: &Config) -> String {
             503,
         ),
         (
-            "bytes of unread responses; one address may use half",
+            "bytes of all responses that clients have not yet read (half of this per address)",
             count(config.max_response_bytes),
             503,
         ),

@@ -92,8 +92,8 @@ metrics! {
         requests: Family<RequestLabels, Counter> = "http_requests",
             "Requests served, by API group, method and status";
         durations: Family<DurationLabels, Histogram> = "http_request_seconds",
-            "Time from request header to response; requests with an index or a hash \
-             may be blocking queries",
+            "Time from request header to response; the label waits is Yes for possible \
+             blocking queries (requests with ?index or ?hash)",
             Family::new_with_constructor(histogram as fn() -> Histogram);
         limits: Counter[limit] = "http_limits",
             "Requests and connections rejected or closed, by the limit they hit";

@@ -33,9 +33,9 @@ metrics! {
         pub(super) dials_failed: Counter = "raft_dials_failed",
             "Failed attempts to connect to servers";
         pub(super) violations: Counter = "raft_protocol_violations",
-            "Connections with servers closed because of an invalid message";
+            "Raft connections that were closed because of an invalid message";
         rejected: Counter[reason] = "raft_handshakes_rejected",
-            "Connections from servers closed before any request was served, by reason";
+            "Inbound Raft connections that were closed before any request was served, by reason";
         open: Gauge[purpose] = "raft_connections",
             "Open Raft connections to and from other servers, by purpose";
         sent: Counter[kind] = "raft_requests_sent", "Requests to servers, by kind";

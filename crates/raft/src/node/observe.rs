@@ -30,7 +30,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
     let log = core.log_status.clone();
     metrics.register_gauge_fn(
         "raft_log_full",
-        "1 while the log waits for disk space, else 0",
+        "1 while the Raft log cannot be written because the disk is full, else 0",
         move || f64::from(u8::from(*log.borrow() == LogStatus::DiskFull)),
     );
     let help = "Times that this server has learned of a new leader";

@@ -63,7 +63,7 @@ metrics! {
             "Failed attempts to write or install a snapshot; each is retried";
         commands: Counter = "raft_commands_applied", "Commands applied to the catalog";
         apply_seconds: Histogram = "raft_apply_seconds",
-            "Time to apply and publish one batch of commands",
+            "Time to apply one batch of commands and make the result visible to reads",
             Histogram::new(exponential_buckets(0.000_01, 4.0, 10));
     }
 }

@@ -52,7 +52,7 @@ impl Api {
         register_pending_gauge(&queue, metrics);
         let failures: Counter = metrics.register(
             "directory_coordinates_failures",
-            "Coordinate writes that failed and were retried",
+            "Writes of network coordinates that failed and were retried",
             Counter::default(),
         );
 

@@ -20,13 +20,13 @@ keys! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Soa {
         /// Refresh interval of secondary name servers in seconds, as published in the SOA record.
-        /// Default: 3600, or 10 with zone transfer.
+        /// Default: 3600, or 10 if zone transfers are enabled.
         refresh: Option<Duration> => key_with("dns_config.soa.refresh", |it| Some(seconds(it))).reloads(),
         /// Seconds after which a secondary name server retries a failed refresh. Default: 600, or 5
-        /// with zone transfer.
+        /// if zone transfers are enabled.
         retry: Option<Duration> => key_with("dns_config.soa.retry", |it| Some(seconds(it))).reloads(),
         /// Seconds after which a secondary name server that cannot refresh the zone stops answering
-        /// for it. Default: 86400, or 2419200 (four weeks) with zone transfer.
+        /// for it. Default: 86400, or 2419200 (four weeks) if zone transfers are enabled.
         expire: Option<Duration> => key_with("dns_config.soa.expire", |it| Some(seconds(it))).reloads(),
         /// TTL in seconds of negative answers (RFC 2308 §4), and of the SOA record itself.
         min_ttl: Duration => key_with("dns_config.soa.min_ttl", seconds).reloads(),
@@ -40,7 +40,7 @@ keys! {
         /// Domain that DNS answers for.
         domain: String = "consul.".to_owned()
             => key_with("domain", |it| domain(it.non_empty()?)).shown("DNSDomain"),
-        /// Alternative domain that serves the same records.
+        /// Second domain under which DNS serves the same records as under `domain`.
         alt_domain: Option<String>
             => key_with("alt_domain", |it| Some(domain(it.non_empty()?))).shown("DNSAltDomain"),
         /// The local datacenter.
@@ -79,8 +79,8 @@ keys! {
         soa: Soa => nested(),
         /// Lets DNS answer from the agent's memory without consulting the leader.
         allow_stale: bool = true => key("dns_config.allow_stale").reloads().shown("DNSAllowStale"),
-        /// Maximum time since the agent last heard from the leader. Once it is exceeded, DNS
-        /// consults the leader before answering.
+        /// Limits `dns_config.allow_stale`: if the agent has not heard from the leader for longer
+        /// than this, DNS consults the leader before answering.
         max_stale: Duration = Duration::from_secs(87_600 * 3_600)
             => key("dns_config.max_stale").reloads(),
         /// Maximum size of a UDP answer in bytes, even if the client accepts more. It limits
@@ -91,8 +91,8 @@ keys! {
                 .reloads(),
         /// The networks of this machine's interfaces.
         local_networks: Vec<Network> => derived().reloads(),
-        /// Reverse zones, below `in-addr.arpa.` or `ip6.arpa.`. Answers for names in such a zone
-        /// use the zone's name in the SOA record.
+        /// Reverse zones, below `in-addr.arpa.` or `ip6.arpa.`. When an answer for a name in such a
+        /// zone includes an SOA record, that record carries the zone's name.
         reverse_zones: Vec<String>
             => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
         /// The EDNS size that herald advertises, 512 to 65,535 bytes. It applies only to what

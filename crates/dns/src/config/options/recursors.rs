@@ -10,10 +10,11 @@ keys! {
     /// The name servers that answer for names outside herald's zones.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RecursorOptions {
-        /// Upstream name servers. The agent forwards queries for names outside its zones, and
-        /// reverse lookups of unknown addresses, to them. Each is an IP address, a host name or an
-        /// address template, with an optional port (53). Host names are resolved at startup and on
-        /// reload. Default: none, and queries for names outside the agent's zones are refused.
+        /// Upstream name servers. They receive the queries for names outside the agent's zones, and
+        /// reverse lookups of unknown addresses. Each server is an IP address, a host name or an
+        /// address template, with an optional port (53 if omitted). Host names are resolved at
+        /// startup and on reload. Default: none, and queries for names outside the agent's zones
+        /// are refused.
         entries: Vec<String> => key("recursors").reloads(),
         /// The addresses that `entries` resolve to.
         addresses: Vec<SocketAddr> => derived().reloads().shown("DNSRecursors"),

@@ -12,11 +12,12 @@ keys! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TransferOptions {
         /// Secondary name servers, which may transfer the zone and receive a NOTIFY on each change:
-        /// IP addresses, each with an optional port (53). Use the same list on all servers.
-        /// Default: none.
+        /// IP addresses, each with an optional port (53 if omitted). Use the same list on all
+        /// herald servers. Default: none.
         notify: Vec<SocketAddr> => key_with("dns_config.transfer.notify", name_servers).reloads(),
-        /// Networks that may transfer the zone, in addition to the servers in
-        /// `dns_config.transfer.notify`. They receive no NOTIFY. Default: none.
+        /// Networks that may transfer the zone, in addition to the secondary name servers in
+        /// `dns_config.transfer.notify`. Name servers that are allowed only by this setting receive
+        /// no NOTIFY. Default: none.
         allow: Vec<Network> => key("dns_config.transfer.allow").reloads(),
         /// Minimum time between two NOTIFY messages from this server to one secondary.
         notify_interval: Duration = Duration::from_secs(1)
@@ -25,8 +26,8 @@ keys! {
         /// Maximum number of records per name and type in a transfer. BIND rejects a zone that has
         /// more than 100 records of one name and type, unless its `max-records-per-type` is raised.
         max_records_per_type: u16 = 100 => integer("dns_config.transfer.max_records_per_type", 1..=1_000).reloads(),
-        /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. It also signs
-        /// each NOTIFY. Default: none, and access is decided by address alone.
+        /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. The key also
+        /// signs each NOTIFY. Default: none, and access is decided by address alone.
         key_name: Option<String>
             => key_with("dns_config.transfer.key_name", |it| Some(domain(it.non_empty()?)))
                 .reloads().shown("DNSTransferKeyName"),

@@ -121,7 +121,7 @@ impl Datacenters {
             let counts = list.watched().map(|it| it.views.count());
             counts.sum::<usize>() as f64
         };
-        let help = "Names in remote datacenters that are watched for DNS";
+        let help = "DNS names in other datacenters that this agent caches and keeps up to date";
         metrics.register_gauge_fn("views_remote", help, count);
         tasks.spawn(maintenance::run(self.clone()));
     }

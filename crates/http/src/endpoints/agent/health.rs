@@ -48,8 +48,8 @@ impl<'a> ServiceHealth<'a> {
     }
 }
 
-/// `GET /v1/agent/health/service/id/:id`: Reports the health of one local instance through the HTTP
-/// status.
+/// `GET /v1/agent/health/service/id/:id`: Reports the health of one local instance as an HTTP
+/// status code.
 ///
 /// - `format`: `text` returns only the health status, as one word.
 /// - `X-Consul-Reason`: The health status, or a message that the service was not found.
@@ -84,7 +84,7 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
 }
 
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
-/// instances through the HTTP status.
+/// instances as an HTTP status code.
 ///
 /// - `format`: `text` returns only the health status, as one word.
 /// - `X-Consul-Reason`: The health status, or a message that the service was not found.

@@ -59,8 +59,8 @@ async fn service_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     Ok(())
 }
 
-/// `PUT /v1/agent/service/drain/:id`: Starts or stops draining a service, and waits for the servers
-/// to confirm.
+/// `PUT /v1/agent/service/drain/:id`: Removes an instance from lookups (drains it) or ends the
+/// drain, and waits for the servers to confirm.
 ///
 /// A drain is a maintenance mode that also ends when the service is registered again. The change
 /// stays in effect even if some servers do not confirm it in time.
