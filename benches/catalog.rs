@@ -42,6 +42,8 @@ fn main() {
 fn memory() {
     let requested = std::env::var("HERALD_BENCH_INSTANCES").ok();
     let requested = requested.and_then(|text| text.parse().ok());
+    // `full_or_smoke` returns its second argument in a smoke run, which only checks that the
+    // benchmarks work.
     let instances = requested.unwrap_or(full_or_smoke(1_000_000, 2_000));
     let hundredth = instances / 100;
     let (before, start) = (support::resident_bytes(), clock::monotonic());
@@ -90,6 +92,7 @@ fn snapshot(state: &State, instances: usize) {
 fn check_change(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("catalog/apply/check_change");
     let nodes = full_or_smoke(10_000, 1_000);
+    // The arguments are the number of nodes, of services, and of instances per service.
     let (mut writer, _reader) = filled_catalog(nodes, 1, nodes);
     // Service 1 is the small one. Its instance numbers follow those of the large service.
     let small = (0..10).map(|node| support::register(node, 1, nodes + node, Status::Passing));
@@ -101,6 +104,7 @@ fn check_change(criterion: &mut Criterion) {
         let mut next = || {
             let index = rng.below(instances);
             failing[index] = !failing[index];
+            // The service's instance at `index` is on the node with the same number.
             support::set_status(index, first + index, status(failing[index]))
         };
         group.bench_function(BenchmarkId::from_parameter(instances), |bencher| {

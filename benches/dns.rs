@@ -21,7 +21,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Rate of concurrent writes in [`whole_catalog`].
 const WRITES_PER_SECOND: u32 = 10_000;
-/// Size of the buffer that the engine passes to the handler.
+/// Size of the buffer that the DNS server passes to its query handler.
 const BUFFER_BYTES: usize = 65_535;
 /// Instances per service in [`whole_catalog`].
 const INSTANCES: usize = 10;
@@ -151,6 +151,7 @@ impl LazyResponder {
 fn single(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer");
     group.throughput(Throughput::Elements(1));
+    // Each tuple is the number of nodes, of services, and of instances per service.
     let mut single_instance = LazyResponder::new((1, 1, 1), no_metadata);
     let mut single_instance_txt = LazyResponder::new((1, 1, 1), |_| {});
     let mut many = LazyResponder::new((100, 1, 1000), |_| {});
@@ -226,6 +227,7 @@ fn growth(criterion: &mut Criterion) {
 /// while another thread writes.
 fn whole_catalog(criterion: &mut Criterion) {
     let sizes = [("1k", 1000), ("100k", 100_000), ("1M", 1_000_000)];
+    // A smoke run, which only checks that the benchmark works, uses only the smallest size.
     for (label, instances) in &sizes[..full_or_smoke(3, 1)] {
         let (services, nodes) = (instances / INSTANCES, instances / 100);
         let query = |service| Query::new(&format!("service-{service}.service.consul"), A, None);

@@ -34,8 +34,10 @@ fn main() {
     criterion.final_summary();
 }
 
-/// Times filtering all rows of a service. Throughput is in rows.
+/// Times filtering all rows of a `health/service` response, which has one row per instance.
+/// Throughput is in rows.
 fn rows(criterion: &mut Criterion) {
+    // `ROWS` nodes, and one service with `ROWS` instances.
     let (_writer, reader) = support::filled_catalog(ROWS, 1, ROWS);
     let state = reader.state();
     let datacenter: Datacenter = "dc1".parse().expect("the datacenter name is valid");

@@ -65,6 +65,8 @@ fn appends(criterion: &mut Criterion, runtime: &Runtime, scratch: &Scratch) {
         group.sample_size(10);
         // Each case is the number of appends in flight and the number of entries to append.
         for (in_flight, entries) in [(1, 100), (64, 5_000), (512, 20_000)] {
+            // A smoke run, which only checks that the benchmark works, appends a tenth of the
+            // entries.
             let load = Load {
                 entries: support::full_or_smoke(entries, entries / 10),
                 in_flight,

@@ -15,7 +15,8 @@ use herald_gossip::wire::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Nodes in a push/pull. The benchmark IDs repeat this number.
+/// Number of nodes in a push/pull (a full state exchange between two members). The benchmark IDs
+/// repeat this number.
 const NODES: usize = 200;
 
 /// Messages in a compound message.
@@ -50,7 +51,7 @@ fn ping<'a>() -> Message<'a> {
     })
 }
 
-/// Returns an ack with a payload the size of an 8-dimensional coordinate.
+/// Returns an ack whose payload has the size of an 8-dimensional network coordinate.
 fn ack<'a>() -> Message<'a> {
     Message::Ack(Ack {
         sequence: 70_000,

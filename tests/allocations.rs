@@ -1,5 +1,5 @@
 //! Checks that the hot paths do not allocate once warmed up: receiving and answering a UDP query,
-//! filtering a row, and handling a gossip probe.
+//! applying a `?filter=` expression to one row of a response, and handling a gossip probe.
 //!
 //! The allocation counter covers every thread of the process, so everything runs in one test and
 //! the client must not allocate either.
@@ -63,7 +63,8 @@ fn query(name: &str, record_type: u8) -> Vec<u8> {
     query
 }
 
-/// Builds a catalog in which `web` has ten instances, each on its own node.
+/// Builds what a DNS responder reads: default settings, and a catalog in which `web` has ten
+/// instances, each on its own node.
 fn sources() -> Sources {
     let (mut writer, catalog) = open_server();
     for number in 1..=10 {
@@ -108,7 +109,7 @@ fn sources() -> Sources {
         settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
         freshness: Arc::new(Freshness::fresh()),
         unencodable: Counter::default(),
-        partial_log: Some(Arc::default()),
+        partial_answer_log: Some(Arc::default()),
     }
 }
 

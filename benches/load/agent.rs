@@ -19,7 +19,7 @@ use crate::time::{CONVERGENCE, is_scaled, retry, scaled};
 
 /// Timeout of a DNS query. The query is retransmitted once, after half of this time.
 const DNS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The share of a core below which an agent counts as idle.
+/// An agent counts as idle if it uses at most this fraction of a CPU core.
 const IDLE_SHARE: f64 = 0.04;
 
 /// An agent, running or killed.
@@ -35,7 +35,7 @@ pub(crate) struct Agent {
 pub(crate) struct Launch {
     /// The node name.
     pub(crate) name: String,
-    /// An address from [`Bench::new_address`], if others must know it in advance.
+    /// An address from [`Bench::new_address`], if other agents must know it before this one starts.
     pub(crate) ip: Option<Ipv4Addr>,
     pub(crate) flags: Vec<String>,
     /// A command that runs the agent, such as `taskset`.
@@ -239,11 +239,13 @@ fn config(bench: &Bench, program: &Program) -> Value {
         config["performance"] = json!({"raft_multiplier": 1});
         config["disable_update_check"] = json!(true);
         if bench.smoke {
-            // With the default timers, Consul would take seven seconds to detect each dead agent.
+            // A smoke run only checks that the measurement works, and must be quick. With the
+            // default timers, Consul would take seven seconds to detect each dead agent.
             config["gossip_lan"] = json!({"probe_interval": "400ms", "probe_timeout": "250ms"});
         }
     } else if is_scaled() {
-        // Doubles the election timeout, which a debug build on a busy machine would exceed.
+        // `HERALD_TIME_SCALE` is set for a slow environment. Double the election timeout, which a
+        // debug build on a busy machine would otherwise exceed.
         config["performance"] = json!({"raft_multiplier": 10});
     }
     config

@@ -61,8 +61,9 @@ pub(crate) struct Program {
 
 /// The environment of one run.
 pub(crate) struct Bench {
-    /// An earlier build of herald to compare with.
+    /// The build of herald that is measured.
     pub(crate) herald: Program,
+    /// An earlier build of herald to compare with.
     pub(crate) before: Option<Program>,
     consul: Option<Program>,
     pub(crate) smoke: bool,

@@ -26,8 +26,8 @@ use crate::time::seconds;
 
 /// Checks in one registration.
 const BATCH: usize = 500;
-/// Number of addresses on which the checked server listens. With only one, connections would run
-/// out of ephemeral ports.
+/// Number of addresses on which the target server of the checks listens. With only one, connections
+/// would run out of ephemeral ports.
 const ADDRESSES: usize = 10;
 const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nup";
 
@@ -156,7 +156,7 @@ async fn register(options: &Options, agent: &Agent, servers: &[SocketAddr]) -> R
     Ok(())
 }
 
-/// Starts the checked server, and returns its addresses.
+/// Starts the HTTP server that the checks query, and returns its addresses.
 async fn serve(bench: &Bench, tasks: &Tasks, arrivals: &Arrivals) -> Result<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for _ in 0..ADDRESSES {
@@ -174,7 +174,7 @@ async fn serve(bench: &Bench, tasks: &Tasks, arrivals: &Arrivals) -> Result<Vec<
     Ok(addresses)
 }
 
-/// Serves one request for `/NUMBER`.
+/// Serves one request for `/NUMBER`, where `NUMBER` identifies the check, and records its arrival.
 async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
     let mut request = Vec::with_capacity(512);
     while !request.ends_with(b"\r\n\r\n") {

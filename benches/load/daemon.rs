@@ -33,7 +33,8 @@ impl Daemon {
         &self,
         mut attempt: impl AsyncFnMut() -> Result<T>,
     ) -> Result<T> {
-        // An inner error ends the retries, whereas an outer error causes another attempt.
+        // `eventually` retries after an `Err`. Once the process has exited, wrap the result in
+        // `Ok`, so that even an error ends the retries.
         let finished = eventually(async || match attempt().await {
             Err(error) if self.process.is_running() => Err(error),
             result => Ok(result.context("the process has exited")),

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::time::scaled;
 
-/// Longer than a server holds a request while there is no leader.
+/// Timeout of an ordinary request. It is longer than the time for which a server holds a request
+/// while there is no leader.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a blocking query: the maximum wait of ten minutes, plus the jitter that the server
 /// adds.

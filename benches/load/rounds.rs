@@ -6,8 +6,9 @@ use futures_util::future::try_join_all;
 
 use crate::stats::Samples;
 
-/// Measures the subjects one after another, and repeats that `rounds` times. `measure` receives the
-/// subject and the round number, starting at 0. Returns the samples of each subject.
+/// Measures the subjects (the programs or clusters being compared) one after another, and repeats
+/// that `rounds` times. `measure` receives the subject and the round number, starting at 0. Returns
+/// the samples of each subject.
 pub(crate) async fn interleave<S, T>(
     rounds: usize,
     subjects: &mut [S],

@@ -21,7 +21,7 @@ pub(crate) fn seconds(text: &str) -> Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
 
-/// Multiplies a limit by `HERALD_TIME_SCALE`.
+/// Multiplies a timeout or another time limit by `HERALD_TIME_SCALE`.
 pub(crate) fn scaled(limit: Duration) -> Duration {
     limit.mul_f64(*SCALE)
 }

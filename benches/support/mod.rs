@@ -32,7 +32,7 @@ pub(crate) fn full_or_smoke<T>(full: T, smoke: T) -> T {
     }
 }
 
-/// Builds the sources that a DNS responder needs to answer from `catalog`.
+/// Builds everything that a DNS responder reads in order to answer from `catalog`.
 pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
     let settings = Settings::new(options).expect("the options are valid");
     Sources {
@@ -41,7 +41,7 @@ pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
         settings: Arc::new(ArcSwap::from_pointee(settings)),
         freshness: Arc::new(Freshness::fresh()),
         unencodable: Counter::default(),
-        partial_log: None,
+        partial_answer_log: None,
     }
 }
 
@@ -93,7 +93,8 @@ pub(crate) fn fill(
     }
 }
 
-/// Applies the operations as one batch, each as its own command.
+/// Applies the operations to the catalog as one batch. Each operation is a command of its own, with
+/// the next Raft index.
 pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Operation>) {
     let first = writer.applied().0 + 1;
     let commands = operations.into_iter().zip(first..);
@@ -105,7 +106,8 @@ pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Op
     outcomes.expect("the indexes are consecutive");
 }
 
-/// Registers node `number` with an address of its own and one metadata pair.
+/// Builds the operation that registers node `number`, with an address of its own and one metadata
+/// pair.
 pub(crate) fn register_node(number: usize) -> Operation {
     let node = Node {
         id: None,
@@ -117,7 +119,8 @@ pub(crate) fn register_node(number: usize) -> Operation {
     registration(node, false, None, Vec::new())
 }
 
-/// Registers instance `number` of a service, with its check, on an existing node.
+/// Builds the operation that registers instance `number` of a service, with its check, on an
+/// existing node.
 pub(crate) fn register(node: usize, service: usize, number: usize, status: Status) -> Operation {
     let id = format!("instance-{number:011}");
     let service = Service {
@@ -136,7 +139,8 @@ pub(crate) fn register(node: usize, service: usize, number: usize, status: Statu
     registration(stored_node(node), true, Some(service), vec![check])
 }
 
-/// Registers one instance of `web` on the node `n1`, without tags, metadata or checks.
+/// Builds the operation that registers one instance of `web` on the node `n1`, without tags,
+/// metadata or checks.
 pub(crate) fn register_web() -> Operation {
     let node = Node {
         name: "n1".parse().expect("the node name is valid"),
@@ -158,12 +162,12 @@ pub(crate) fn register_web() -> Operation {
     registration(node, false, Some(service), Vec::new())
 }
 
-/// Sets the status of the check of instance `number`.
+/// Builds the operation that sets the status of the check of instance `number`.
 pub(crate) fn set_status(node: usize, number: usize, status: Status) -> Operation {
     registration(stored_node(node), true, None, vec![check(number, status)])
 }
 
-/// Sets the status of a check of the node itself.
+/// Builds the operation that sets the status of a check of the node itself.
 pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
     let check = Check {
         id: "node".parse().expect("the check ID is valid"),

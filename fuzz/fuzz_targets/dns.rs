@@ -14,8 +14,8 @@ use herald_dns::{
     Transport, UpstreamResults,
 };
 
-/// The responder's sources with two sets of options: the defaults, and one that enables the
-/// optional features.
+/// What the responder reads (the catalog and the settings), in two variants: one with the default
+/// options, and one that enables the optional features.
 static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
     let defaults = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
     let mut other = defaults.clone();
@@ -35,7 +35,7 @@ static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
             settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
             freshness: Arc::new(Freshness::fresh()),
             unencodable: Default::default(),
-            partial_log: None,
+            partial_answer_log: None,
         }
     })
 });
@@ -61,7 +61,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 
     let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
     let mut reply = responder.handle(&received, &mut buffer);
-    // The slow path handles queries that need data from elsewhere. Here it has none to offer.
+    // `SlowPath` means that the query needs data from another server. Answer it with an empty set
+    // of such results.
     if reply == Action::SlowPath {
         reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamResults::default());
     }
@@ -72,7 +73,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let length = match reply {
         Action::Send(length) => length,
         Action::Alias { length: bytes, .. } => bytes.into(),
-        // The query is passed on to the slow path, so the responder must not have overwritten it.
+        // The query was dropped or is left for other code to answer, so the responder must not have
+        // overwritten it.
         _ => return assert!(buffer.starts_with(query)),
     };
     assert!(length <= max_bytes.into(), "{length} > {max_bytes}");

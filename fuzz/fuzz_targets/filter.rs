@@ -1,4 +1,5 @@
-//! Fuzzes `?filter=` expressions by parsing and evaluating the input for each kind of row.
+//! Fuzzes `?filter=` expressions by parsing and evaluating the input for each kind of row. A row is
+//! one item of an API response, such as a node or a check.
 
 #![no_main]
 

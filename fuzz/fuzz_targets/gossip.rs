@@ -21,7 +21,7 @@ use herald_gossip::{swim, tags};
 
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), 8301);
 
-/// The key of most encrypted test vectors.
+/// The key with which most of the encrypted test vectors (the fuzzer's seed inputs) were encrypted.
 static KEYRING: LazyLock<Arc<Keyring>> =
     LazyLock::new(|| Arc::new(Keyring::new(Key::new(&Vec::from_iter(0..16)).unwrap())));
 

@@ -18,6 +18,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     if length.is_none() {
         return;
     }
+    // The old msgpack dialect has one type for strings and binary data. The new one has two.
     for dialect in [
         (|out| Writer::old_dialect(out)) as fn(&mut Vec<u8>) -> Writer<'_>,
         |out| Writer::new(out),
@@ -27,6 +28,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
             copy(Reader::new(bytes).raw().ok()?, &mut dialect(&mut out));
             Some(out)
         };
+        // Check that re-encoding the re-encoded value changes nothing.
         assert_stable(reencode, input);
     }
     for codec in CODECS {

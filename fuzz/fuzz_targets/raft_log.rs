@@ -1,7 +1,7 @@
 //! Fuzzes the storage formats of the Raft log: entries, commands, snapshots and snapshot headers.
 //!
-//! Checksums are recomputed first. Otherwise nearly every mutated input would be rejected by the
-//! checksum test.
+//! The checksums in the input are recomputed first. Otherwise nearly every mutated input would be
+//! rejected because of a wrong checksum.
 
 #![no_main]
 
@@ -22,6 +22,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // other input is tried both as a log entry and as a command.
     if input.starts_with(b"hrldsnap") {
         repair(&mut bytes, 10);
+        // `reencode_header` decodes its input and encodes it again. `assert_stable` checks that
+        // doing so twice gives the same bytes as doing so once.
         assert_stable(reencode_header, &bytes);
     } else if input.starts_with(b"herald\x1aS") {
         restore(&mut bytes);

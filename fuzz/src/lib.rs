@@ -6,7 +6,8 @@ use herald_store::catalog::{Operation, Registration};
 use herald_store::{Command, Outcome, Reader, open_server};
 use herald_types::{Address, Check, CheckType, Meta, Node, Service, Status, TaggedAddress};
 
-/// A catalog with every kind of address, aliases that loop, and a service too large for 512 bytes.
+/// A catalog with every kind of address, a node whose address is its own DNS name (a CNAME loop),
+/// and a service whose DNS answer exceeds 512 bytes.
 pub static CATALOG: LazyLock<Reader> = LazyLock::new(|| {
     let n1 = ("n1", "10.0.0.1");
     let mut operations = vec![

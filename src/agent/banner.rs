@@ -55,7 +55,7 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
     lines.join("\n") + "\n\n"
 }
 
-/// Returns the URL of the console, if the agent serves it.
+/// Returns the URL of the web console, if the agent serves it.
 fn console_url(config: &Config, agent: &Agent) -> Option<String> {
     let mut address = *agent.http_addresses().first().filter(|_| config.http.ui)?;
     // Browsers reject a wildcard address.

@@ -22,7 +22,7 @@ use herald_types::{Datacenter, Member, MemberStatus};
 
 use crate::config::Config;
 
-/// How long a restarted client agent delays HTTP requests while it knows no server.
+/// How long a restarted client agent delays HTTP requests while it does not know of any server.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -40,8 +40,8 @@ pub(super) fn open_api(
     let (writer, reader) = open_client();
     let api = Api::for_client(config.api.clone(), servers.clone());
     let freshness = Arc::clone(freshness);
-    // `ago` is the time since the last contact. Once any server has responded, DNS may answer that
-    // a name does not exist.
+    // `ago` is the time since the last contact with a server. Once any server has responded,
+    // `set_loaded` lets DNS answer that a name does not exist.
     let on_contact = move |ago| {
         freshness.set_last_contact(ago);
         freshness.set_loaded();
@@ -65,8 +65,8 @@ pub(super) fn open_api(
 
 /// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].
 ///
-/// Requests queue in the HTTP socket during a restart, among them session renewals and the reads of
-/// lock holders. Served immediately, they would all fail for lack of a server.
+/// During a restart, requests queue in the HTTP socket, among them session renewals and the reads
+/// of lock holders. If they were served immediately, they would all fail for lack of a server.
 pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
     let rejoined = async {
         while lan.rejoins() && api.known_servers() == Some(0) {

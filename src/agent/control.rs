@@ -143,8 +143,8 @@ impl AgentControl {
         ])
     }
 
-    /// Returns the UDP query counts. Every query is answered, shed (discarded because it waited too
-    /// long) or dropped.
+    /// Returns the number of UDP queries by outcome. Every query is answered, shed (discarded
+    /// because it waited too long) or dropped.
     fn dns_stats(&self) -> StatsGroup {
         let Some(dns) = &self.dns else {
             return StatsGroup::new();

@@ -1,5 +1,5 @@
-//! Keeps the DNS server's datacenter list in sync with the WAN pool, and informs the pool which
-//! servers belong to this cluster.
+//! Keeps the DNS server's datacenter list in sync with the WAN gossip pool, and tells that pool
+//! which servers belong to this cluster.
 
 use herald_api::Api;
 use herald_base::task::Tasks;
@@ -27,8 +27,8 @@ pub(super) fn reject_name_conflicts(rules: &WanAdmission, lan: &Pool, raft: &Raf
     let (lan, raft) = (lan.clone(), raft.clone());
     rules.set_foreign_server_predicate(move |node| {
         let status = raft.status();
-        // A server without a cluster cannot determine which servers are foreign, so it rejects
-        // none.
+        // A server that has not joined or bootstrapped a cluster yet cannot determine which servers
+        // are foreign, so it rejects none.
         status.is_initialized()
             && !status.servers.iter().any(|server| server.peer.name == node)
             && !lan.members().iter().any(|member| member.name == node)

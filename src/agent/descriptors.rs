@@ -11,8 +11,8 @@ use herald_rpc as rpc;
 
 use crate::config::Config;
 
-/// A connection limit below this counts as low: a single address could use it up, even within the
-/// default per-address limit.
+/// A total connection limit below this counts as low: a single client address could use up all
+/// connections without exceeding the default per-address limit.
 const LOW_CONNECTION_LIMIT: usize = 2_048;
 
 /// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
@@ -29,7 +29,7 @@ pub(super) fn raise_limit() -> Option<usize> {
 /// - HTTP connections get half, or three eighths on a server.
 /// - RPC connections get a quarter on a server. Each agent needs one.
 /// - DNS connections get an eighth.
-/// - Check runs get an eighth. Most runs use one descriptor, and scripts use two.
+/// - Running health checks get an eighth. Most runs use one descriptor, and scripts use two.
 ///
 /// The rest is for everything else. That includes queries to recursors, which get 1/64 of `limit`.
 pub(super) fn apportion(
@@ -45,7 +45,7 @@ pub(super) fn apportion(
     if let Some(rpc) = rpc {
         rpc.max_connections = rpc.max_connections.min(2 * eighth);
     }
-    // Allow at least one run, or no check would ever execute.
+    // Allow at least one concurrent check run, or no check would ever execute.
     checks.max_runs = checks.max_runs.min(eighth.max(1));
     if let Some(dns) = dns {
         dns.tcp.max_connections = dns.tcp.max_connections.min(eighth);
@@ -54,8 +54,8 @@ pub(super) fn apportion(
     }
 }
 
-/// Caps the connections from any one address at three quarters of a low connection limit, even if a
-/// higher per-address limit is configured.
+/// If a component's total connection limit is low, caps the connections from any one client address
+/// at three quarters of that total, even if a higher per-address limit is configured.
 pub(super) fn cap_per_client_limits(config: &mut Config) {
     let cap = |per_client: &mut usize, total: usize| {
         if total < LOW_CONNECTION_LIMIT {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn low_limit_caps_connections_and_runs() {
+    fn low_descriptor_limit_caps_connections_and_check_runs() {
         let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
         let mut checks = local::Limits::default();
         apportion(1_024, &mut http, Some(&mut dns), None, &mut checks);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn server_reserves_a_share_for_agents() {
+    fn share_of_descriptors_is_reserved_for_rpc_on_a_server() {
         let (mut http, mut checks) = (http::Config::default(), local::Limits::default());
         let mut rpc = rpc::Config {
             bind: ([127, 0, 0, 1], 0).into(),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn high_limit_changes_nothing() {
+    fn high_descriptor_limit_changes_nothing() {
         let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
         let mut checks = local::Limits::default();
         apportion(1_048_576, &mut http, Some(&mut dns), None, &mut checks);

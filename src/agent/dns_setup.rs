@@ -18,17 +18,18 @@ use crate::config::Config;
 /// The active DNS settings.
 #[derive(Clone, Debug)]
 pub(super) struct ActiveDnsSettings {
-    /// The settings that all workers read.
+    /// The settings that all DNS worker threads read.
     settings: Arc<ArcSwap<dns::Settings>>,
-    /// The zone that this server publishes while it is the leader. Each reload sends a new value.
+    /// The zone that this server publishes for zone transfers while it is the leader. Each reload
+    /// sends a new value.
     pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
-    /// Origins of the static zones, which are loaded once.
+    /// Origins of the static zones, which are loaded from zone files once, at startup.
     static_origins: Vec<String>,
     recursors: dns::Recursors,
 }
 
-/// Validated settings that are not active yet, and the zone that the leader will publish for
-/// transfers under them.
+/// Validated settings that are not active yet, and the zone that the leader will publish for zone
+/// transfers once they are.
 pub(super) struct PendingDnsSettings(dns::Settings, Option<leader::ZoneConfig>);
 
 impl PendingDnsSettings {
@@ -84,9 +85,9 @@ pub(super) struct DnsHandles {
     pub(super) explainer: dns::Explainer,
 }
 
-/// Starts the DNS server and the explainer behind `herald explain`, unless DNS is disabled. Static
-/// zones load first, since the settings need their origins. Queries wait until the state has been
-/// loaded.
+/// Starts the DNS server and the explainer behind `herald explain`, unless DNS is disabled. The
+/// static zones are loaded first, since the settings need their origins. Queries wait until
+/// `freshness` reports that the catalog has been loaded.
 pub(super) async fn start(
     config: &Config,
     (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
@@ -133,7 +134,7 @@ pub(super) async fn start(
             "Records omitted from answers because they cannot be encoded",
             Counter::default(),
         ),
-        partial_log: Some(Arc::default()),
+        partial_answer_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
     // Pass a factory, because each worker needs its own responder and caches.

@@ -250,7 +250,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn read_errors_are_listed() {
+    fn unreadable_file_is_recorded_as_an_error_but_missing_directory_is_not() {
         let mut read_errors = ReadErrors::default();
         assert_eq!(read_errors.read("/proc/none"), "");
         assert!(read_errors.0[0].starts_with("cannot read /proc/none: No such file"));

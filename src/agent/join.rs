@@ -66,11 +66,11 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
 }
 
 /// Runs `retry_join` in the background, and makes the agent exit if every attempt fails. After a
-/// success, it joins again whenever no server is known, because the listed names may now resolve to
-/// new servers.
+/// success, the agent joins again whenever it knows no server, because the configured host names
+/// may now resolve to new servers.
 ///
-/// A server joins the WAN pool only once it is in a cluster. Before that it cannot distinguish its
-/// own datacenter from another of the same name.
+/// A server joins the WAN pool only once it is in a Raft cluster. Before that it cannot distinguish
+/// its own datacenter from another of the same name.
 pub(super) fn spawn_retry_join(
     config: &Config,
     (membership, raft): (&Membership, Option<&Raft>),
@@ -108,7 +108,8 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     let mut next_attempt = clock::now();
     let mut logged = false;
     loop {
-        // Mark as seen before reading, so that a change in between wakes the wait below.
+        // Mark all member changes as seen before reading the members, so that a change in between
+        // wakes the `select!` below.
         changed.mark_unchanged();
         let is_isolated = !knows_server(&pool.members(), pool.name());
         // Log once per outage: the flag resets when a server is known again.

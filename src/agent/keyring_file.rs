@@ -1,7 +1,8 @@
-//! Loads a pool's initial keys from its keyring file, or else from `encrypt`.
+//! Loads the initial encryption keys of a gossip pool from its keyring file, or else from the
+//! `encrypt` setting.
 //!
 //! The file takes precedence, because keys are rotated on a running pool while `encrypt` still
-//! names the old one.
+//! holds the old key.
 
 use std::fs;
 use std::io;

@@ -119,7 +119,7 @@ impl LeaveCoordinator {
                 .wait_for(|progress| matches!(progress, LeaveState::Left | LeaveState::Failed(_)));
             let progress = tokio::select! {
                 progress = finished => progress.ok().map(|progress| progress.clone()),
-                // A stop cancels the leave task, so its result would never arrive.
+                // Stopping the agent cancels the leave task, so its result would never arrive.
                 () = stopping.cancelled() => None,
             };
             match progress {
@@ -135,8 +135,8 @@ impl LeaveCoordinator {
     /// Gives up leadership, leaves the pools, and then waits for the other servers to remove this
     /// server from the Raft configuration, for which they may need its vote.
     ///
-    /// The WAN pool is left before the LAN pool, so that a peer in this datacenter still knows the
-    /// agent and can be queried about it.
+    /// The agent leaves the WAN pool first, so that meanwhile the other members of its LAN pool
+    /// still know it and can be queried about it.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {
             // The leader will ask this server to confirm the leave that it learns of through
@@ -206,9 +206,9 @@ impl RaftMembership {
             self.drain_timeout
         };
         let mut status = self.raft.subscribe_status();
-        // The server votes on its own removal, but may never learn that it was committed. So first
-        // wait until the removal is proposed, which shows as joint consensus, and then for at most
-        // `drain_timeout` until it is complete.
+        // This server votes on its own removal, but may never learn that the removal was committed.
+        // So first wait until the removal is proposed, which shows as joint consensus. Then wait at
+        // most `drain_timeout` until it is complete.
         let proposed =
             status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
         let proposed = timeout(limit, proposed).await.is_ok();

@@ -1,6 +1,6 @@
-//! Log output: one line per event, to standard output, an optional file and each monitor. Lines use
-//! the formats of [`log`], which operators' log pipelines already parse. Standard output is
-//! buffered until the startup banner is printed.
+//! Log output: one line per event, to standard output, an optional file and each monitor (a client
+//! of `/v1/agent/monitor`). Lines use the formats of [`log`], which operators' log pipelines
+//! already parse. Standard output is buffered until the startup banner is printed.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -143,8 +143,8 @@ impl LevelHandle {
 pub struct LogHandles {
     /// Controls the log level. `None` if the agent does not own the log.
     pub level: Option<LevelHandle>,
-    /// The listeners of `/v1/agent/monitor`. They receive events only if the monitor was returned
-    /// by `install`.
+    /// The clients of `/v1/agent/monitor`. They receive events only if these handles come from
+    /// `install`; the default value is not connected to the log.
     pub monitor: Monitor,
 }
 
@@ -345,7 +345,8 @@ mod tests {
             },
         );
         let (subscriber, _level_handle) = subscriber(&log, LogGate::default(), &monitor);
-        // Libraries may log warnings, but never more verbosely than the agent's own level.
+        // With no monitor, the agent's own level, `ERROR`, is the maximum. It also caps the
+        // libraries, which could otherwise log warnings.
         assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::ERROR));
         let listener = monitor.listen(EventLevel::TRACE, Format::Plain).unwrap();
         assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::TRACE));

@@ -10,9 +10,9 @@
 //!
 //! 1. A server binds its RPC port, because gossip advertises it. It accepts no connections yet.
 //! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
-//!    locked, or whose log is corrupt, never becomes a member. `local::Storage` locks the
-//!    directory. A server then starts DNS, which holds queries until the state is loaded, and
-//!    `raft::Storage` verifies the log.
+//!    locked, or whose Raft log is corrupt, never becomes a member. `local::Storage` locks the
+//!    directory. A server then starts DNS, which delays queries until the state is loaded, and
+//!    `raft::Storage` verifies the Raft log.
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
 //!    the WAN port. Each rejoins the members it knew.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
@@ -116,7 +116,7 @@ pub enum StartError {
     /// The local services and checks could not be started.
     #[error(transparent)]
     Local(#[from] local::StartError),
-    /// Raft failed to start because its log cannot be read.
+    /// Raft failed to start because the Raft log cannot be read.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
     /// The services or checks in the configuration files cannot be registered.
@@ -206,8 +206,8 @@ impl Agent {
         Self::start_with_log(config, logging::LogHandles::default()).await
     }
 
-    /// Starts an agent with access to the log, so that reloads can set its level and
-    /// `/v1/agent/monitor` can stream it.
+    /// Starts an agent with access to the process's log output, so that reloads can set the log
+    /// level and `/v1/agent/monitor` can stream the output.
     ///
     /// # Errors
     /// [`StartError`].
@@ -299,12 +299,14 @@ async fn start_components(
     layers: &Layers,
 ) -> Result<Agent, StartError> {
     let metrics = Metrics::with_naming(config.metrics.clone());
-    // From here on, use the adjusted configuration: it has the real limits and RPC port.
+    // From here on, use the adjusted configuration: it has the connection limits that the file
+    // descriptors allow, and the RPC port that was bound.
     let (config, listener) = prepare(config)?;
     let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process_metrics::register(&metrics);
-    // Open storage before joining the pools: the directory may be in use, or the log corrupt.
+    // Open storage before joining the pools: the data directory may be in use, or the Raft log may
+    // be corrupt.
     let registrations = open_directory(config).await?;
     let server = state::open_server(config, &metrics, layers).await?;
     // The admission rules decide which servers may be members of the WAN pool. The pool gets a
@@ -329,8 +331,8 @@ async fn start_components(
     if let Some(raft) = &raft {
         datacenters::reject_name_conflicts(&wan_rules, lan, raft);
         servers::announce_stop(&membership, raft, middle);
-        // This marks the state as loaded, which lets DNS answer. It must follow the start of the
-        // local services, or DNS would answer that they do not exist.
+        // This marks the replicated state as loaded, which lets DNS answer. It must follow the
+        // start of the local services, or DNS would answer that they do not exist.
         servers::track_freshness(config.raft.id, raft, &opened.freshness, middle);
     }
     let dns_handles = opened.dns;
@@ -387,9 +389,9 @@ async fn start_components(
     reloader.set_started(http.clone(), watches);
     if let Some(listener) = listener {
         if let Some(raft) = raft.clone() {
-            // When an agent vanishes and its connections close, the leader marks its node as
-            // unreachable, so that DNS prefers instances on other nodes. Subscribe to disconnects
-            // before serving, so that none is missed.
+            // When an agent vanishes and its RPC connections close, the leader marks that agent's
+            // node as unreachable, so that DNS prefers instances on other nodes. Subscribe to
+            // disconnects before serving, so that none is missed.
             let closed = listener.subscribe_disconnects();
             let (settings, reader) = (config.leader.clone(), opened.reader);
             leader::start_reachability(settings, lan.clone(), reader, raft, closed, middle);

@@ -1,5 +1,5 @@
-//! Keeps DNS updated with the networks of the host's interfaces, which can change at run time.
-//! Hosts on these networks may get large answers over UDP.
+//! Keeps DNS updated with the networks of this machine's interfaces, which can change at run time.
+//! DNS allows larger UDP answers to clients on these networks than to other clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use herald_base::task::Tasks;
 use super::reload::Reloader;
 use crate::config::Config;
 
-/// Interval at which the interfaces are polled. Until the next poll, hosts on a new network get the
-/// normal size limit and retry over TCP.
+/// Interval at which the interfaces are polled. Until the next poll, clients on a new network get
+/// the normal UDP size limit, and retry over TCP if an answer is truncated.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Polls the interfaces for as long as the agent runs.

@@ -20,7 +20,7 @@ use super::VERSION;
 use super::keyring_file::{self, KeyringFileError};
 use crate::config::{self, Config, Gossip, Identity};
 
-/// Maximum streams that a pool serves concurrently.
+/// Maximum number of incoming TCP streams that a gossip pool serves concurrently.
 const MAX_STREAMS: usize = 128;
 
 /// The pools failed to start. Nothing is left running.

@@ -59,7 +59,7 @@ fn from_stat(read: fn(Stat) -> u64) -> f64 {
     sample(stat.map(read))
 }
 
-/// Returns the current soft limit.
+/// Returns the current soft limit on open file descriptors.
 fn max_descriptors() -> f64 {
     let limits = Process::myself().and_then(|process| process.limits());
     sample(limits.map(|limits| match limits.max_open_files.soft_limit {

@@ -47,9 +47,10 @@ pub(super) struct ReloadTargets {
 #[derive(Debug)]
 pub(super) struct Reloader {
     targets: ReloadTargets,
-    /// Set once HTTP and the watches, which start last, are running.
+    /// The handles of HTTP and of the watches. These components start last, so this is unset until
+    /// they are running.
     front: OnceLock<(http::Handle, Watches)>,
-    /// The configured values at startup.
+    /// The values that the settings which need a restart had at startup.
     initial_values: RestartKeys,
     /// The configuration that is currently in effect.
     running: Mutex<Config>,
@@ -146,7 +147,8 @@ impl Reloader {
         let changed_keys = self.initial_values.needing_restart(&new.restart_keys);
         let changed_keys = changed_keys.join(", ");
         let mut next = running.reloaded(&new);
-        // The new per-client limits must also fit the descriptor limit.
+        // The new per-client connection limits must also fit the total connection limits, which the
+        // file descriptor limit may have reduced at startup.
         descriptors::cap_per_client_limits(&mut next);
         let active_dns = self.targets.dns_settings.as_ref();
         let dns_settings = active_dns.map(|active| active.prepare(&next.dns_options));

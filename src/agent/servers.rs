@@ -19,8 +19,8 @@ use herald_types::{Datacenter, MemberStatus};
 use super::leave::RaftMembership;
 use crate::config::Config;
 
-/// How often DNS is told the time of the last contact with the leader. This is a fraction of the
-/// age at which an answer counts as stale.
+/// How often DNS is told the time of the last contact with the leader. This interval is much
+/// shorter than the age at which an answer counts as stale.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long startup waits for a server that bootstraps alone to become the leader.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,8 +59,8 @@ fn local_server(config: &Config) -> LocalServer {
     }
 }
 
-/// Starts cluster bootstrap and autopilot. A server that bootstraps alone is the leader when this
-/// returns, so that later components find one.
+/// Starts cluster bootstrap and autopilot. If this server bootstraps alone, waits until it is the
+/// leader, so that the components that start later find a leader.
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let local = local_server(config);
     // A server with join addresses first looks for an existing cluster. Startup does not wait for
@@ -77,11 +77,12 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
 }
 
 /// Restricts writes to the kinds of Raft log operation that every server of the datacenter can
-/// apply. Kinds are numbered, and each server advertises the newest one that it knows in gossip.
+/// apply. The kinds are numbered, and each server advertises in gossip the newest kind that it
+/// knows.
 pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
     let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
-    // Set the limit before returning, so that no client write precedes it.
+    // Set the newest allowed kind before returning, so that it applies to the first client write.
     api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
     tasks.spawn(async move {
         while changed.changed().await.is_ok() {
@@ -90,9 +91,9 @@ pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Ap
     });
 }
 
-/// Sets a gossip tag on this server if its Raft stops. The server stays alive in gossip, so other
-/// agents could not detect the failure otherwise. `tasks` must stop before Raft's own tasks, or a
-/// normal shutdown would set the tag.
+/// Sets a gossip tag on this server if its Raft stops because of a failure. The server stays alive
+/// in gossip, so other agents could not detect the failure otherwise. `tasks` must stop before
+/// Raft's own tasks, or a normal shutdown would set the tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let (Membership { lan, wan }, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {
@@ -183,8 +184,10 @@ mod tests {
 
     #[test]
     fn new_server_has_state_once_caught_up() {
+        // A server "has state" if it holds a copy of the replicated state, even an outdated one.
         let has_state = |status: &Status| status.has_state(ServerId(1));
-        // A learner that has applied the log up to index 7.
+        // A learner that has applied the log up to index 7. `log_incomplete` is true from a start
+        // without a log until the server has caught up.
         let learner = |log_incomplete, committed| Status {
             log_incomplete,
             committed: Index(committed),
@@ -193,7 +196,8 @@ mod tests {
         assert!(!has_state(&Status::default()));
         assert!(!has_state(&learner(true, 7)));
         assert!(!has_state(&learner(false, 8)));
-        // The server need not be a voter: a fourth server stays a learner until a fifth arrives.
+        // The server need not be a voter. Voters are kept at an odd number, so a fourth server
+        // stays a learner until a fifth arrives.
         assert!(has_state(&learner(false, 7)));
         assert!(!has_state(&status(Role::Follower, true, 0)));
         assert!(has_state(&status(Role::Follower, true, 1)));
@@ -201,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leader_is_fresh_and_no_leader_contact_is_stale() {
+    async fn state_is_fresh_on_the_leader_and_stale_without_leader_contact() {
         let freshness = Freshness::new();
         update_freshness(ServerId(1), &status(Role::Leader, true, 1), &freshness);
         assert!(freshness.is_leader() && freshness.is_loaded());

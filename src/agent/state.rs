@@ -29,7 +29,8 @@ pub(super) struct StateHandles {
 pub(super) struct ServerStorage {
     writer: store::Writer,
     reader: store::Reader,
-    /// The API through which DNS catches up with the leader.
+    /// The API through which DNS catches up with the leader. The cell is empty until `open` has
+    /// built the API.
     leader: Arc<OnceLock<Api>>,
     freshness: Arc<dns::Freshness>,
     datacenters: dns::Datacenters,
@@ -37,8 +38,8 @@ pub(super) struct ServerStorage {
     storage: raft::Storage,
 }
 
-/// Opens a server's persisted state, so that a server that cannot start never becomes a member.
-/// Returns `None` on a client agent.
+/// Opens a server's persisted state. This runs before the gossip pools start, so that a server that
+/// cannot start never becomes a member. Returns `None` on a client agent.
 ///
 /// DNS starts as soon as the store exists. Queries that arrive before the state is loaded wait for
 /// it.
@@ -72,8 +73,8 @@ pub(super) async fn open_server(
     }))
 }
 
-/// Opens the shared state. A server starts its catalog, Raft and the leader duties. A client agent
-/// forwards to the servers in the pool.
+/// Opens the shared state. A server starts its catalog, Raft and the tasks that it runs while it is
+/// the leader. A client agent forwards requests to the servers in the LAN pool.
 pub(super) async fn open(
     config: &Config,
     server: Option<ServerStorage>,
@@ -96,8 +97,8 @@ pub(super) async fn open(
         .with_gossip(Some(membership.clone()))
         .with_peers(others)
         .with_wan(&config.rpc_pool, metrics, tasks);
-    // This is needed even without DNS, because cached reads also use the local copies of other
-    // datacenters' data.
+    // `Datacenters` holds local copies of other datacenters' data. It is attached even if DNS is
+    // disabled, because cached API reads also use these copies.
     if let Some(wan) = &membership.wan {
         let remote = &server.datacenters;
         remote.attach(&api, reader.clone(), metrics, tasks);

@@ -108,10 +108,12 @@ impl ConnectionFlags {
 
     /// Returns the TLS settings. Each comes from its flag, or else from its environment variable.
     fn tls(&self) -> Result<TlsSettings> {
-        // `value` and `switch` read the variable `HERALD_<name>` or `CONSUL_<name>`.
+        // `value` and `switch` read the environment variable `HERALD_<name>` or `CONSUL_<name>`, as
+        // a string and as a boolean.
         let path =
             |flag: &Option<PathBuf>, name| flag.clone().or_else(|| value(name).map(PathBuf::from));
-        // Either flag replaces both variables, so that the two sources of CAs are never mixed.
+        // If `-ca-file` or `-ca-path` is given, both environment variables are ignored, so that CAs
+        // from flags and from the environment are never mixed.
         let (ca_file, ca_path) = match (&self.ca_file, &self.ca_path) {
             (None, None) => {
                 let file = path(&None, "CACERT");
@@ -181,7 +183,8 @@ pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
     values.iter().map(pair).collect()
 }
 
-/// Returns the address that this container's agent wrote to the address file, or else the default.
+/// Returns the address in the file named by `HERALD_HTTP_ADDR_FILE`, or else the default. The
+/// container image sets that variable, and the agent writes its address to the file.
 fn default_address() -> Result<HttpAddress> {
     // A missing file is not an error: the agent may not have started yet.
     let published = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());

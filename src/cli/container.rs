@@ -1,4 +1,5 @@
-//! `herald container`: the entry point of the image, and the init process of its containers.
+//! `herald container`: the entry point of herald's container image, which runs as the container's
+//! init process.
 //!
 //! The command runs as a child process, because PID 1 inherits the orphaned processes of script
 //! checks and must reap them. If the agent itself were PID 1, its reaping would also consume the
@@ -12,15 +13,17 @@ use herald_health::subprocess::{ForegroundProcess, SignalPolicy, Signals, StdinM
 
 use super::{COMMANDS, Exit, block_on, environment, unknown_command, unsupported};
 
-/// No signal interrupts the wait: the program decides what each signal means, and the container
-/// engine decides how long a stop may take.
+/// No signal interrupts the wait for the child process: the child decides what each signal means,
+/// and the container engine decides how long a stop may take.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: |_| false,
     may_suspend: true,
 };
 /// The command to run if none is given.
 const DEFAULT_COMMAND: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
-/// The flags added to `agent`, each with its overriding environment variable and its default.
+/// The flags added to the `agent` command. Each entry has the flag, the environment variable
+/// (without its `HERALD_` or `CONSUL_` prefix) that overrides the directory, and the default
+/// directory.
 const DIRECTORIES: [(&str, &str, &str); 2] = [
     ("-data-dir", "DATA_DIR", "/consul/data"),
     ("-config-dir", "CONFIG_DIR", "/consul/config"),

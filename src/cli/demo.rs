@@ -187,7 +187,8 @@ where
     Ok(())
 }
 
-/// Fails unless every target has a glue address, which saves clients a second query.
+/// Fails unless `count` SRV targets have a glue address (an address in the additional section),
+/// which saves clients a second query.
 fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
     let targets = answer.targets();
     let with_glue = targets.iter().filter(|it| answer.glue(it).is_some());

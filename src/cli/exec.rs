@@ -1,5 +1,6 @@
-//! `herald exec`: runs a command on agents and shows their output. The protocol is in
-//! `crate::exec`.
+//! `herald exec`: runs a command on agents and shows their output. It stores the command as a job
+//! in the KV store and announces it with an event. The agents write their replies under the job's
+//! key prefix. `crate::exec` has the details.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -170,7 +171,7 @@ impl Options {
     ) -> Result<bool> {
         let keys = KvClient::new(client.clone(), self.read.parameters());
         let (key, value) = (location.job_key(), serde_json::to_vec(job)?);
-        // Lock the key with the session, so that the job is deleted if this command dies.
+        // Lock the key with the session, so that the job is deleted if `herald exec` itself dies.
         let acquire = Condition::Acquire(&location.session);
         // 0 is the entry's `Flags` value.
         let stored = keys.put(&key, &value, 0, acquire).await;
@@ -232,7 +233,8 @@ impl Options {
                     keys.get(&key, None).await?.content
                 };
                 progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
-                // Heartbeats are sent every `wait`, so allow a running agent twice as long.
+                // An agent sends a heartbeat every `-wait` while it runs the command, so wait twice
+                // as long while any agent is still running it.
                 let is_running = progress.codes.len() < progress.outputs.len();
                 deadline = clock::now() + self.wait * if is_running { 2 } else { 1 };
             }
@@ -283,7 +285,8 @@ impl Progress {
 }
 
 impl Output {
-    /// Prints the lines that `bytes` complete, each prefixed with the node name.
+    /// Appends `bytes` to the output, and prints each line that is now complete, prefixed with the
+    /// node name.
     fn push(&mut self, node: &str, bytes: &[u8]) {
         for piece in self.stream.escape_lines(bytes).split_inclusive('\n') {
             self.line += piece;

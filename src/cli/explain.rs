@@ -102,7 +102,7 @@ fn show_instances(instances: &Instances) {
         let since = format_since(check.since.as_deref());
         Some(row![it.node, it.id, check.id, since, output])
     }));
-    // The header alone means that no instance has a failing check.
+    // The first row is the header. If it is the only row, no instance has a failing check.
     if rows.len() > 1 {
         print(&format!("\n{}", table(&rows)));
     }

@@ -53,6 +53,7 @@ fn normalise(
     arguments: &[String],
 ) -> Result<Option<Vec<String>>, String> {
     // clap expects the program's name as the first argument.
+    // `operands` are the positional arguments.
     let (mut normalised, mut operands) = (vec![command.get_name().to_owned()], Vec::new());
     let positionals = || command.get_positionals();
     let runs_program = positionals().any(Arg::is_trailing_var_arg_set);
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_flag_uses_last_value_and_lists_collect_all() {
+    fn repeated_flag_keeps_its_last_value_and_list_flag_keeps_all() {
         let sample = read("-dev -bind a -dns-port=1 -tag x -dev=false --bind=b -dns-port 2 -tag y");
         let sample = sample.unwrap();
         assert_eq!(sample.dev, Some(false));
@@ -387,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn error_messages_match_go() {
+    fn error_messages_have_the_wording_of_go() {
         for (line, message) in [
             (
                 "-nope",

@@ -95,7 +95,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 impl Options {
     fn path(&self) -> String {
-        // Clamp to 1, because a timestamp of 0 means no filter.
+        // The API takes Unix times in milliseconds. Clamp to 1, because 0 means no filter.
         let time = |age| {
             let time = clock::since_epoch().saturating_sub(age);
             time.as_millis().max(1).to_string()

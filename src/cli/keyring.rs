@@ -96,7 +96,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
         Action::Use(key) => ("Changing primary", Method::PUT, key),
         Action::Remove(key) => ("Removing", Method::DELETE, key),
     };
-    // Resolve `@file` before printing progress, so that an unreadable file is the only output.
+    // Resolve `@file` before printing progress, so that if the file is unreadable, the error is the
+    // only output.
     let key = resolve_key_argument(key).map_err(anyhow::Error::msg)?;
     print(&format!("==> {verb} gossip encryption key...\n"));
     block_on(client.send_json(method, &path, &json!({"Key": key})))?.context("error")?;

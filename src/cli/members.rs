@@ -102,11 +102,11 @@ impl Member {
         self.tags.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// Returns the member's implementation and version if it advertises them, or else its Consul
-    /// version.
+    /// Returns the member's `impl` tag, which herald sets to its name and version. Without that
+    /// tag, returns the member's Consul version.
     fn build(&self) -> &str {
         match self.tag("impl") {
-            // The tag has the form `version:revision`.
+            // The `build` tag has the form `version:revision`.
             "" => self.tag("build").split(':').next().unwrap_or_default(),
             implementation => implementation,
         }
@@ -136,7 +136,8 @@ impl Member {
             _ => "unknown",
         };
         let mut cells = row![self.name, self.address(), self.status(), kind];
-        // Other serf programs use their tags differently.
+        // A member with an unknown role is some other program built on Serf, whose tags mean
+        // something else.
         if kind != "unknown" {
             let (datacenter, segment) = (self.tag("dc"), self.tag("segment"));
             cells.extend(row![self.build(), self.protocol_cur, datacenter, segment]);

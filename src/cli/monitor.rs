@@ -58,7 +58,8 @@ async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
         ended = ended => ended.context("Error starting monitor")?,
         () = interruption.wait() => return Ok(()),
     }
-    // The agent never ends the stream, so an end is an error unless this command closed it.
+    // A running agent never ends the stream, so the end is an error unless this command closed the
+    // stream itself.
     if !reader_gone {
         bail!("The log stream ended: the agent has stopped or crashed.");
     }

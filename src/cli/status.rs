@@ -1,4 +1,4 @@
-//! `herald status`: the console's overview page, for terminals and scripts.
+//! `herald status`: shows the overview page of the web console in a form for terminals and scripts.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use super::table::{row, table};
 use super::text::{Format, escape, format_since, truncate_to_seconds};
 use super::{Exit, block_on, print};
 
-/// Blocking query wait time for `-watch`. It is short because voter changes do not wake the query.
+/// Wait time of the blocking query for `-watch`. It is short because a change among the Raft voters
+/// does not wake the query.
 const WATCH_WAIT: &str = "3s";
 /// Minimum interval between reads with `-watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -119,7 +120,8 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     }
 }
 
-/// Fetches the overview and its index. Any server can answer this read, so it needs no leader.
+/// Fetches the overview and its `X-Consul-Index`, with a blocking query on `index` unless that
+/// is 0. Any server can answer this read, so it needs no leader.
 async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
     let path = format!("/v1/internal/ui/overview?stale&wait={WATCH_WAIT}&index={index}");
     let (headers, response) = client.send_and_decode(Method::GET, &path, "").await?;
@@ -131,7 +133,7 @@ async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value),
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
     let watch_loop = async {
-        // The first read is not retried: its failure most likely means the command is wrong.
+        // The first read is not retried: if it fails, the command line is most likely wrong.
         let first = fetch_overview(client, 0).await;
         let mut response = Ok(first.context("Error reading the status")?);
         let mut last = String::new();
@@ -173,7 +175,7 @@ fn describe_error(error: &RequestError, format: Format) -> String {
 fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
     let overview = Overview::deserialize(response).context("Error reading the status")?;
     let text = match format {
-        // Before bootstrap there is nothing to count.
+        // Until the cluster has been bootstrapped there is nothing to count.
         Format::Text if overview.servers.is_empty() => {
             escape(&overview.headline).to_string() + "\n"
         }

@@ -1,7 +1,7 @@
-//! Suggests the intended DNS name, for `herald explain`.
+//! Suggests the DNS name that the user probably meant, for `herald explain`.
 //!
-//! Names come from the catalog API, because a client agent's DNS knows only the names it has been
-//! queried for.
+//! The candidates come from the catalog API, because the DNS server of a client agent knows only
+//! the names that it has been queried for.
 
 use serde_json::{Map, Value};
 
@@ -86,8 +86,8 @@ impl KnownNames {
         };
         let corrected = match labels {
             [] => return None,
-            // The name has no `service` or `node` label. An exact node match wins over a merely
-            // similar service.
+            // The name has no `service` or `node` label. A node with exactly this name wins over a
+            // service whose name is only similar.
             [word] => match closest(word, &self.services) {
                 Some(service) if service == *word || !self.nodes.iter().any(|it| it == word) => {
                     format!("{service}.service")
@@ -103,8 +103,8 @@ impl KnownNames {
         Some(corrected + &datacenter)
     }
 
-    /// Corrects the service name in the labels before `service`. They have the form `[TAG.]SERVICE`
-    /// or `_SERVICE._TAG` (RFC 2782).
+    /// Corrects the service name in `labels`, the labels that precede `.service`. They have the
+    /// form `[TAG.]SERVICE` or `_SERVICE._TAG` (RFC 2782).
     fn correct_service(&self, labels: &[&str]) -> Option<String> {
         if let [service, tag] = labels
             && let Some(service) = service.strip_prefix('_')

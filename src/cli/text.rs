@@ -78,7 +78,8 @@ pub(super) struct StreamEscaper {
 }
 
 impl StreamEscaper {
-    /// Escapes the complete characters so far. Invalid UTF-8 becomes the replacement character.
+    /// Appends the chunk `bytes`, and returns the escaped text of the characters that are now
+    /// complete. Invalid UTF-8 becomes the replacement character.
     pub(super) fn escape_lines(&mut self, bytes: &[u8]) -> String {
         // Prepend the incomplete character that the previous chunk ended with.
         let mut buffer = std::mem::take(&mut self.partial);

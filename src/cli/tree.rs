@@ -1,5 +1,5 @@
-//! The whole command line as one clap definition, assembled from the commands' own. Completions and
-//! manual pages are generated from it.
+//! The whole command line as one clap definition, assembled from the definitions of the individual
+//! commands. Completions and manual pages are generated from it.
 
 use clap::{Arg, ArgAction};
 
@@ -28,7 +28,8 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
         .subcommands(subcommands)
 }
 
-/// Builds a command with its flags as users type them: sorted, and booleans without a value.
+/// Builds a command that has no subcommands. Its flags are sorted, and its boolean flags take no
+/// value, since that is how users type them.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
     let long_about = strip_backticks(command.get_long_about().or(command.get_about()));
     let named = clap::Command::new(name)

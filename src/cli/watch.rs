@@ -94,7 +94,8 @@ impl Options {
             datacenter: self.read.datacenter.clone(),
             stale: self.read.stale,
         };
-        // `-` is the prefix of option names in error messages.
+        // The argument `-` is put before option names in error messages, so that they read as
+        // flags.
         selection.validate("-").map_err(anyhow::Error::msg)
     }
 }
@@ -103,7 +104,7 @@ impl Options {
 /// the watch is interrupted.
 async fn run_on_changes(mut watcher: Watcher, options: &Options) -> Result<()> {
     let mut signals = Signals::listen()?;
-    // The first read is not retried: its failure most likely means the command is wrong.
+    // The first read is not retried: if it fails, the command line is most likely wrong.
     let mut change = tokio::select! {
         first = watcher.poll_once() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
@@ -146,7 +147,9 @@ impl Options {
             // Close the pipe, so that the program sees EOF.
             drop(stdin);
         };
-        // Feed and wait concurrently, since a program that does not read would block the write.
+        // Write the input and wait for the program concurrently, since a program that does not read
+        // would block the write. `drive` polls both futures, and returns the result of the first
+        // argument.
         match drive(program.wait(signals), feed).await {
             WaitOutcome::Exited(status) => {
                 ensure!(status.success(), "Error executing handler: {status}");
@@ -179,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_map_to_api_paths() {
+    fn flags_are_converted_to_api_paths() {
         for (line, expected) in [
             ("-type key -key a/b -stale", "/v1/kv/a/b?stale="),
             ("-type keyprefix -prefix a/", "/v1/kv/a/*"),

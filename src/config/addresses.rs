@@ -1,4 +1,5 @@
-//! Parses ports, addresses and join targets. Addresses may be templates.
+//! Parses ports, addresses and join targets. An address may be a template, such as
+//! `{{ GetInterfaceIP "eth0" }}`, that selects among this machine's addresses.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -53,7 +54,8 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
     }
     let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
     match expand_or_empty(text)? {
-        // Only a template's output is split, so a space in a literal target is an error.
+        // `Borrowed` means that `text` has no template. Only a template's output is split, so a
+        // space in a literal target is an error.
         Cow::Borrowed(plain) => Ok(vec![valid(plain)?]),
         Cow::Owned(addresses) => addresses.split_whitespace().map(valid).collect(),
     }
@@ -128,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_template_is_allowed_next_to_another_address() {
+    fn template_that_matches_nothing_is_allowed_next_to_another_address() {
         let nothing = r#"{{ GetInterfaceIP "no-such-link" }}"#;
         assert_eq!(
             expand(&format!("{nothing} 127.0.0.1")).unwrap(),

@@ -13,8 +13,9 @@ use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
 use super::{Config, Flags, recursors, unsupported};
 
-/// The validated values of all settings, in the order in which their defaults depend on each other.
-/// Each `Setter` is a function that overwrites the defaults in a struct with the configured values.
+/// The validated values of all settings. Each `Setter` is a function that overwrites the defaults
+/// in a struct with the configured values. The setters are applied in this order, because the
+/// defaults of each struct depend on the structs before it.
 pub(super) struct Values {
     host: Setter<HostSettings>,
     identity: Setter<Identity>,
@@ -27,8 +28,9 @@ pub(super) struct Values {
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     let read = document::read(tree.clone(), Dialect::File, |fields| {
         unsupported::consume(fields);
-        // `load` renames these settings to their legacy names before merging files. Read them here
-        // only to check their types, and so that they do not count as unknown.
+        // The `load` module renames these two settings to their legacy names before it merges
+        // files. Read them here only to check their types, and so that they do not count as
+        // unknown.
         fields.section("ui_config").get::<bool>("enabled");
         fields.section("ui_config").get::<String>("content_path");
         let mut source = Source {
@@ -102,7 +104,8 @@ fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
     let domain = &config.dns_options.domain;
     let server_name = format!("server.{}.{domain}", identity.datacenter);
     match Tls::load(&settings, &server_name) {
-        // Report the setting under the spelling that the operator used, so that it has a location.
+        // A TLS setting has several spellings. Report the one that the operator used, so that the
+        // error has a file and line.
         Err(TlsError::MissingSetting { setting, lacking }) => {
             let key = tls::configured_key(tree, setting);
             Err(tree.problem(&key, &format!("needs {lacking}")).into())

@@ -115,8 +115,8 @@ impl HostSettings {
         let lan = advertise::choose(self.advertise, self.bind)?;
         let wan = advertise::choose_wan(self.advertise_wan, lan)?;
         let node = self.node.clone().map_or_else(host_name, Ok)?;
-        // A new ID is not saved here, since loading must have no side effects; see
-        // `persist_node_id`.
+        // A new ID is not saved here, since loading the configuration must have no side effects.
+        // `Identity::persist_node_id` saves it later.
         let id = match self.node_id {
             Some(id) => id,
             None => node_id::load(self.data_dir.as_deref())?.unwrap_or_else(NodeId::random),

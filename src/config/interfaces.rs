@@ -1,5 +1,5 @@
-//! This machine's interface addresses, and the predicates that address templates apply to them.
-//! Each network table follows the RFC named next to it.
+//! This machine's interface addresses, and the filters and sort orders that address templates (such
+//! as `{{ GetPrivateIP }}`) apply to them. Each table of networks follows the RFC named next to it.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;

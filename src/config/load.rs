@@ -146,14 +146,15 @@ const DEFINITION_KEYS: [&str; 5] = ["service", "services", "check", "checks", "w
 /// Fills in settings that an agent would get from other files or flags, so that `tree` can be
 /// validated alone.
 pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
-    // Nothing to fill in: the tree is complete, or it is empty and should fail as it is.
+    // Nothing to fill in: either the tree has `data_dir`, or it is empty, which validation should
+    // reject.
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
     }
     let is_definition = |entry: &Entry| has_key_in(entry, &DEFINITION_KEYS);
     let defaults = if tree.entries().iter().all(is_definition) {
-        // Definitions alone say nothing about the agent. Assume a loopback address, so that the
-        // result does not depend on this machine's addresses.
+        // Services, checks and watches alone say nothing about the agent. Assume a loopback
+        // address, so that the result does not depend on this machine's addresses.
         r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
     } else {
         let message = "is not set: the agent needs it from another file or from -data-dir";
@@ -173,8 +174,9 @@ pub(super) fn has_key_in(entry: &Entry, keys: &[&str]) -> bool {
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.duplicate_key_warnings());
     warnings.extend(unsupported::ignored_warnings(&node));
-    // Rename each alias before merging, so that the last file wins whichever name it uses.
-    // `ui_config.enabled` becomes `ui`, and `ui_config.content_path` becomes `ui_content_path`.
+    // Two settings have two names each. Convert them to one name before merging, so that the last
+    // file wins whichever name it uses. `ui_config.enabled` becomes `ui`, and
+    // `ui_config.content_path` becomes `ui_content_path`.
     node.rename_to_alias("ui_config", "enabled", "ui");
     node.rename_to_alias("ui_config", "content_path", "ui_content_path");
     node
@@ -287,7 +289,7 @@ impl ServiceFile {
             _ => Vec::new(),
         };
         let nodes = entries.into_iter().flat_map(|entry| {
-            // Both settings take either one definition or a list.
+            // Both `service` and `services` take either one definition or a list.
             let mut node = entry.node;
             node.wrap_in_list();
             match node.value {

@@ -1,7 +1,8 @@
 //! Settings of the LAN and WAN gossip pools.
 //!
 //! In a setting name such as `retry_join|retry_join_wan`, the first name is for the LAN pool and
-//! the second for the WAN pool. In a name for `/v1/agent/self`, `*` stands for `LAN` or `WAN`.
+//! the second for the WAN pool. `shown` and `shown_as` give a setting's field name in
+//! `/v1/agent/self`; there, `*` stands for `LAN` or `WAN`.
 
 use std::fs::File;
 use std::io::{self, Read as _};

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limit_files_include_ancestor_cgroups() {
+    fn memory_limits_of_ancestor_cgroups_are_included() {
         // `groups` is the content of `/proc/self/cgroup`, with lines of the form
         // `ID:controllers:path`.
         let files = |groups: &str| -> Vec<String> {

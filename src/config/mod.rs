@@ -1,9 +1,9 @@
 //! Agent configuration: reads files and flags, validates them, and builds each component's
 //! settings.
 //!
-//! Each component declares its own settings (`document::keys`), and [`Config`] lists the
-//! components. Consul's settings keep their names, defaults and meaning; `unsupported` rejects by
-//! name those for features that herald does not support.
+//! Each component declares its own settings with the `keys!` macro, and [`Config`] lists the
+//! components. Consul's settings keep their names, defaults and meaning. If a setting belongs to a
+//! feature that herald does not support, the `unsupported` module rejects it by name.
 //!
 //! # Loading and reloading
 //!
@@ -13,9 +13,9 @@
 //!    among this machine's `interfaces`. All errors are reported together, each with its location.
 //! 3. `assemble` validates the constraints between settings, and `warnings` collects warnings about
 //!    valid but risky settings.
-//! 4. Services and checks from files go to `local` as one set. It registers what is new, removes
-//!    what the files no longer define, and leaves alone what is unchanged or was registered over
-//!    HTTP.
+//! 4. Services and checks from files go to the `local` component as one set. That component
+//!    registers what is new, removes what the files no longer define, and leaves alone what is
+//!    unchanged or was registered over HTTP.
 //!
 //! SIGHUP, `PUT /v1/agent/reload` and `herald reload` repeat these steps through `agent::reload`.
 //! Everything that can fail runs before the first change, and changed settings that need a restart
@@ -250,7 +250,8 @@ impl Config {
     pub fn reloaded(&self, new: &Self) -> Self {
         let mut next = self.clone();
         next.reload(new);
-        // The node entry embeds the node metadata, which is reloadable.
+        // This node's catalog entry contains the node metadata, which is reloadable, so rebuild the
+        // entry.
         next.local.node = next.identity.node_entry();
         next
     }
@@ -280,8 +281,8 @@ impl Config {
         json
     }
 
-    /// Hands DNS and HTTP the inherited `sockets` that match their listen addresses, and closes the
-    /// rest.
+    /// Gives DNS and HTTP those of the `sockets` inherited from systemd that match their listen
+    /// addresses, and closes the rest.
     pub fn adopt_sockets(&mut self, mut sockets: InheritedSockets) {
         // DNS listens on both UDP and TCP; HTTP only on TCP.
         let datagrams = self.dns_addresses();
@@ -300,8 +301,9 @@ impl Config {
         interfaces::networks()
     }
 
-    /// Checks what would otherwise fail only at startup: that the definitions can be registered and
-    /// the static zones served. Has no side effects, on disk or otherwise.
+    /// Checks what would otherwise fail only at startup: that the services and checks can be
+    /// registered, and that the static zones can be served. Has no side effects, on disk or
+    /// otherwise.
     ///
     /// # Errors
     /// An agent with this configuration would fail to start.

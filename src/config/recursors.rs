@@ -40,15 +40,15 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
     };
     let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
     let host = match bare.unwrap_or(host) {
-        // As in Go, `:54` has the wildcard address as its host.
+        // As in Go, an empty host, as in `:54`, means the wildcard address.
         "" => "0.0.0.0",
         host => host,
     };
     let found = (host, number).to_socket_addrs();
     let found =
         found.map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
-    // Prefer IPv4, as Go does: `localhost` often resolves to both, and a local server listens on
-    // only one.
+    // Prefer IPv4, as Go does: `localhost` often resolves to both IPv4 and IPv6, and a local server
+    // may listen on only one of them.
     let mut address = found
         .min_by_key(SocketAddr::is_ipv6)
         .ok_or("the name has no address")?;

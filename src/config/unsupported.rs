@@ -202,7 +202,8 @@ const TOP_LEVEL: [&str; 59] = [
     "verify_incoming_https",
 ];
 
-/// Consumes all unsupported and ignored settings from `fields`.
+/// Removes all unsupported and ignored settings from `fields`, so that they do not count as
+/// unknown. Records an error for each unsupported setting whose value would enable its feature.
 pub(super) fn consume(fields: &mut Fields<'_>) {
     for (section, keys) in UNSUPPORTED_KEYS {
         fields.section(section).reject_unsupported(keys);
@@ -210,9 +211,9 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
     for (section, keys) in IGNORED_KEYS {
         fields.section(section).skip(keys);
     }
-    // The other unsupported `disable_` settings turn off features that herald lacks, so `true` is
-    // accepted. herald does have network coordinates and cannot turn them off, so here only `false`
-    // is accepted.
+    // The `disable_` settings in the tables above turn off features that herald lacks, so they may
+    // be `true`. `disable_coordinates` is different: herald has network coordinates and cannot turn
+    // them off, so only `false` is accepted.
     if let Some(mut field) = fields.remove("disable_coordinates")
         && field.non_empty().and_then(bool::from_field) == Some(true)
     {

@@ -120,7 +120,7 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
     })
 }
 
-/// Warns if certificates are verified without the server host name.
+/// Warns if certificates are verified, but `verify_server_hostname` is off.
 fn unverified_server_hostname(config: &Config) -> Option<String> {
     let tls = &config.tls;
     (tls.verify_incoming && !tls.verify_server_hostname).then(|| {
@@ -137,6 +137,8 @@ fn exposed_gossip_key(tree: &Node) -> Option<String> {
     let Value::Text(text) = &node.value else {
         return None;
     };
+    // Where the value came from: the path of a configuration file, or a text such as
+    // `flag -encrypt`.
     let source = node.location.source()?;
     match text.strip_prefix('@') {
         _ if text.is_empty() => None,

@@ -1,9 +1,9 @@
 //! Remote execution: the KV keys and the event through which `herald exec` runs a command on
 //! agents.
 //!
-//! The caller creates a session whose keys are deleted when it ends. It then writes the `Job`, and
-//! sends an event with the `JobLocation`. Each agent (see `worker`) writes its `Reply` keys. Consul
-//! uses the same keys:
+//! The caller, `herald exec`, creates a session whose keys are deleted when it ends. It then writes
+//! the `Job`, and sends an event with the `JobLocation`. Each agent (see `worker`) writes its
+//! `Reply` keys. Consul uses the same keys:
 //!
 //! ```text
 //! _rexec/<session>/job               the job, as JSON
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use worker::start;
 
-/// The location of a job in the KV store, and the payload of its event.
+/// The location of a job in the KV store. This is the payload of the event that announces the job.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct JobLocation {
@@ -71,7 +71,8 @@ impl JobLocation {
         format!("{}{node}/{reply}", self.key_prefix())
     }
 
-    /// Parses `key` into a node and a reply. Returns `None` for any other key.
+    /// Parses a reply key of this job into the node's name and the reply. Returns `None` for any
+    /// other key.
     pub(crate) fn parse_reply_key<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
         // Split from the right, so that a node named `out` is not mistaken for the output folder.
         match key.strip_prefix(&self.key_prefix())?.rsplit_once('/')? {

@@ -1,7 +1,9 @@
-//! Runs the jobs that events announce to this agent, and writes their output to the KV store.
+//! Runs the jobs of `herald exec` on this agent. An event announces each job. The agent stores its
+//! replies in the KV store: an acknowledgement, the output in chunks, and the exit code.
 //!
 //! **Invariant**: a program runs only after its acknowledgement is stored. It is killed as soon as
-//! a reply cannot be stored, so it ends soon after the caller's session does.
+//! a reply cannot be stored. Storing a reply requires the session of the caller (the `herald exec`
+//! process), so the program ends soon after that session does.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -33,7 +35,8 @@ const MAX_JOBS: usize = 16;
 const MAX_OUTPUT_BYTES: usize = 4 * 1024 * 1024;
 /// Buffered output is flushed immediately once it reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Maximum chunks per job: 36 hours of heartbeats at the usual rate.
+/// Maximum output chunks per job. A heartbeat is an empty chunk, so this allows for 36 hours of
+/// heartbeats at the usual rate.
 const MAX_CHUNKS: u32 = 65_536;
 /// Maximum delay before output is flushed, and the minimum heartbeat interval.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);

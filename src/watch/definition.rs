@@ -53,8 +53,9 @@ impl WatchDefinition {
     fn read(field: &mut Field<'_>) -> Option<Self> {
         let (options, handler) =
             field.object(|it| (read_watch_options(it), RawHandler::read(it)))?;
-        // Validate both before returning, so that both errors are reported.
-        // The empty string is the prefix of option names in error messages; flags would have `-`.
+        // Validate both the subject and the handler before returning, so that both errors are
+        // reported. The argument `""` is the prefix of option names in error messages; for
+        // command-line flags it would be `-`.
         let subject = field.ok_or_reject(options.validate(""));
         let handler = field.ok_or_reject(handler.validate());
         Some(Self {

@@ -1,8 +1,8 @@
 //! Watches: each observes keys, catalog data or events, and runs a handler on every change.
 //!
-//! `subject` describes what a watch reads, and `view` has the polling loop. The `herald watch`
-//! command also uses both. `definition` reads the watches in an agent's configuration files, and
-//! `handler` runs their handlers.
+//! The submodule `subject` describes what a watch reads, and the submodule `view` has the polling
+//! loop. The `herald watch` command also uses both. `definition` reads the watches in an agent's
+//! configuration files, and `handler` runs their handlers.
 //!
 //! **Invariant**: a watch runs one handler at a time. Changes in the meantime coalesce into one
 //! more run.
@@ -66,7 +66,8 @@ pub fn start(
     tasks: &Tasks,
 ) -> Watches {
     let runner = CheckRunner::new(RunnerConfig::default());
-    // Handlers may reach any network, since only the operator's own files define them.
+    // The runner blocks some networks by default. Handlers may reach any network, since only the
+    // operator's own files define them.
     let networks = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse());
     runner.set_allowed_networks(networks.collect());
     let watches = Watches {

@@ -1,4 +1,5 @@
-//! Validates the subject of a watch, and reads it.
+//! The subject of a watch is the query that the watch repeats. This module builds it from the
+//! watch's options, and runs it.
 
 use std::time::Duration;
 

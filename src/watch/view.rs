@@ -1,4 +1,4 @@
-//! The polling loop of a watch: reads its subject repeatedly and yields the changes.
+//! The polling loop of a watch: repeats the watch's query (its subject) and yields the changes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use herald_client::kv::Indexed;
 
 use super::subject::{ReadError, Subject};
 
-/// The environment variable that passes the index to a script handler.
+/// The environment variable that passes the response's `X-Consul-Index` to a script handler.
 pub(crate) const INDEX_ENV_VAR: &str = "CONSUL_INDEX";
 /// Backoff after the first failed read. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
@@ -79,8 +79,8 @@ impl Watcher {
         let changed = self.last.is_none() || index != self.index;
         // A new index does not imply new content, so compare that too.
         let changed = changed && self.last.as_ref() != Some(&content);
-        // If the index went backwards, the state was replaced, so start over. This does not apply
-        // to events, whose indexes are not monotonic.
+        // If the index went backwards, the servers' state was replaced, so start over. This does
+        // not apply to events, whose indexes are not monotonic.
         let went_back = index < self.index && !self.subject.is_events();
         // Index 0 does not block, so use at least 1 to avoid a busy loop.
         self.index = if went_back { 0 } else { index.max(1) };

@@ -142,6 +142,7 @@ mod http {
         let agent = start().await;
         let metrics = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await;
         let metrics = metrics.text();
+        // These metrics belong to components that only servers run.
         for prefix in ["herald_raft_", "herald_catalog_", "herald_directory_"] {
             assert!(!metrics.contains(prefix), "{prefix}");
         }
@@ -231,6 +232,7 @@ mod dns {
         let agent = start().await;
         let path = "/v1/dns/explain?name=web.service.consul";
         let explanation = get(agent.http_address(), path).await.json();
+        // `Rule` is the form of the name, here a service lookup.
         assert_eq!(explanation["Rule"], "service");
         assert!(
             explanation["Meaning"]

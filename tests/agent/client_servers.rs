@@ -1,4 +1,5 @@
-//! A client agent connected to a server: requests to the client behave as if sent to the server.
+//! A client agent connected to a server: requests to the client agent behave as if they were sent
+//! to the server.
 
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ impl Pair {
         put(self.client.http_address(), &path, &body.to_string()).await
     }
 
-    /// Registers two nodes with two services and checks of all kinds.
+    /// Registers three nodes: `web1` and `web2` with services and checks, and `bare` with neither.
     async fn populate(&self) {
         for body in [
             json!({
@@ -281,7 +282,7 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
 }
 
 #[tokio::test]
-async fn client_registrations_sync_to_the_servers_catalog() {
+async fn registrations_at_the_client_are_synced_to_the_servers_catalog() {
     let pair = Pair::start().await;
     let check = json!({"TTL": "1h"});
     let service = json!({"Name": "web", "Port": 80, "Check": check});
@@ -340,7 +341,8 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
     pair.stop().await;
 }
 
-/// Some programs reject `_` in host names, so they query such a service with `-` instead.
+/// Some programs reject `_` in host names, so they query a service such as `first_app` as
+/// `first-app`.
 #[tokio::test]
 async fn client_resolves_hyphenated_form_of_underscore_names_even_without_a_server() {
     let pair = Pair::start().await;

@@ -1,5 +1,5 @@
 //! Services and checks defined in configuration files, and configuration reloads, observed over DNS
-//! and HTTP.
+//! and HTTP. Each `TestAgent` is a server named `n1`.
 
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ async fn check(agent: &TestAgent, id: &str) -> (String, String) {
     (text("Status"), text("Output"))
 }
 
-/// Waits until the response to `question` contains `fragment`. On a busy machine, a change may be
-/// acknowledged before it reaches the catalog.
+/// Waits until the DNS response to `question`, formatted like the output of `dig`, contains
+/// `fragment`. On a busy machine, a change may be acknowledged before it reaches the catalog.
 async fn wait_for_answer(agent: &TestAgent, question: &str, fragment: &str) {
     eventually(async || agent.query(question).await.to_string().contains(fragment)).await;
 }
@@ -343,7 +343,8 @@ async fn reload_changes_the_catalog_memory_limit() {
     // With a limit of 1 byte, the catalog is always full.
     set_limit(1);
     let agent = TestAgent::with_config_dir(&directory).await;
-    // The servers' own writes are exempt from the limit.
+    // The servers' own writes, such as the registration of the `consul` service, are exempt from
+    // the limit.
     wait_for_answer(&agent, "consul.service.consul A", "ANSWER: 1").await;
     let register = async |address: &str| {
         let body = json!({"Node": "other", "Address": address}).to_string();
@@ -391,7 +392,7 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
     set_limit(0).await;
     assert!(!is_closed().await);
     let agent_self = get_json(&agent, "/v1/agent/self").await;
-    // The reported limit is now the limit on all RPC connections together.
+    // With no per-client limit, the reported value is the limit on all RPC connections together.
     assert_eq!(agent_self["DebugConfig"]["RPCMaxConnsPerClient"], 16_384);
     agent.stop().await;
 }
@@ -413,11 +414,12 @@ async fn low_file_limit_caps_connections_per_client() {
         ];
         Some(effective_limits.map(Value::as_u64))
     };
-    // One client may use three quarters of the 384 HTTP and 256 RPC connections.
+    // With 1,024 file descriptors, the server accepts 384 HTTP and 256 RPC connections. One client
+    // may use three quarters of each.
     let expected = Some([Some(288), Some(192)]);
     eventually(async || effective_limits().await == expected).await;
-    // Wait for the log line: it is printed after the banner, and HTTP already responds before the
-    // banner.
+    // Wait for the log line, because it is printed after the startup banner, and HTTP already
+    // responds before that.
     let message =
         "256 RPC connections, 384 HTTP connections and 128 DNS connections; raise LimitNOFILE";
     eventually(async || server.log().contains(message)).await;
@@ -452,7 +454,7 @@ async fn concurrent_reloads_are_serialised() {
 }
 
 #[tokio::test]
-async fn local_script_checks_run_while_remote_ones_are_rejected() {
+async fn script_check_from_a_file_runs_while_one_registered_over_http_is_rejected() {
     let directory = Directory::new();
     let definition =
         r#"{"id": "c", "name": "c", "args": ["/bin/sh", "-c", "echo alive"], "interval": "1s"}"#;

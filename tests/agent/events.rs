@@ -1,4 +1,7 @@
 //! User events: which gossiped events an agent retains, and the endpoints that list and fire them.
+//!
+//! `Node` is a part of an agent that runs in this process and serves the HTTP API. `TestAgent` is a
+//! whole agent. Both are named `n1` by default.
 
 use serde_json::json;
 
@@ -32,8 +35,8 @@ fn user_event(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
     }
 }
 
-/// Returns the UUID of event `number`. An event's index is derived from its ID, and for this ID it
-/// is `number`.
+/// Returns the UUID of event `number`. The `X-Consul-Index` of an event list is derived from the ID
+/// of its newest event, and for this ID it is `number`.
 fn id(number: u8) -> String {
     format!("00000000-0000-0000-0000-0000000000{number:02x}")
 }

@@ -56,7 +56,7 @@ async fn services_and_check_results_survive_a_restart() {
         assert_eq!(put(http, &path, &body).await.status, 200, "{path}");
     }
     let before = get(http, "/v1/agent/service/web-1").await.json();
-    // Wait until the check result is on disk.
+    // Wait until the check result, whose output is `well`, is on disk.
     let checks_file = directory.0.join("data/local/checks");
     eventually(async || {
         std::fs::read_to_string(&checks_file)
@@ -196,7 +196,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     let limited = directory.write("limited", &script);
     std::fs::set_permissions(&limited, std::fs::Permissions::from_mode(0o755)).unwrap();
     let (agent, http) = start(&limited, &directory).await;
-    // Fill the file with large registrations until one is rejected.
+    // Fill the file in which the agent stores its registrations, until a registration is rejected.
     let tag = "x".repeat(8_000);
     let (mut accepted, mut rejected) = (Vec::new(), None);
     for number in 0..40 {
@@ -349,6 +349,7 @@ mod catalog_deregistration {
         ] {
             let response = put(http, path, &body.to_string()).await;
             assert_eq!((response.status, response.text().trim()), (200, "true"));
+            // `X-Herald-Owner` names the node whose agent will register the entry again.
             assert_eq!(response.header("X-Herald-Owner"), Some("n1"), "{body}");
         }
         // These entries do not exist, or have no agent that could register them again.

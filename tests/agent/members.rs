@@ -1,4 +1,7 @@
 //! Agents as gossip members: joining, state that survives restarts, and leaving.
+//!
+//! A `TestAgent` runs in this process, and is by default a server named `n1`. An `AgentProcess` is
+//! a child process.
 
 use std::path::Path;
 
@@ -167,7 +170,8 @@ async fn client_leaves_on_sigterm_and_serves_until_it_exits() {
     let process = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     signal(process.child.id().unwrap(), "TERM");
-    // The other members see the leave while the client is still waiting for it to propagate.
+    // The server sees that the client has left while the client is still waiting for that news to
+    // spread. The client still answers DNS in the meantime.
     eventually(async || lan(&agent).await == ["c1 3", "n1 1"]).await;
     assert_eq!(process.query("consul SOA").await.len(), 1);
     let (code, _, lines) = process.wait_for_exit().await;
@@ -215,7 +219,7 @@ async fn leave_request_leaves_both_pools_and_exits_with_0() {
 }
 
 #[tokio::test]
-async fn a_restart_keeps_id_keys_and_members() {
+async fn restart_keeps_node_id_gossip_keys_and_known_members() {
     let (agent, directory) = (
         TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await,
         Directory::new(),
@@ -235,7 +239,8 @@ async fn a_restart_keeps_id_keys_and_members() {
     let original_id = id(&process);
     assert_eq!(process.stop_with("TERM").await.0, 0);
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
-    // Restart without a join address, and with a key that differs from the one in its keyring.
+    // Restart without a join address, and with a key that differs from the one in the client's
+    // saved keyring. The client must rejoin using its saved members and its saved key.
     let other = format!("-encrypt={}", KEYS[1]);
     let data = directory.0.to_str().unwrap();
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];

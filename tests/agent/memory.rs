@@ -63,7 +63,7 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
 }
 
 #[tokio::test]
-async fn check_status_syncs_to_a_full_catalog_while_its_service_update_is_rejected() {
+async fn status_of_a_check_reaches_a_full_catalog_although_its_service_update_is_rejected() {
     let (agent, long) = small_catalog().await;
     let service = |tag: &str| json!({"Name": "web", "Tags": [tag], "Check": {"TTL": "1h", "Status": "passing"}});
     let stored = async || {
@@ -90,13 +90,15 @@ async fn check_status_syncs_to_a_full_catalog_while_its_service_update_is_reject
 async fn unread_responses_use_bounded_memory() {
     let mut config = config();
     config.max_response_bytes = 2 << 20;
+    // `false` turns development mode off.
     let api = InProcessApi::start_with(config, false).await;
     // Store 8 MiB in total, which is more than the client's and the server's socket can buffer.
     let value = "v".repeat(524_288);
     for key in 0..16 {
         put(api.address, &format!("/v1/kv/{key}"), &value).await;
     }
-    // Request all keys and never read the response, so that it uses up `max_response_bytes`.
+    // Request all keys and never read the response. It then uses up `max_response_bytes`, the limit
+    // on all responses that clients have not received yet.
     let mut idle = Connection::open(api.address).await;
     idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await;
@@ -110,8 +112,8 @@ async fn unread_responses_use_bounded_memory() {
         (503, Some("1"))
     );
     assert_eq!(get(api.address, "/v1/kv/?keys").await.status, 200);
-    // A transaction whose results do not fit fails with an error that says that it did run. The
-    // wording depends on whether it contains a write.
+    // If the results of a transaction do not fit into the limit, the error must say that the
+    // transaction did run. The wording depends on whether the transaction contains a write.
     for (verb, outcome) in [("get", "has succeeded"), ("delete", "was applied")] {
         let operations =
             json!([{"KV": {"Verb": "get", "Key": "0"}}, {"KV": {"Verb": verb, "Key": "1"}}]);

@@ -1,4 +1,5 @@
-//! Generates `metrics.md` from the metrics that a server and a client agent register.
+//! Generates the table in `docs/metrics.md` from the metrics that a server and a client agent
+//! register.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ async fn metrics_page_is_current() {
     let mut metrics = BTreeMap::new();
     for (role, server) in [("servers", true), ("client agents", false)] {
         let directory = Directory::new();
-        // Do not use development mode, which has no journal and so lacks the journal's metrics.
+        // Do not use development mode. It has no journal (the file in which an agent stores its
+        // registrations), and so lacks the journal's metrics.
         let settings = json!({
             "server": server, "data_dir": directory.0.join("data"), "disable_remote_exec": false,
             "node_name": "n1", "bind_addr": "127.0.0.1",

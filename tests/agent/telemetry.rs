@@ -91,7 +91,7 @@ mod metrics {
     }
 
     #[tokio::test]
-    async fn gauges_count_catalog_nodes_services_and_checks() {
+    async fn gauges_show_the_number_of_nodes_services_and_checks_in_the_catalog() {
         let agent = TestAgent::start().await;
         agent.register_web().await;
         // The catalog holds the agent's own node with `serfHealth`, the `consul` service, and `web`
@@ -138,7 +138,8 @@ mod metrics {
                 &format!("{group},method=\"GET\",status=\"200\"}} 2"),
                 &format!("{group},method=\"GET\",status=\"400\"}} 1"),
                 &format!("{group},method=\"other\",status=\"405\"}} 1"),
-                // The `waits` label marks requests that have an `index` parameter.
+                // The `waits` label marks possible blocking queries: here, the request with an
+                // `index` parameter.
                 "herald_http_request_seconds_count{group=\"catalog\",waits=\"No\"} 3",
                 "herald_http_request_seconds_count{group=\"catalog\",waits=\"Yes\"} 1",
             ])
@@ -406,6 +407,7 @@ mod monitor {
             write_timeout: Duration::from_secs(600), // Do not time out on a busy machine.
             ..in_process::config()
         };
+        // `false` turns development mode off.
         let api = InProcessApi::start_with(config, false).await;
         let mut slow = LogStream::open(api.address, "").await;
         slow.read_until("\r\n\r\n").await;
@@ -448,7 +450,7 @@ mod monitor {
     }
 
     #[tokio::test]
-    async fn client_count_is_limited_and_disconnecting_frees_a_slot() {
+    async fn number_of_streams_is_limited_and_disconnecting_frees_a_slot() {
         let api = InProcessApi::start().await;
         let mut streams = Vec::new();
         for source in [[127, 0, 0, 1], [127, 0, 0, 2]] {
@@ -486,7 +488,7 @@ mod monitor {
     }
 
     #[tokio::test]
-    async fn monitor_streams_levels_below_the_agents_log_level() {
+    async fn stream_can_be_more_verbose_than_the_agents_log_level() {
         let agent = AgentProcess::start(program(), &["-dev", "-log-level=error"]).await;
         let (http, dns) = agent.ports();
         let local = |port| SocketAddr::new(IpAddr::from(Ipv4Addr::LOCALHOST), port);

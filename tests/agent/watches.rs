@@ -119,7 +119,8 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     let event = |name: &str, file| {
         with_recording_handler(json!({"type": "event", "name": name}), &directory, file)
     };
-    // The watches of both files apply: the later file does not override the earlier one.
+    // The watches of both configuration files apply: `b.json` does not override `a.json`. `kept`
+    // and `changed` are the files in which the two handlers record their input.
     let define =
         |file, watch: Value| directory.write(file, &json!({"watches": [watch]}).to_string());
     define("a.json", event("deploy", "kept"));
@@ -159,7 +160,8 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
         wait_for_runs(&directory, "changed", 4).await[3][0]["Name"],
         "restart"
     );
-    // `kept` has run 3 times and `changed` 4 times.
+    // The handler that writes to `kept` has run 3 times, and the one that writes to `changed` 4
+    // times.
     wait_for_metric(
         &agent,
         "herald_watch_handler_runs_total{outcome=\"success\"} 7",
@@ -173,8 +175,8 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let identity = Identity::new("nobody.example", b"http/1.1");
-    // The handler's server accepts the first run, in which the key is missing (`null`), and fails
-    // the later runs.
+    // The handler's HTTP server accepts the first request, in which the key is missing (`null`),
+    // and responds to later requests with 500.
     let peer = Peer::http(Some(&identity), move |request| {
         seen.lock().unwrap().push(request.to_owned());
         http_response(

@@ -44,7 +44,7 @@ fn measure(run: impl FnOnce()) -> Stats {
     region.change()
 }
 
-/// Covers a node that receives a ping and acknowledges it.
+/// Checks that a node allocates nothing when it receives a ping and acknowledges it.
 pub(super) fn acking_a_ping_does_not_allocate() {
     let address = |last| SocketAddr::from(([127, 0, 0, last], 8301));
     let local_node = LocalNode {
@@ -97,7 +97,8 @@ pub(super) fn acking_a_ping_does_not_allocate() {
     assert_eq!(stats.allocations + stats.reallocations, 0, "{stats:?}");
 }
 
-/// Seals and opens the packets of a probe, and a packet long enough to be compressed.
+/// Encodes and decodes (`seal` and `open`) the packets of a probe, and a packet long enough to be
+/// compressed.
 pub(super) fn probe_does_not_allocate() {
     let address = "127.0.0.9:8301".parse().unwrap();
     let ping = Message::Ping(Ping {

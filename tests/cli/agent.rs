@@ -65,7 +65,8 @@ async fn validate_rejects_a_dangling_symlink() {
 async fn validate_rejects_unusable_zone_files() {
     let directory = Directory::new();
     let zones = directory.0.join("zones");
-    // Writes the configuration file and returns its path. Port 0 disables DNS.
+    // Writes the configuration file and returns its path. A `dns_port` of 0 is written as -1, which
+    // disables DNS.
     let write_config = |dns_port: u16| {
         let port = if dns_port == 0 {
             json!(-1)
@@ -249,7 +250,8 @@ async fn startup_failures_report_their_cause() {
     agent.stop().await;
 }
 
-/// An agent running as a child process, whose banner has been read.
+/// An agent running as a child process. `banner` holds its output up to the line that says that it
+/// is running, including any log lines before that.
 pub(crate) struct AgentProcess {
     pub(crate) child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -600,7 +602,8 @@ async fn sighup_reloads_the_configuration() {
     directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.wait_for_line(&["[INFO]  agent: ", "hangup"]).await;
-    // The reload has set the log level to `error`, so no more INFO lines are logged.
+    // The reload has set the log level to `error`, so no more INFO lines are logged. The next
+    // reload sets it to `warn`, which lets the warning about `datacenter` through.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent

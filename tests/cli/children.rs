@@ -14,7 +14,8 @@ use super::{PROCESS_TIMEOUT, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// Command prefixes that run a script in the foreground.
+/// Command prefixes that run a script in the foreground. The shell gets the path of the herald
+/// binary in `$HERALD`.
 const LOCK: &str = "$HERALD lock p";
 const WATCH: &str = "$HERALD watch -type=key -key=k";
 const CONTAINER: &str = "$HERALD container sh -c";
@@ -101,7 +102,7 @@ impl Shell {
 }
 
 #[tokio::test]
-async fn daemons_started_by_handlers_checks_or_exec_can_write_after_the_agent_stops() {
+async fn daemon_that_a_handler_check_or_exec_started_can_write_after_the_agent_stops() {
     let directory = Directory::new();
     // The daemon waits for the file `running`, and later for `stopped`. Each time, it writes more
     // to stdout than a pipe holds and then records the step in the file named by `$1`. It exits
@@ -194,7 +195,7 @@ async fn no_descendant_outlives_a_signalled_watch_or_container() {
 }
 
 #[tokio::test]
-async fn child_inherits_ignored_sighup_and_no_blocked_signals() {
+async fn child_keeps_ignoring_sighup_and_has_no_signals_blocked() {
     let agent = TestAgent::start_registered().await;
     for runner in ["lock -shell=false p", "container"] {
         let line = format!("nohup $HERALD {runner} grep -E '^Sig(Blk|Ign)' /proc/self/status");

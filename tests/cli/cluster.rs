@@ -8,7 +8,8 @@ use crate::support::script::{ScriptedServer, status};
 async fn run_scripted(responses: &[String], arguments: &[&str]) -> (Finished, Vec<String>) {
     let mut script = ScriptedServer::start(responses.to_vec()).await;
     let address = format!("-http-addr={}", script.address);
-    // Flag parsing stops at the first positional argument.
+    // The flag goes directly after the command, because flag parsing stops at the first positional
+    // argument.
     let (command, rest) = arguments.split_first().unwrap();
     let finished = herald(&[&[*command, &address], rest].concat()).await;
     let mut requests = Vec::new();
@@ -212,6 +213,7 @@ async fn each_keyring_operation_uses_its_http_method() {
         .assert_output(1, "", text);
 }
 
+/// A response of `/v1/coordinate/nodes`.
 const NODES: &str = r#"[
     {"Node": "n1", "Segment": "", "Coord":
      {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.00001}},
@@ -242,8 +244,8 @@ async fn rtt_is_computed_from_coordinates() {
 
 #[tokio::test]
 async fn rtt_wan_takes_names_with_a_datacenter() {
-    // Builds one datacenter's entry in a network area, with the nodes of `NODES` at twice the
-    // height.
+    // Builds the response entry for one datacenter in one network area. It has the nodes of
+    // `NODES`, with the `Height` of each coordinate doubled.
     let area = |datacenter: &str, area: &str| {
         let entry = NODES.replace("0.00001", "0.00002");
         format!(r#"{{"Datacenter": "{datacenter}", "AreaID": "{area}", "Coordinates": {entry}}}"#)
@@ -273,7 +275,7 @@ async fn rtt_wan_takes_names_with_a_datacenter() {
 }
 
 #[tokio::test]
-async fn list_peers_accepts_read_flags() {
+async fn list_peers_accepts_the_stale_and_datacenter_flags() {
     let agent = crate::support::agent::TestAgent::start().await;
     let stale = super::run_cli(&agent, "operator raft list-peers -stale").await;
     assert!(stale.code == 0 && stale.out.contains("leader"), "{stale:?}");

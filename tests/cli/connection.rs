@@ -249,8 +249,9 @@ async fn credentials_are_sent_in_headers() {
 #[tokio::test]
 async fn legacy_rpc_addr_flag_falls_back_to_http() {
     let agent = TestAgent::start().await;
-    // The command always connects to port 8500, so listen on a loopback address that is derived
-    // from the process ID.
+    // The command ignores the port in `-rpc-addr` and always connects to port 8500. To avoid a
+    // conflict with other processes, listen on a loopback address that is derived from the process
+    // ID.
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = std::net::Ipv4Addr::new(127, 84, high, low.clamp(1, 254));
     let listen = SocketAddr::from((host, 8500));

@@ -30,8 +30,8 @@ async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() 
     agent.wait_for_line(&["signal=hangup"]).await;
     assert_eq!(agent.stop_with("TERM").await.0, 0);
 
-    // `CONSUL_LOCAL_CONFIG` overrides the file's datacenter, and the `-node` flag overrides the
-    // node name in `CONSUL_LOCAL_CONFIG`.
+    // `CONSUL_LOCAL_CONFIG` overrides the file's datacenter. The flag `-node=n1`, which
+    // `start_command` adds, overrides the node name in `CONSUL_LOCAL_CONFIG`.
     assert!(
         members.out.contains("\nn1 ") && members.out.contains(" local "),
         "{members:?}"

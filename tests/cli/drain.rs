@@ -1,4 +1,5 @@
-//! `herald services drain` on a single agent. The cluster tests cover several servers.
+//! `herald services drain`, which removes an instance from lookups before it stops, on a single
+//! agent. The cluster tests cover several servers.
 
 use serde_json::json;
 
@@ -65,6 +66,8 @@ async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
 
 #[tokio::test]
 async fn reregistered_instance_returns_after_the_hold_time() {
+    // Registering a drained instance again ends the drain, but no sooner than `drain_hold_time`
+    // after the drain began.
     let agent = TestAgent::with_config(r#"{"drain_hold_time": "500ms"}"#).await;
     register(&agent).await;
     let drain = "/v1/agent/service/drain/web/1?enable=true";
@@ -75,7 +78,7 @@ async fn reregistered_instance_returns_after_the_hold_time() {
 }
 
 #[tokio::test]
-async fn replace_existing_checks_keeps_maintenance() {
+async fn registering_with_replace_existing_checks_does_not_end_maintenance() {
     let agent = start().await;
     run_cli(&agent, "maint -enable -service web/1").await;
     let path = "/v1/agent/service/register?replace-existing-checks";

@@ -1,4 +1,5 @@
-//! `herald forward-config`. The end-to-end tests feed its output to real resolvers.
+//! `herald forward-config`, which prints the configuration that makes a DNS resolver forward
+//! queries to agents. The end-to-end tests feed its output to real resolvers.
 
 use std::net::TcpListener;
 

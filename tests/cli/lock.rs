@@ -23,10 +23,10 @@ use crate::support::proxy::Proxy;
 
 pub(crate) const TIMED_OUT: &str = "Shutdown triggered or timeout during lock acquisition\n";
 const TERMINATED: &str = "Error running handler: signal: terminated\n";
-/// A script that runs until its stdin is closed.
+/// A script that prints `held` and then runs until its stdin is closed.
 pub(crate) const HOLD: &str = "echo held; cat";
-/// A script that starts a background process and waits for it. Stdout stays open until both
-/// processes have exited.
+/// A script that starts a background process, prints `held`, and waits for that process. Stdout
+/// stays open until both processes have exited.
 const LINGER: &str = "sleep 60 & echo held; wait";
 
 /// Builds a `lock` command for the prefix `p`.
@@ -132,8 +132,8 @@ async fn program_runs_under_the_lock_which_is_then_cleaned_up() {
 #[tokio::test]
 async fn script_of_10_kb_runs_and_sighup_leaves_no_process_behind() {
     let agent = TestAgent::start_registered().await;
-    // The worker ignores SIGHUP, so `herald lock` has to kill it. A shell comment pads the script
-    // to 10 kB.
+    // The subshell in `worker` ignores SIGHUP, so `herald lock` has to kill it. A shell comment
+    // pads the script to 10 kB.
     let worker = "(trap '' HUP; echo held; exec sleep 60); true";
     let script = format!("{worker} # {}", "x".repeat(10_000));
     let holder = holder(agent.http_address(), "", &script).await;
@@ -249,7 +249,7 @@ async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
 }
 
 #[tokio::test]
-async fn lost_lock_kills_the_process_group_and_lock_delay_blocks_others() {
+async fn losing_the_lock_kills_the_process_group_and_others_must_wait_for_the_lock_delay() {
     let agent = TestAgent::start_registered().await;
     let holder = holder(agent.http_address(), "-name=x -child-exit-code", LINGER).await;
     destroy(&agent, "x").await;
@@ -323,7 +323,7 @@ async fn lock_is_lost_once_retries_to_the_agent_are_exhausted() {
 }
 
 #[tokio::test]
-async fn renewals_keep_a_session_until_it_is_destroyed_or_unreachable_for_a_ttl() {
+async fn renewals_keep_a_session_until_it_is_destroyed_or_the_agent_is_unreachable_for_a_ttl() {
     let agent = TestAgent::with_config(r#"{"session_ttl_min": "1s"}"#).await;
     let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
     let through_proxy = HttpClient::new(
@@ -345,8 +345,8 @@ async fn renewals_keep_a_session_until_it_is_destroyed_or_unreachable_for_a_ttl(
     let expire_then_destroy = async {
         let Err(loss) = partitioned.keep_alive(&orphan).await;
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
-        // The partitioned client gives up before the servers expire its session. The third session
-        // is the one that `eventually` created above.
+        // The partitioned client gives up before the servers expire its session, so all three
+        // sessions still exist: `renewed`, `orphan`, and the one that `eventually` created above.
         assert_eq!(sessions(&agent).await.len(), 3);
         eventually(async || sessions(&agent).await.len() == 1).await;
         assert_eq!(sessions(&agent).await[0]["ID"], renewed.id);

@@ -41,7 +41,7 @@ async fn service_in_maintenance_is_removed_from_dns() {
 }
 
 #[tokio::test]
-async fn maint_lists_node_then_service() {
+async fn maint_prints_the_node_before_the_service() {
     let agent = TestAgent::start().await;
     agent.register(json!({"Name": "web"})).await;
     run_cli(&agent, "maint -enable -service web -reason b").await;

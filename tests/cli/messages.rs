@@ -45,7 +45,7 @@ async fn unknown_field_is_rejected_with_a_suggestion() {
 }
 
 #[tokio::test]
-async fn partial_configuration_validates_alone() {
+async fn part_of_a_configuration_can_be_validated_on_its_own() {
     let directory = Directory::new();
     let validate = async |text: &str| {
         herald(&[
@@ -74,7 +74,7 @@ async fn partial_configuration_validates_alone() {
 }
 
 #[tokio::test]
-async fn disabled_console_names_the_flag_that_enables_it() {
+async fn error_for_the_disabled_web_console_names_the_flag_that_enables_it() {
     let agent = AgentProcess::start(program(), &["-dev", "-ui=false"]).await;
     for path in ["/ui", "/ui/", "/ui/dc1/services"] {
         let reply = get(http_address(&agent), path).await;
@@ -154,7 +154,8 @@ async fn a_lone_agent_leaves_without_waiting_for_others() {
             .status,
         200
     );
-    // If the agent waited for its leave to propagate, the LAN and WAN pools would take 3 s each.
+    // If the agent waited for its leave to propagate, it would wait 3 s in the LAN pool and 3 s in
+    // the WAN pool.
     assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());
     assert_eq!(agent.wait_for_exit().await.0, 0);
 }

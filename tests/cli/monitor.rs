@@ -63,7 +63,7 @@ async fn control_characters_are_escaped_except_in_json() {
 }
 
 #[tokio::test]
-async fn server_logs_rejected_rpc_connections_with_the_limit_setting() {
+async fn warning_about_rejected_rpc_connection_names_the_setting() {
     let limits = "limits { rpc_max_conns_per_client = 1 }";
     let mut agent = AgentProcess::start(program(), &["-dev", "-hcl", limits]).await;
     let http = ([127, 0, 0, 1], agent.ports().0).into();

@@ -103,7 +103,7 @@ async fn flags_must_be_known_and_follow_the_command() {
 }
 
 #[tokio::test]
-async fn planned_commands_say_what_is_missing() {
+async fn command_that_is_not_supported_yet_says_what_is_missing() {
     let text =
         "The command \"snapshot\" is not supported yet: herald cannot save or restore snapshots.\n";
     herald(&["snapshot", "get", "-x"])

@@ -76,8 +76,8 @@ async fn handler_runs_initially_and_on_each_change() {
         input_file.display(),
         indexes.display()
     );
-    // Wait until the agent has registered itself. That first entry does not change the catalog's
-    // index, so a watch that started earlier would not notice it.
+    // Wait until the agent has registered itself. That first registration does not change the
+    // `X-Consul-Index` of the catalog, so a watch that started earlier would not notice it.
     eventually(async || run_cli(&agent, "catalog services").await.out == "consul\n").await;
     let address = agent.http_address().to_string();
     let child = start(&address, &["-type=services", &handler]);
@@ -136,7 +136,8 @@ async fn key_watches_print_and_track_changes() {
 
 #[tokio::test]
 async fn handler_gets_each_event_once() {
-    // Event indexes are not monotonic, and old events drop out of the list.
+    // `indexed` builds a response with an `X-Consul-Index` and a body. The indexes of event lists
+    // are not monotonic, and old events drop out of the list.
     let mut script = ScriptedServer::start(vec![
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(10, r#"[{"ID":"a"}]"#),
@@ -177,6 +178,7 @@ async fn handler_gets_each_event_once() {
 
 #[tokio::test]
 async fn watch_restarts_when_the_index_goes_backwards() {
+    // `indexed` builds a response with an `X-Consul-Index` and a body.
     let mut script = ScriptedServer::start(vec![
         indexed(10, "{\"a\":[]}"),
         // A new index with the same content does not run the handler.
@@ -234,7 +236,7 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
 }
 
 #[tokio::test]
-async fn without_a_shell_arguments_are_passed_verbatim() {
+async fn arguments_are_passed_verbatim_without_a_shell() {
     let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);
     let watch = ["watch", &address, "-type=services", "-shell=false"];

@@ -126,14 +126,15 @@ async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
 #[tokio::test]
 async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
-    // `wait_for_progress` waits until the servers at the given indexes have acknowledged more
-    // writes.
+    // `wait_for_progress` waits until the servers at the given positions in `cluster.servers` have
+    // acknowledged more writes.
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;
     cluster.servers[leader].register("web", WEB).await.unwrap();
     cluster.add(4, &[]);
-    // The new server answers queries without being a voter.
+    // The new server is a learner (a non-voting Raft member), because a fourth voter would make the
+    // number of voters even. It answers queries all the same.
     cluster.wait_for_addresses("web", &[WEB]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     cluster.add(5, &[]);

@@ -46,7 +46,7 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut cluster = TestCluster::start(3).await;
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
     let load = Load::start(&cluster).await;
-    // The number is the last byte of the agent's IP address.
+    // Start two client agents. The second argument is the last byte of the agent's IP address.
     let (mut first, second) = (cluster.client("c1", 11), cluster.client("c2", 12));
     // A service registered at a client resolves everywhere.
     register_web(&first).await;
@@ -56,7 +56,8 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let warn = "/v1/agent/check/warn/service:web?note=slow";
     wait_until(async || first.put(warn, &json!({})).await.is_ok()).await;
     wait_until(async || second.voters().await.len() == 3).await;
-    // Only servers have a catalog digest, so the client's error names a server to ask instead.
+    // Only servers have a catalog digest (a hash of the catalog), so the client's error names a
+    // server to ask instead.
     let digest = second.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
     assert!(text.contains("to a server, such as s1 (127."), "{text}");
@@ -112,7 +113,7 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
 }
 
 #[tokio::test]
-async fn with_allow_stale_off_a_follower_queries_the_leader() {
+async fn follower_queries_the_leader_if_allow_stale_is_off() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let no_stale = "-hcl=dns_config { allow_stale = false }";
@@ -171,8 +172,8 @@ async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
     let uses_first = rpc_call_count(&cluster.servers[0]).await >= before + 20;
-    // The index of the server to kill: the one that the client uses if `kill_own_server`, and
-    // otherwise the other one.
+    // The position in `cluster.servers` of the server to kill: the one that the client uses if
+    // `kill_own_server`, and otherwise the other one.
     let victim = usize::from(uses_first != kill_own_server);
 
     wait_until_idle(&cluster, Duration::from_secs(6)).await;

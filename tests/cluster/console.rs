@@ -1,4 +1,5 @@
-//! The console's history and `herald status` on several agents, across leader failures.
+//! The history of catalog changes that the web console shows, and `herald status`, on several
+//! agents and across leader failures.
 
 use serde_json::Value;
 

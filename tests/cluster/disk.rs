@@ -210,7 +210,8 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     })
     .await;
     load.wait_for_progress(&[0, 1]).await;
-    // The server answers from memory, and marks its answers as stale (extended DNS error 3).
+    // The third server answers from memory, and marks its answers as stale (extended DNS error 3).
+    // `steady` is a service that `Load` registers.
     let server = &mut cluster.servers[2];
     assert!(server.log().contains("the log accepts no more writes: "));
     wait_until(async || server.extended_errors("steady").await == [3]).await;
@@ -227,8 +228,8 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
         })
         .await;
     }
-    // `info` is the container's health check, so it must fail only on the server whose Raft has
-    // stopped.
+    // `herald info` is the health check of the container image, so it must fail only on the server
+    // whose Raft has stopped.
     assert_eq!(
         (
             run_command("info", stopped).await.code,
@@ -278,8 +279,9 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     assert_eq!(server.addresses("before").await, [target.to_string()]);
     disk.free_space();
     wait_until(async || server.register("after", target).await.is_ok()).await;
-    // Acknowledged writes survive a restart, with their indexes. Compare the entries themselves,
-    // because each election changes the catalog digest.
+    // Acknowledged writes survive a restart, with their Raft indexes. `register` has put each
+    // service on a node named `node-{service}`. Compare these nodes rather than the digest of the
+    // whole catalog, which changes with each election.
     let entries = async |server: &Server| {
         let before = server.get("/v1/catalog/node/node-before").await.ok()?;
         Some([
@@ -383,7 +385,8 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
             .0
             .join("data/raft/log.redb");
         match damage {
-            // `node-steady` is the node name in the first registration of the load.
+            // `node-steady` is the name of the first node that `Load` registered, so it is in the
+            // Raft log.
             "flipped" => flip(&log, "node-steady"),
             _ => truncate(&log, 4_096 + 100),
         }
@@ -438,7 +441,7 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     let cluster = cluster_with_snapshot_threshold(50).await;
     let leader = cluster.wait_for_leader().await;
     let (leader, follower) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
-    // Writes to the leader, so that snapshots become due, until `condition` holds.
+    // Keeps writing to the leader until `condition` holds. The writes make snapshots due.
     let write_until = async |condition: &dyn Fn() -> bool| {
         wait_until(async || {
             for _ in 0..10 {

@@ -1,4 +1,5 @@
-//! `herald services drain` with three servers.
+//! `herald services drain`, which removes an instance from lookups before it stops, with three
+//! servers.
 
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -76,7 +77,8 @@ async fn starting_and_ending_a_drain_both_survive_an_agent_crash() {
         wait_until(async || client.get("/v1/agent/checks").await.is_ok()).await;
         let checks = client.get("/v1/agent/checks").await.unwrap();
         assert_eq!(checks.get("_service_drain:web").is_some(), is_drained);
-        // With a hold time of 0, registering again ends the drain.
+        // With a `drain_hold_time` (the minimum duration of a drain) of 0, registering again ends
+        // the drain at once.
         register(&client).await;
     }
     cluster.wait_for_addresses("web", &[client.ip]).await;

@@ -13,7 +13,8 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
-/// How long a leader is frozen: longer than the others need to declare it dead and elect a new one.
+/// How long a leader stays frozen (with SIGSTOP): longer than the other servers need to declare it
+/// dead and elect a new leader.
 const FREEZE_TIME: Duration = Duration::from_secs(10);
 
 /// Registers a service, retrying while there is no leader.
@@ -48,8 +49,8 @@ async fn first_index(server: &Server, query: &str) -> u64 {
 async fn killed_leader_is_replaced_and_dns_never_fails() {
     let mut cluster = TestCluster::start(3).await;
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
-    // `wait_for_progress` waits until the servers at the given indexes have acknowledged more
-    // writes.
+    // `wait_for_progress` waits until the servers at the given positions in `cluster.servers` have
+    // acknowledged more writes.
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;
     register(&cluster.servers[leader], "web").await;

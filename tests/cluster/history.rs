@@ -38,11 +38,13 @@ use crate::support::history::{
 };
 use crate::support::network::{Network, Partition};
 
-/// Number of keys in use at a time.
+/// Number of keys in use at a time. A key here is the name of a service, not a KV key. Its value is
+/// the port of the service's only instance.
 const KEYS: usize = 4;
 /// Number of clients per key, and also the number of clients that contend for the lock.
 const CLIENTS: usize = 4;
-/// Timeout of most requests: longer than a server holds a request while there is no leader.
+/// Timeout of most requests. It is longer than the time for which a server without a leader delays
+/// a request before failing it.
 const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one request in ten. Such a request may still be applied after its client has given
 /// up.
@@ -367,7 +369,8 @@ async fn checker_detects_a_stale_read() {
     let number = consistent.record_call(Operation::Read, 1);
     consistent.record_outcome(number, read(&http, key, "?consistent").await);
     // The consistent read got no answer, which is no violation. The stale read saw the old port.
-    // `true` includes lease-based reads in the check.
+    // The argument of `check` says whether leased reads (default-mode reads, which rely on the
+    // leader's lease) are included.
     consistent.check(true).unwrap();
     let violation = stale.check(true).unwrap_err().to_string();
     assert!(violation.contains("Saw(Some(1))"), "{violation}");

@@ -87,7 +87,8 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
             send(address, &format!("PUT session/destroy/{session}"), "").await;
         }
     }
-    // The client's remaining session is invalidated when the client dies.
+    // The session that the loop left on the client agent's node is invalidated when that agent
+    // dies.
     client.kill();
     wait_until(async || {
         status_and_text(http_address(follower), "GET session/list", "").await == "200 []"
@@ -106,6 +107,7 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     }
     let leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
+    // This registers the node `node-x`, to which the sessions belong.
     wait_until(async || follower.register("x", [10, 0, 0, 1].into()).await.is_ok()).await;
     let address = http_address(follower);
     let create = async |ttl| {

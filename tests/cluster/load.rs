@@ -15,7 +15,7 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 /// Default number of times that the leader is killed. `HERALD_LEADER_KILLS` overrides it.
 const KILLS: usize = 5;
 
-/// Returns the indexes of the running servers.
+/// Returns the positions of the running servers in `cluster.servers`.
 fn running(cluster: &TestCluster) -> Vec<usize> {
     let servers = cluster.servers.iter().enumerate();
     let running = servers.filter(|(_, server)| server.is_running());
@@ -121,7 +121,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     load.finish(&cluster).await;
 }
 
-/// Returns the log index of a server's newest snapshot.
+/// Returns the Raft index of a server's newest snapshot.
 pub(super) fn newest_snapshot(server: &Server) -> Option<u64> {
     let directory = server.directory.0.join("data/raft/snapshots");
     let files = std::fs::read_dir(directory).ok()?;

@@ -1,5 +1,5 @@
-//! Clients that contend for a lock during the `history` test, and the linearizability check of
-//! their results.
+//! Clients that contend for a lock during the fault-injection tests in `history.rs`, and the
+//! linearizability check of their results.
 //!
 //! The model is one key with its value and holder, plus the set of invalidated sessions. A history
 //! is linearizable only if no two sessions held the lock at once, no write was lost, and no read
@@ -25,13 +25,14 @@ pub(super) const NODE: &str = "node-locks";
 /// The flag that makes servers accept [`TTL`].
 pub(super) const MIN_TTL_FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
 const TTL: Duration = Duration::from_millis(500);
-/// The maximum numbers of calls, of calls with an unknown outcome, and of sessions in a [`Round`].
-/// When any of them is reached, the clients move to a new key, because the linearizability search
-/// is exponential in the number of pending operations.
+/// The maximum numbers of calls, of calls with an unknown outcome, and of sessions in a [`Round`],
+/// which is the history of one key. When any of them is reached, the clients move to a new key,
+/// because the linearizability search is exponential in the number of pending operations.
 const ROUND_LIMITS: [usize; 3] = [80, 3, 6];
 
-/// A request to a server. `Acquire` and `Release` hold a session number and a value, `Write` holds
-/// a value, and `Renew` and `Invalidate` hold a session number.
+/// A request to a server. `Acquire` and `Release` contain a session number and a value, `Write`
+/// contains a value, and `Renew` and `Invalidate` contain a session number. A session number is a
+/// position in `Round::sessions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Acquire(usize, usize),
@@ -121,7 +122,7 @@ impl Specification for Lock {
 struct Round {
     number: usize,
     /// The ID of each session, and the time at which its creation or its last accepted renewal was
-    /// sent. The index is the session number.
+    /// sent. A session's number is its position in this list.
     sessions: Vec<(String, Instant)>,
     calls: Vec<Call>,
     /// The last value that a client chose for a request. Each request gets a new value.
@@ -294,7 +295,7 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
 }
 
 /// Sends a request and returns its outcome, or `None` if there is no definite one. The call is
-/// recorded in `round`, unless it cannot have had an effect and observed nothing usable.
+/// recorded in `round` if it may have had an effect or if its response reveals the state.
 async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Outcome> {
     let key = format!("/v1/kv/lock{}", round.borrow().number);
     let id = |session: usize| round.borrow().sessions[session].0.clone();

@@ -27,8 +27,8 @@ async fn id_of(server: &Server, name: &str) -> Option<String> {
 async fn rebuilt_server_replaces_its_old_identity() {
     let mut cluster = TestCluster::start(3).await;
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
-    // `wait_for_progress` waits until the servers at the given indexes have acknowledged more
-    // writes.
+    // `wait_for_progress` waits until the servers at the given positions in `cluster.servers` have
+    // acknowledged more writes.
     let load = Load::start(&cluster).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -75,7 +75,7 @@ async fn cluster_survives_a_failure_after_replacing_a_server() {
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     cluster.servers[2].kill();
     cluster.add(4, &[]);
-    // The dead server is removed when the new one is promoted.
+    // The dead server is removed from the Raft configuration when the new one is promoted to voter.
     cluster.wait_for_voters(&["s1", "s2", "s4"]).await;
     cluster.servers[0].kill();
     let leader = cluster.wait_for_leader().await;
@@ -97,8 +97,9 @@ async fn five_servers_survive_three_successive_failures() {
         cluster.servers[leader].kill();
         let name = cluster.servers[leader].name.clone();
         if death == 2 {
-            // After the second failure, the two dead servers are removed together. After the first
-            // and the third, the dead server remains a voter.
+            // The number of voters stays odd. So after the first and the third failure, the dead
+            // server remains a voter, and after the second failure, the two dead servers are
+            // removed together.
             let running = cluster.running().map(|server| server.name.clone());
             voters = running.collect();
         }
@@ -164,7 +165,7 @@ async fn cluster_without_quorum_recovers_from_one_server() {
 }
 
 #[tokio::test]
-async fn recovery_changes_nothing_if_keep_names_an_unknown_server_or_several_servers() {
+async fn recovery_changes_nothing_if_the_server_to_keep_is_unknown_or_several_are_given() {
     let mut cluster = TestCluster::start(1).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     let own_id = id_of(&cluster.servers[0], "s1").await.unwrap();
@@ -238,8 +239,8 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
     let flags = "-hcl=ports { serf_wan = -1 } performance { leave_drain_time = \"1s\" }";
     let mut cluster = TestCluster::start_with(3, &[flags]).await;
     let load = Load::start(&cluster).await;
-    // The indexes by which the load knows the remaining servers. They do not shift when a server is
-    // removed from `cluster.servers`.
+    // The original positions of the remaining servers, by which `load` still knows them after a
+    // server is removed from `cluster.servers`.
     let mut targets = vec![0, 1, 2];
     // Each service is named after the number of servers that remain.
     for service in ["two", "one"] {

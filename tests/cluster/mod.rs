@@ -38,7 +38,7 @@ struct Member {
     wan: Option<gossip::Node>,
 }
 
-/// Starts a pool member `name` on 127.0.77.`host`. It has the short timers of `gossip::setup`.
+/// Starts a pool member `name` on 127.0.77.`host`, with short gossip timers.
 fn pool(name: &str, host: u8, keyring: Option<&Keyring>) -> gossip::Node {
     let mut setup = gossip::setup(name, host);
     setup.config.bind = SocketAddr::from(([127, 0, 77, host], 0));

@@ -15,7 +15,7 @@ const STALE: u16 = 3;
 const NOT_READY: u16 = 14;
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
-/// Returns the indexes of all other servers.
+/// Returns the positions in `cluster.servers` of all servers except the one at `index`.
 fn others(cluster: &TestCluster, index: usize) -> Vec<usize> {
     (0..cluster.servers.len())
         .filter(|item| *item != index)
@@ -242,7 +242,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     let old = cluster.wait_for_leader().await;
     let (returning, third) = ((old + 1) % 3, (old + 2) % 3);
-    // `returning` keeps a complete Raft log, but its gossip marks all other members as failed.
+    // Cut off only the gossip of `returning`. It keeps a complete Raft log, but marks all other
+    // members as failed.
     network.partition(returning, Partition::Gossip);
     wait_until(async || {
         let members = cluster.servers[returning].get("/v1/agent/members").await;
@@ -258,8 +259,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     network.partition(old, Partition::Full);
     network.heal(returning);
     // A server that receives no gossip at all concludes that it is the one that is partitioned.
-    // Prevent that by sending it gossip pings from the client's machine. A ping is the message type
-    // 0, followed by `{"SeqNo": 1}` in MessagePack.
+    // Prevent `returning` from concluding that, by sending it gossip pings from the client's
+    // machine. A ping is the message type 0, followed by `{"SeqNo": 1}` in msgpack.
     let ping = r"printf '\0\201\245SeqNo\1' >/dev/udp/$0/8301";
     let target = cluster.servers[returning].ip.to_string();
     let mut argv: Vec<_> = client.wrapper.iter().map(String::as_str).collect();

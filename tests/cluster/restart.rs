@@ -12,7 +12,7 @@ use crate::cli::lock::{Contender, HOLD};
 use crate::cli::program;
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 
-/// Returns the signal that the shipped unit sends at `systemctl restart`.
+/// Returns the signal that herald's systemd unit sends on `systemctl restart`.
 fn restart_signal() -> Signal {
     let mut unit = include_str!("../../packaging/systemd/herald.service").lines();
     let name = unit.find_map(|line| line.strip_prefix("RestartKillSignal="));
@@ -82,7 +82,8 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     holder.finish().await.assert_output(0, "", "");
     assert_eq!(client.log().matches("Exit code: code=0").count(), 10);
 
-    // A stop, unlike a restart, removes the sessions, the instance and its checks.
+    // Unlike the restart signal, SIGTERM makes the agent leave, which removes the sessions, the
+    // instance and its checks.
     client.terminate().await;
     wait_until(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
 }

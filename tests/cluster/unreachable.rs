@@ -1,5 +1,6 @@
-//! Which instances lookups return after an agent has died but before gossip has declared it dead.
-//! During that time the servers mark the agent's node as unreachable.
+//! Which instances are returned by lookups after an agent has died, but before gossip has declared
+//! it dead. During that time the servers mark the agent's node as unreachable, which excludes its
+//! instances unless their service has no others.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -146,7 +147,7 @@ async fn machine_is_excluded_from_answers_while_its_packets_are_dropped() {
     let network = Network::new("vanished", 5);
     let (cluster, clients) = start_datacenter(&network, 5).await;
     wait_until(async || clients[1].addresses("web").await.len() == 2).await;
-    // Indexes start at 0, so index 3 is machine 4, the first client.
+    // `partition` numbers the machines from 0, so 3 is machine 4, the first client.
     network.partition(3, Partition::Full);
     cluster.wait_for_addresses("web", &[clients[1].ip]).await;
     wait_until(async || clients[1].addresses("web").await.len() == 1).await;
@@ -196,8 +197,8 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
-    // If only gossip is partitioned, the leader keeps its quorum, so it would be able to commit
-    // unreachable marks.
+    // If only gossip is partitioned, the leader keeps its quorum, so it would be able to mark nodes
+    // as unreachable in the catalog.
     for partition in [Partition::Full, Partition::Gossip] {
         let network = Network::new("lonely", 5);
         let cluster = network.cluster_of(3).await;

@@ -1,8 +1,8 @@
 //! Every change reaches every watcher: a blocking query never keeps waiting after a committed
 //! write.
 //!
-//! [`Watchers`] records writes and blocking queries during the `history` test. The tests in this
-//! file each cover one way of losing a server.
+//! [`Watchers`] records writes and blocking queries during the fault-injection tests in
+//! `history.rs`. The tests in this file each cover one way of losing a server.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -21,8 +21,8 @@ use crate::support::network::{Network, Partition};
 
 const KEY: &str = "/v1/kv/watched";
 /// Maximum time for which a blocking query may keep waiting after a write. On an idle machine the
-/// lag is up to 2 s. A frozen process adds to that, and so does a newly started server that holds
-/// requests until it knows a leader.
+/// lag is up to 2 s. A frozen process adds to that, and so does a newly started server, which
+/// delays requests until it knows a leader.
 const MAX_LAG: Duration = Duration::from_secs(8);
 /// Delay between two writes, and after a failed request.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -81,7 +81,8 @@ impl Watchers {
     /// Writes and watches on the agents at `ips` while `keep_running` returns true, and then until
     /// every watcher has seen the last write.
     pub(super) async fn run(&self, ips: &[Ipv4Addr], keep_running: impl Fn() -> bool) {
-        // The index that every watcher must reach. It is set once `keep_running` returns false.
+        // The modify index that every watcher must reach. It is set once `keep_running` returns
+        // false.
         let last = std::cell::Cell::new(None);
         let writer = async {
             for ip in ips.iter().cycle() {
@@ -191,7 +192,7 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
             async { tokio::join!(read(ip, "", index), read(ip, "consistent", index), stale) };
         let freeze = async { others.for_each(|server| server.signal(Signal::SIGSTOP)) };
         let (default, consistent, known_leader) = with_fault((&survivor, 3), queries, freeze).await;
-        // A lock holder's next attempt must not hang either.
+        // A new read, such as a lock holder would send after the error, must not hang either.
         let next = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
         for result in [default, consistent, next] {
             let error = result.unwrap_err().to_string();
@@ -234,15 +235,15 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
         signal(Signal::SIGSTOP);
     });
     with_fault((&client, 1), query, freeze).await.unwrap_err();
-    // A lock holder's next attempt must not hang either.
+    // A new read, such as a lock holder would send after the error, must not hang either.
     let next = timeout(MAX_LAG, read(client.client, "consistent", 0)).await;
     next.unwrap().unwrap_err();
     signal(Signal::SIGCONT);
     write_eventually(&client).await;
 }
 
-/// Partitions each server from the other two in turn, while `agent` can still reach it, and asserts
-/// that a blocking query on `agent` gets the next write without an error.
+/// Partitions each server from the other two in turn, while `agent` can still reach that server,
+/// and asserts that a blocking query on `agent` gets the next write without an error.
 async fn assert_watch_survives_partitions(
     network: &Network,
     cluster: &TestCluster,

@@ -1,4 +1,5 @@
-//! Failover of DNS names and prepared queries to other datacenters.
+//! Failover of DNS names and prepared queries to other datacenters. A service's name fails over to
+//! the datacenters listed in its `dns-failover` metadata.
 
 use hyper::Method;
 
@@ -90,7 +91,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     put_web(server, 1, "passing", meta()).await;
     wait_for_failover_to(agents, 1).await;
 
-    // The name keeps its failover setting after its last instance is gone.
+    // The service keeps its `dns-failover` value after its last instance is gone.
     server
         .put("/v1/catalog/deregister", &json!({"Node": "vm1"}))
         .await
@@ -139,7 +140,8 @@ async fn malformed_failover_meta_is_rejected() {
 async fn prepared_query_tries_datacenters_in_order() {
     let [dc1, mut dc2, mut dc3] = three_datacenters().await;
     let client = client(&dc1, &[]).await;
-    // The unknown dc9, the local dc1 and the repeated dc2 are skipped, which leaves two failovers.
+    // The unknown dc9, the local dc1 and the repeated dc2 are skipped, which leaves two datacenters
+    // to fail over to.
     let failover = json!({"Datacenters": ["dc9", "dc1", "dc2", "dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     client
@@ -178,7 +180,7 @@ async fn prepared_query_tries_datacenters_in_order() {
 }
 
 #[tokio::test]
-async fn with_allow_stale_off_failover_skips_a_just_failed_datacenter() {
+async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
     let strict = ["-hcl=dns_config { allow_stale = false }"];
     let all = tokio::join!(
         datacenter(1, 1, &strict),

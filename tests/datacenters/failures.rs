@@ -56,8 +56,9 @@ async fn call_does_not_loop_when_another_datacenter_took_over_the_address() {
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     dc2.servers[0].kill();
-    // Start a server of dc4 on the dead server's IP address (the number 2 selects it). It gossips
-    // on another port, so the pool still lists dc2's server at that IP address.
+    // Start a server of dc4 on the dead server's IP address, which `datacenter` derives from its
+    // first argument. The new server gossips on another port, so the WAN pool still lists dc2's
+    // server at that IP address.
     let successor = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
     let successor = &successor.servers[0];
     successor
@@ -90,13 +91,13 @@ async fn call_does_not_loop_when_another_datacenter_took_over_the_address() {
 }
 
 #[tokio::test]
-async fn remote_outage_leaves_known_instances_resolving_and_other_names_servfail() {
+async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfail() {
     let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
-    // `gone` has no instances left, but its `dns-failover` value outlives them, so its answer still
-    // depends on dc2.
+    // Register and deregister the service `gone`. It then has no instances, but its `dns-failover`
+    // value (the datacenters to fail over to) outlives them, so its answer still depends on dc2.
     let gone = json!({"Node": "vm", "Address": "10.1.0.1",
         "Service": {"Service": "gone", "Meta": {"dns-failover": "dc2"}}});
     client.put("/v1/catalog/register", &gone).await.unwrap();
@@ -218,11 +219,12 @@ async fn wan_heals_after_both_sides_restart_separately() {
 }
 
 #[tokio::test]
-async fn saved_wan_members_expire_after_72_hours_and_untagged_member_keeps_its_datacenter_known() {
+async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_tags() {
     let mut dc1 = datacenter(1, 1, &[]).await;
     let server = &mut dc1.servers[0];
     server.terminate().await;
-    // Returns a snapshot line for a member of `datacenter` that failed `hours` ago.
+    // Returns a line of the WAN pool's Serf snapshot, for a member of `datacenter` that failed
+    // `hours` ago.
     let saved = |datacenter: &str, hours: u64| {
         let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
             "versions": [1, 5, 2, 2, 5, 4],

@@ -171,7 +171,8 @@ async fn queried_agent_translates_wan_address_and_port() {
         .unwrap();
     dc2.wait_for_addresses("web", &[[10, 0, 0, 2].into()]).await;
 
-    // The service's address in hexadecimal, its address and port, and the address of the node `vm`.
+    // Each tuple holds the service's address in hexadecimal, the same address as text, the
+    // service's port, and the address of the node `vm`.
     let wan = ("c6336402", "198.51.100.2", 9081, "198.51.100.3");
     let lan = ("0a000002", "10.0.0.2", 81, "10.0.0.3");
     for (agent, (hexadecimal, address, port, node)) in [(local, wan), (&non_translating, lan)] {

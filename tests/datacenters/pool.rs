@@ -45,7 +45,7 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
         .await;
     wait_until(async || query_summary(server, "web.service.dc2.consul A").await == "NXDOMAIN")
         .await;
-    // The server no longer watches any name in a remote datacenter.
+    // The server no longer caches the records of any name in a remote datacenter.
     wait_until(async || server.metric("herald_views_remote").await == Some(0)).await;
 }
 
@@ -97,7 +97,7 @@ async fn keys_reach_a_remote_datacenter_over_verified_tls() {
 }
 
 #[tokio::test]
-async fn without_tls_keyring_operations_skip_remote_datacenters() {
+async fn keyring_operations_skip_remote_datacenters_if_there_is_no_tls() {
     let [dc1, dc2] = encrypted(None).await;
     let installed = dc1.servers[0]
         .http()

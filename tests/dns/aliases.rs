@@ -27,7 +27,8 @@ const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80
     child NS ns.example.\nbelow CNAME www.child\nc0 CNAME www\n";
 
 /// Starts an agent with the static zone `corp.`, and a service and a prepared query both named
-/// `web`. Also registers one service for each (service name, address) pair in `hosts`.
+/// `web`. Also registers one service for each (service name, address) pair in `hosts`. If a
+/// service's address is a host name, the agent answers with a CNAME to that name.
 async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
     let (zones, mut zone) = (Directory::new(), ZONE.to_owned());
     // Add a chain of CNAMEs: `c39` points to `c38`, and so on down to `c0`.
@@ -107,7 +108,7 @@ async fn static_cname_resolves_into_the_catalog() {
 }
 
 #[tokio::test]
-async fn host_name_address_resolves_through_static_zones_queries_and_services() {
+async fn address_that_is_a_host_name_resolves_through_static_zones_prepared_queries_and_services() {
     let hosts = [
         ("static", "www.corp"),
         ("query", "web.query.consul"),
@@ -172,7 +173,7 @@ async fn long_cname_chain_resolves_completely_or_fails() {
 }
 
 #[tokio::test]
-async fn service_record_limits_apply_to_a_cname_target() {
+async fn limits_on_the_number_of_records_apply_to_a_service_behind_a_cname() {
     let agent = agent(json!({}), &[]).await;
     for host in 1..=40 {
         let service =

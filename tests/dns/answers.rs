@@ -240,8 +240,8 @@ mod rfc8020 {
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
         eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
-        // A resolver's search list turns `web` into `web.consul`, which lacks a label such as
-        // `service`.
+        // A resolver's search list turns `web` into `web.consul`. That name lacks a label such as
+        // `service`, so it cannot exist, whatever the catalog holds.
         eventually(async || is_nxdomain(&client.query("web.consul A").await)).await;
         server.stop().await;
         // Once the client's cached list of datacenters is too stale, names in unknown datacenters
@@ -540,7 +540,7 @@ async fn agent_serves_both_static_zones_and_the_catalog() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn workers_get_higher_priority_where_permitted() {
+async fn dns_worker_threads_get_higher_priority_where_permitted() {
     // Returns whether the thread is a DNS worker, and its nice value.
     let niceness = |task: std::path::PathBuf| {
         let stat = std::fs::read_to_string(task.join("stat")).ok()?;
@@ -559,7 +559,7 @@ async fn workers_get_higher_priority_where_permitted() {
     } else {
         base_niceness
     };
-    // No other agent in this process uses this priority.
+    // Other tests run agents in this process too, but none of them uses this priority.
     let agent = TestAgent::with_config(r#"{"dns_config": {"worker_priority": 3}}"#).await;
     eventually(async || {
         let mut tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();

@@ -275,15 +275,16 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     }
     assert!(nxdomain_count > 4_200, "{nxdomain_count}");
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    // The negative cache stays within its limit, and the flood added no views (cached copies of
-    // catalog data). The trailing space excludes metrics with longer names.
+    // The negative cache (`herald_views_missing`) stays within its limit, and the flood added no
+    // cached copies of catalog data (`herald_views`). The trailing space excludes metrics with
+    // longer names.
     assert!(pair.metric("herald_views_missing").await <= 4_096.0);
     assert!(pair.metric("herald_views ").await < 10.0);
     pair.stop().await;
 }
 
 #[tokio::test]
-async fn with_allow_stale_off_every_answer_is_current() {
+async fn every_answer_is_current_if_allow_stale_is_off() {
     let pair = Pair::with_dns_config(json!({"allow_stale": false})).await;
     for port in 1_000..1_030 {
         pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": port}))

@@ -1,5 +1,6 @@
 //! DNS `explain`: it reports why each instance is in or out of an answer, and never disagrees with
-//! the DNS server.
+//! the DNS server. It also reports the name's rule, which is the form of the name: service, tag,
+//! node, reverse and so on.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -94,7 +95,7 @@ impl Fixture {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
             unencodable: Counter::default(),
-            partial_log: None,
+            partial_answer_log: None,
         };
         Self { writer, sources }
     }
@@ -160,7 +161,7 @@ mod reasons {
     }
 
     #[tokio::test]
-    async fn critical_checks_are_named_with_their_index() {
+    async fn critical_checks_are_named_with_their_raft_index() {
         let service_check = check("http", Status::Critical, Some("web"));
         let text = exclusion_reason(vec![service_check.clone()]).await;
         assert_eq!(text, "critical: check http (as of index 1)");
@@ -338,15 +339,15 @@ mod reasons {
 mod limits {
     use super::*;
 
-    /// Returns the limit that shortened the answer, if any, for UDP without EDNS, UDP with EDNS,
-    /// and TCP.
+    /// Returns the text that names the limit that shortened the answer, if any, for UDP without
+    /// EDNS, UDP with EDNS, and TCP.
     fn limits(explanation: &Explanation) -> Vec<Option<&str>> {
         let answers = explanation.answers.iter();
         answers.map(|answer| answer.limit.as_deref()).collect()
     }
 
     #[tokio::test]
-    async fn truncating_limit_is_named_for_each_kind_of_client() {
+    async fn limit_that_shortens_the_answer_is_named_for_each_kind_of_client() {
         let mut fixture = Fixture::new();
         fixture.populate(100);
         let explanation = fixture.explain("web.service.consul A").await;
@@ -407,8 +408,8 @@ mod limits {
 mod rules {
     use super::*;
 
-    /// Each line has a query, the rule that it matches, the RCODE, and a fragment of the expected
-    /// `meaning` text.
+    /// Each line has a query, its rule (the form of its name), the RCODE, and a fragment of the
+    /// expected `meaning` text.
     const RULES: &str = r#"
 web.service.consul A | service | NOERROR | instances of service "web"
 v1.web.service.dc1.consul A | tag | NOERROR | with tag "v1"
@@ -760,7 +761,7 @@ async fn run_explain(agent: &TestAgent, arguments: &[&str]) -> (i32, String, Str
     (code, text(output.stdout), text(output.stderr))
 }
 
-/// Masks what varies between runs: indexes, timestamps and the SOA serial.
+/// Masks what varies between runs: Raft indexes, timestamps and the SOA serial.
 fn mask_variable_parts(text: &str) -> String {
     let index = regex::Regex::new(r"index \d+").unwrap();
     let serial = regex::Regex::new(r"hostmaster\.consul\. \d+").unwrap();

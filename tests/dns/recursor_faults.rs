@@ -72,7 +72,7 @@ fn negative_ttl(answer: &Answer) -> u32 {
 }
 
 #[tokio::test]
-async fn one_timeout_does_not_demote_a_recursor() {
+async fn recursor_is_still_tried_first_after_one_timeout() {
     // The first recursor drops only the queries for `lost.example`.
     let first = scripted(|query| {
         (!name_starts_with(query, "lost.")).then(|| addresses(query, &INTERNAL_ADDRESS))
@@ -225,8 +225,9 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
     herald_base::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // The agent sends two probes and drops one as soon as the other is answered, so
-            // receiving and sending may fail.
+            // To find out whether an unresponsive recursor is back, the agent sends it two probe
+            // queries. It abandons one as soon as the other is answered, so receiving and sending
+            // may fail.
             if let Ok(query) = receive(&mut stream).await {
                 drop(send(&mut stream, &addresses(&query, &INTERNAL_ADDRESS)).await);
             }
@@ -248,7 +249,7 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
 }
 
 #[tokio::test]
-async fn servfail_does_not_downgrade_a_dnssec_query() {
+async fn dnssec_query_is_not_retried_without_edns_after_servfail() {
     let recursor = scripted(|query| {
         Some(match query.edns {
             Some(_) => Message::error_msg(query.id, OpCode::Query, ResponseCode::ServFail),

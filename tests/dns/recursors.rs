@@ -280,9 +280,9 @@ async fn queries_waiting_for_a_dead_recursor_are_bounded_and_do_not_block_local_
     let (_socket, dead) = silent();
     let agent = agent_with_recursors(&[dead], json!({"recursor_timeout": "60s"})).await;
     prepare_query(&agent, "web").await;
-    // Send more external names than may wait for a recursor at once. Then send two local names: a
-    // service, which is answered directly (the fast path), and a prepared query, which is resolved
-    // asynchronously as forwarded names are (the slow path).
+    // Query more external names than may wait for a recursor at once. Then query two local names: a
+    // service, which is answered directly, and a prepared query, which is resolved asynchronously,
+    // as forwarded names are.
     let names = (0..1_500).map(|number| format!("n{number}.example."));
     let local_names = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
     let mut stream = tokio::net::TcpStream::connect(agent.dns()).await.unwrap();
@@ -337,7 +337,7 @@ async fn client_forwards_without_servers_but_needs_them_for_reverse_names() {
 }
 
 #[tokio::test]
-async fn a_reload_adds_changes_and_removes_recursors() {
+async fn recursors_can_be_added_changed_and_removed_by_a_reload() {
     let (first, second) = (recursor("192.0.2.1").await, recursor("192.0.2.2").await);
     let directory = Directory::new();
     directory.write("c.json", "{}");

@@ -104,7 +104,7 @@ async fn wildcard_applies_to_every_type_but_only_to_nonexistent_names() {
 }
 
 #[tokio::test]
-async fn negative_answer_soa_has_the_negative_ttl() {
+async fn soa_in_a_negative_answer_has_the_negative_ttl() {
     let agent = serve(&Directory::new()).await;
     for question in [
         "missing.example A",

@@ -92,8 +92,9 @@ async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
 }
 
 #[tokio::test]
-async fn reload_raises_serial_above_secondary_and_applies_soa_settings() {
-    // The secondary holds the zone of an earlier cluster, whose serial ran far ahead of the clock.
+async fn reload_raises_the_serial_above_that_of_a_secondary_and_applies_soa_settings() {
+    // The secondary name server, here another agent with a static zone, holds the zone of an
+    // earlier cluster, whose serial ran far ahead of the clock.
     let secondary_serial = u32::try_from(clock::since_epoch().as_secs()).unwrap() + 100_000_000;
     let zones = Directory::new();
     zones.write(

@@ -18,11 +18,12 @@ use crate::support::agent::TIMEOUT;
 use crate::support::eventually;
 
 #[tokio::test]
-async fn two_pools_see_each_other_with_their_tags() {
+async fn two_members_see_each_other_with_their_tags() {
     let nodes = Node::cluster(["a", "b"], 1).await;
     for node in &nodes {
         let members = node.pool.members();
         for (member, expected) in members.iter().zip(&nodes) {
+            // `setup` gives every node these two tags.
             assert_eq!(member.tags["of"], member.name);
             assert_eq!(member.tags["role"], "test");
             assert_eq!(member.address, expected.address().ip());
@@ -80,8 +81,8 @@ async fn restarted_member_is_alive_again() {
     restarted.config.own.tags = tags(&[("of", "again")]);
     let restarted = restarted.start();
     restarted.join(&other).await;
-    // The restarted node begins at incarnation 1. That does not override the record of its failure,
-    // so the node must refute that record with a higher incarnation.
+    // The restarted node begins at incarnation 1. That does not override the other node's record of
+    // its failure, so the restarted node must refute that record with a higher incarnation.
     other.wait_for_status("a", Alive).await;
     eventually(async || *other.pool.members()[0].tags == tags(&[("of", "again")])).await;
     restarted.wait_for_status("b", Alive).await;
@@ -126,7 +127,7 @@ async fn failed_member_can_be_force_left_and_pruned() {
 }
 
 #[tokio::test]
-async fn name_conflict_keeps_the_current_holder() {
+async fn member_keeps_its_name_if_another_node_claims_it() {
     let [holder, other] = Node::cluster(["a", "b"], 40).await;
     let second = setup("a", 42).start();
     let target = other.address().to_string();
@@ -163,7 +164,7 @@ fn herald_server(name: &str, host: u8) -> super::Setup {
 }
 
 #[tokio::test]
-async fn consul_server_blocks_herald_servers_only_while_it_responds() {
+async fn consul_server_keeps_herald_servers_from_joining_only_while_it_responds() {
     let mut consul = setup("consul", 43);
     consul.config.own.tags = tags(&[("role", "consul"), ("dc", "dc1"), ("build", "1.8.7:")]);
     let mut client = setup("client", 44);

@@ -159,6 +159,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     let (node, serf) = pair(150).await;
     let member = serf.member("h").await;
     assert_eq!(member["addr"], node.address().to_string());
+    // `setup` gives a node the tag `of`, whose value is the node's name.
     assert_eq!(member["tags"]["of"], "h");
     let members = node.pool.members();
     // Members are sorted by name, so the second one is the serf agent `s`.

@@ -35,7 +35,8 @@ async fn killed_member_rejoins_its_known_peers() {
         other.join(&first).await;
     }
     eventually(async || first.alive().len() == 3).await;
-    // The event clock is persisted too, so that old events are not delivered again.
+    // The Lamport clock of user events is persisted too, so that old events are not delivered
+    // again.
     let mut events = first.pool.subscribe_events();
     others[0].pool.fire_event("old", b"", false).await.unwrap();
     eventually(async || events.try_recv().is_ok()).await;

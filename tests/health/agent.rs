@@ -1,4 +1,5 @@
-//! An agent that runs its checks: registered over HTTP, observed over DNS.
+//! An agent that runs its health checks. The tests register checks over HTTP and observe the
+//! results over DNS. Each agent's node is named `n1`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -89,7 +90,7 @@ async fn new_healthy_service_is_in_dns_before_its_first_interval() {
 }
 
 #[tokio::test]
-async fn first_failure_output_reaches_the_catalog() {
+async fn output_of_the_first_failed_run_reaches_the_catalog() {
     let agent = TestAgent::start().await;
     let url = format!("http://{}/", crate::support::peers::closed_port());
     agent
@@ -104,7 +105,7 @@ async fn first_failure_output_reaches_the_catalog() {
 }
 
 #[tokio::test]
-async fn path_only_http_check_targets_its_service() {
+async fn http_check_with_only_a_path_uses_the_address_of_its_service() {
     let agent = TestAgent::start().await;
     let (peer, _, _) = switchable_server().await;
     // Quarkus registers its checks this way.

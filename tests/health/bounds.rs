@@ -19,7 +19,8 @@ use herald_types::{Meta, NodeId, Status};
 use crate::support::eventually;
 use crate::support::peers::{Peer, closed_port, http_response};
 
-/// A node's local services and checks, without an agent.
+/// A node's registry of local services and checks, which runs the checks. It is started without the
+/// rest of an agent.
 struct Node {
     local: Local,
     metrics: Metrics,
@@ -94,6 +95,7 @@ impl Drop for Node {
 #[tokio::test]
 async fn concurrent_runs_are_limited() {
     let node = Node::start(Limits {
+        // `max_runs` limits how many checks may run at the same time.
         max_runs: 3,
         ..Limits::default()
     })
@@ -140,8 +142,9 @@ async fn hanging_scripts_do_not_block_other_checks() {
         ..Limits::default()
     })
     .await;
-    // Only one script may run at a time, so `waits` is queued behind `hangs`. That must leave the
-    // second of the two run slots free for the HTTP check.
+    // Only one script may run at a time (`max_programs`), so the check `waits` is queued behind the
+    // check `hangs`. Two checks of any type may run at a time (`max_runs`), and the queued script
+    // must leave the second of those slots free for the HTTP check.
     for id in ["hangs", "waits"] {
         let args = ["/bin/sh", "-c", "sleep 1000"].map(str::to_owned);
         node.register_check(id, |settings| settings.args = args.into())

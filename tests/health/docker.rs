@@ -1,4 +1,7 @@
 //! Docker checks, against a fake Docker Engine and against a real one.
+//!
+//! `run` runs a check once, with at most 4,096 bytes of output. `summary` formats the result as its
+//! status, a space and its output.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

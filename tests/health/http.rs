@@ -1,7 +1,8 @@
 //! HTTP and HTTPS checks.
 //!
-//! `run` runs a check once, with at most 4,096 bytes of output. `Peer` is a test server for a check
-//! to target; its first argument is its TLS identity, or `None` for plain TCP.
+//! `run` runs a check once, with at most 4,096 bytes of output, and `summary` formats the result as
+//! its status, a space and its output. `Peer` is a test server for a check to target; the first
+//! argument of its constructors is its TLS identity, or `None` for plain TCP.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -278,7 +279,7 @@ mod tls {
     }
 
     #[tokio::test]
-    async fn a_peer_without_tls_is_critical() {
+    async fn https_check_of_a_server_without_tls_is_critical() {
         let peer = Peer::start(None, |mut stream| async move {
             let _ = stream.read(&mut [0; 512]).await;
             let _ = stream

@@ -1,7 +1,8 @@
 //! gRPC health checks and HTTP/2 ping checks.
 //!
-//! `run` runs a check once. `Peer` is a test server for a check to target; its first argument is
-//! its TLS identity, or `None` for plain TCP.
+//! `run` runs a check once, and `summary` formats the result as its status, a space and its output.
+//! `Peer` is a test server for a check to target; the first argument of its constructors is its TLS
+//! identity, or `None` for plain TCP.
 
 use std::time::Duration;
 

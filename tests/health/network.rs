@@ -1,4 +1,6 @@
 //! TCP and UDP checks.
+//!
+//! `run` runs a check once, and `summary` formats the result as its status, a space and its output.
 
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ fn udp(target: String) -> CheckSettings {
 }
 
 #[tokio::test]
-async fn a_tcp_peer_that_accepts_is_passing() {
+async fn tcp_check_passes_if_the_target_accepts_the_connection() {
     // A peer without TLS that accepts connections and closes them.
     let peer = Peer::start(None, |_| async {}).await;
     let address = peer.address;
@@ -89,7 +91,7 @@ async fn udp_check_fails_only_on_connection_refused() {
 }
 
 #[tokio::test]
-async fn a_udp_peer_that_answers_is_passing() {
+async fn udp_check_passes_if_the_target_responds() {
     let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = peer.local_addr().unwrap();
     let respond = async {

@@ -1,4 +1,7 @@
 //! Script checks and OS service checks.
+//!
+//! `run` runs a check once, with at most 4,096 bytes of output. `summary` formats the result as its
+//! status, a space and its output.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -94,6 +97,7 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
     variables.push(("CONSUL_HTTP_ADDR", "here"));
     let flags = ["-dev", "-enable-script-checks"];
     let agent = AgentProcess::start_with_env(crate::cli::program(), &flags, &variables).await;
+    // `ports` returns the agent's HTTP port and DNS port.
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
     let check = json!({"Name": "env", "Args": ["env"], "Interval": "1h"}).to_string();
     let reply = put(http, "/v1/agent/check/register", &check).await;

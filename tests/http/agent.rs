@@ -1,4 +1,7 @@
 //! The `/v1/agent` endpoints.
+//!
+//! The tests use `Node`, an in-process server named `n1`. It has no DNS sockets and is in no gossip
+//! pool: its member list is fixed, and a request to leave always fails.
 
 use serde_json::{Value, json};
 
@@ -419,7 +422,7 @@ mod health {
     }
 
     #[tokio::test]
-    async fn checks_are_shown_without_tags_and_type() {
+    async fn checks_are_shown_without_service_tags_and_check_type() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
             .await;
@@ -483,7 +486,7 @@ mod agent_info {
     }
 
     #[tokio::test]
-    async fn checks_that_the_agent_runs_count_as_monitors() {
+    async fn check_monitors_statistic_counts_checks_that_the_agent_runs() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}}))
             .await;

@@ -1,5 +1,8 @@
-//! The HTTP API through real sockets: rules common to all endpoints, catalog and health reads,
+//! The HTTP API through real sockets: behaviour common to all endpoints, catalog and health reads,
 //! invalid input, blocking queries and the plain HTML page.
+//!
+//! `InProcessApi` is a server in the datacenter `dc1` whose catalog is empty at first. The second
+//! argument of its `start_with` selects development mode.
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -86,7 +89,8 @@ mod general_rules {
             .unwrap();
         assert_eq!(text, "[\"dc1\"]");
         // A client that rejects every content coding still gets a normal response rather than 406.
-        // If the request were a write, it would already have taken effect.
+        // An error would be misleading for a write, which has already taken effect by the time its
+        // response is encoded.
         let reject_all = [("Accept-Encoding", "identity;q=0")];
         let reply = request(
             api.address,
@@ -100,7 +104,7 @@ mod general_rules {
     }
 
     #[tokio::test]
-    async fn head_answers_like_get_without_a_body() {
+    async fn head_response_is_the_get_response_without_its_body() {
         let api = InProcessApi::start().await;
         let get_reply = get(api.address, "/v1/catalog/nodes").await;
         let head = request(api.address, "HEAD", "/v1/catalog/nodes", &[], "").await;
@@ -255,7 +259,7 @@ mod reads {
     use super::*;
 
     #[tokio::test]
-    async fn reads_report_consistency_headers() {
+    async fn read_responses_have_consistency_headers() {
         let api = InProcessApi::start().await;
         for (query, effective) in [
             ("", "leader"),
@@ -432,8 +436,8 @@ mod catalog {
             ("/v1/health/checks/web", format!("[{http}]")),
             ("/v1/health/state/any", format!("[{disk},{http}]")),
             ("/v1/health/state/warning", format!("[{disk}]")),
-            // This endpoint rotates the tags by one position for each instance change. There has
-            // been one change.
+            // This endpoint rotates the sorted tags by one position for each change to an instance,
+            // so that clients that compare responses notice the change. There has been one change.
             ("/v1/catalog/services", "{\"Web\":[\"b\",\"A\"]}".to_owned()),
         ] {
             assert_eq!(get(api.address, path).await.text(), expected, "{path}");
@@ -594,7 +598,7 @@ mod bad_input {
     }
 
     #[tokio::test]
-    async fn type_and_range_errors_name_field_value_and_limit() {
+    async fn type_and_range_errors_include_the_field_the_value_and_the_limit() {
         let service = |extra_fields: &str| {
             body_with(&format!(r#""Service":{{"Service":"w",{extra_fields}}}"#))
         };
@@ -785,7 +789,7 @@ mod blocking {
     }
 
     #[tokio::test]
-    async fn node_meta_change_wakes_a_query_filtered_by_it() {
+    async fn query_filtered_by_node_meta_wakes_when_the_node_meta_changes() {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         let path = "/v1/catalog/services?node-meta=rack:1";
@@ -802,7 +806,7 @@ mod blocking {
     }
 
     #[tokio::test]
-    async fn shutdown_fails_blocked_queries_with_retry_after() {
+    async fn blocking_queries_get_500_with_retry_after_on_shutdown() {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         // Index 2 is that of the registration above, so the query blocks.

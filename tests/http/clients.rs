@@ -1,5 +1,6 @@
-//! Undocumented behaviour that HTTP clients rely on: proxies that reuse connections, libraries that
-//! compare responses, and programs that request missing features or other datacenters.
+//! Undocumented behaviour that HTTP clients rely on. These clients include proxies that reuse
+//! connections, libraries that compare responses, and programs that ask for unsupported features or
+//! for other datacenters.
 
 use std::net::SocketAddr;
 
@@ -207,7 +208,8 @@ mod other_scopes {
                 assert_eq!(reply.status, 400, "{path}?{query}");
                 assert!(reply.text().contains(text), "{}", reply.text());
             }
-            // There are no cluster peers, so the result is empty, in the shape of the endpoint.
+            // `?peer` names a peered cluster. herald has no cluster peering, so the result is the
+            // endpoint's form of an empty result.
             let reply = get(api.address, &format!("{path}?peer=other&near=_agent")).await;
             let body = reply.json();
             let empty = match &body {
@@ -282,7 +284,7 @@ mod watches {
     }
 
     #[tokio::test]
-    async fn change_to_an_untagged_service_rotates_other_services_tags() {
+    async fn change_to_an_untagged_service_rotates_the_tags_of_other_services() {
         let api = InProcessApi::start().await;
         register(api.address, "n", "db-1", &["x", "y", "z"]).await;
         register(api.address, "n", "web-1", &[]).await;

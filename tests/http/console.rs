@@ -22,7 +22,9 @@ pub(crate) fn instance(service: &str, node: &str, status: &str, output: &str) ->
     })
 }
 
-/// Starts an agent whose service `db` is down, and whose node `c` is dead.
+/// Starts an agent whose catalog has the services `db` (down), `web` (degraded) and `mail`
+/// (healthy) on the nodes `a`, `b` and `c`. The node `c` has failed. The catalog also has the
+/// agent's own node `n1`, with the service `consul`.
 async fn start_unhealthy_agent() -> TestAgent {
     let agent = TestAgent::start_registered().await;
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
@@ -150,6 +152,7 @@ async fn overview_is_truncated_and_reports_totals() {
         overview["Headline"],
         "s000, s001, s002 and 207 more are down"
     );
+    // The overview lists at most 20 causes and 200 troubled (down or degraded) services.
     let length = |name: &str| overview[name].as_array().unwrap().len();
     assert_eq!((length("Causes"), length("Troubled")), (20, 200));
     assert_eq!(overview["CauseCount"], 210);
@@ -246,6 +249,8 @@ async fn status_exit_code_and_watch_output_follow_service_health() {
     let mut watch = command(program(), &["status", "-watch", &address]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    // Each case is the status of the check of `web` (`None` before `web` is registered), and the
+    // expected exit code and first line. The second of the "2 services" is `consul`.
     for (status, code, headline) in [
         (None, 0, "Nothing is registered yet"),
         (Some("passing"), 0, "All 2 services are healthy"),
@@ -257,7 +262,8 @@ async fn status_exit_code_and_watch_output_follow_service_health() {
         (Some("critical"), 3, "web is down"),
     ] {
         if let Some(status) = status {
-            // The output is a terminal escape sequence, which must not be printed.
+            // The check's output is a terminal escape sequence, which `herald status` must not
+            // print.
             agent
                 .register_in_catalog(instance("web", "a", status, "\u{1b}[2J"))
                 .await;
@@ -326,6 +332,7 @@ async fn assets_have_csp_etag_and_compression() {
     // Another file has another ETag.
     assert_eq!(fetch("/a/b/main.js", &if_none_match).await.status, 200);
     assert_eq!(fetch("/ui/", &[]).await.status, 404);
+    // Each of these paths redirects to a relative URL.
     for (path, target) in [
         ("/", "a/b/"),
         ("/a/b", "b/"),

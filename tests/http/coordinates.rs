@@ -49,8 +49,8 @@ async fn update_and_wait(address: SocketAddr, coordinate: &Value) {
     .await;
 }
 
-/// Starts an API with the nodes `a` to `d`. On a line, `b` is at 0.1 s, `d` at 0.2 s and `a` at 0.5
-/// s; `c` has no coordinate.
+/// Starts an API with the nodes `a` to `d`. Their coordinates lie on one axis, measured in seconds
+/// of round-trip time: `b` is at 0.1, `d` at 0.2 and `a` at 0.5. `c` has no coordinate.
 async fn four_nodes() -> InProcessApi {
     let api = InProcessApi::start().await;
     for node in ["a", "b", "c", "d"] {
@@ -260,6 +260,7 @@ mod near {
     #[tokio::test]
     async fn near_agent_sorts_from_the_queried_agent() {
         let api = four_nodes().await;
+        // `n1` is the node of the agent that serves the API.
         register(api.address, "n1", "passing").await;
         update_and_wait(api.address, &coordinate_at("n1", 0.45)).await;
         let reply = get(api.address, "/v1/catalog/service/web?near=_agent").await;

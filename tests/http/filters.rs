@@ -78,6 +78,7 @@ async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
             &["n-a", "n-b"],
         ),
         ("Checks.Status == critical", &["n-b"]),
+        // A condition on `Checks` holds if any one of the instance's checks satisfies it.
         ("Checks.Status != critical", &["n-a", "n-b"]),
         ("not Checks.Status != passing", &["n-a"]),
         (
@@ -241,6 +242,8 @@ async fn invalid_filter_is_rejected_everywhere_with_the_reason() {
         let text = format!("{prefix}Selector \"Bogus\" is not valid");
         assert_eq!((reply.status, reply.text()), (400, text), "{path}");
         assert_eq!(reply.header("X-Consul-Index"), Some("1"), "{path}");
+        // A filter that is only spaces is a syntax error. The message starts with the position, as
+        // `line:column (offset)`.
         let reply = get_filtered(api.address, &path, "  ").await;
         let start = format!("{prefix}1:3 (2): no match found, expected: ");
         assert_eq!(reply.status, 400, "{path}");

@@ -202,7 +202,7 @@ async fn connections_over_the_limits_are_rejected() {
 async fn loopback_may_have_more_connections_than_other_addresses() {
     let api = InProcessApi::start().await;
     let mut open = Vec::new();
-    // 250 is more than the default limit for other addresses.
+    // Other client addresses may have fewer than 250 connections each by default.
     for _ in 0..250 {
         open.push(Connection::open(api.address).await);
     }
@@ -210,7 +210,7 @@ async fn loopback_may_have_more_connections_than_other_addresses() {
 }
 
 #[tokio::test]
-async fn rejected_connection_is_logged_with_its_limit_setting() {
+async fn log_line_about_a_rejected_connection_names_the_setting() {
     let limit = "-hcl=limits { http_max_conns_per_client = 1 }";
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limit]);
     server.start();
@@ -247,7 +247,8 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
     .await;
 }
 
-/// Blocks requests with the token `wait` until `release` is closed.
+/// An authorizer that blocks requests with the token `wait` until `release` is closed. It notifies
+/// `entered` when such a request arrives.
 #[derive(Debug)]
 struct Gate {
     entered: Notify,

@@ -33,7 +33,8 @@ impl Authorizer for Tokens {
 }
 
 /// Extracts the `/v1` route paths from herald's source code, so that new routes are tested
-/// automatically. Prefix routes get `x` appended.
+/// automatically. If a route matches every path with some prefix, the result has that prefix
+/// followed by `x`.
 fn paths() -> Vec<String> {
     let route = Regex::new(r#"\.(?:read|write|methods)(_prefix)?\(\s*"(/v1/[^"]*)""#).unwrap();
     let mut paths = Vec::new();
@@ -53,6 +54,7 @@ fn paths() -> Vec<String> {
 #[tokio::test]
 async fn every_path_rejects_an_unknown_token() {
     let api = InProcessApi::with_authorizer(Arc::<Tokens>::default()).await;
+    // The requests carry no token, which `Tokens` treats like an unknown one.
     for path in paths().iter().map(String::as_str).chain(["/ui/plain"]) {
         let mut statuses = Vec::new();
         for (method, body) in [("GET", ""), ("PUT", BODY), ("POST", BODY), ("DELETE", "")] {

@@ -96,6 +96,8 @@ async fn parameters_select_the_instances() {
         registration["NodeMeta"] = json!({"region": tags[1]});
         agent.register_in_catalog(registration).await;
     }
+    // Each case is a query string and the nodes of the instances that it selects. `n1` is the
+    // agent's own node, which has the service `consul`.
     for (query, nodes) in [
         ("", "a b c n1"),
         ("stale&dc=dc1", "a b c n1"),
@@ -120,6 +122,8 @@ async fn parameters_select_the_instances() {
 #[tokio::test]
 async fn health_label_shows_maintenance_as_such_and_a_drain_as_critical() {
     let agent = TestAgent::start_registered().await;
+    // Each case registers the critical check that marks a drained service, a service in maintenance
+    // or a node in maintenance.
     for (check, service_id, health) in [
         ("_service_drain:web", "web", "critical"),
         ("_service_maintenance:web", "web", "maintenance"),

@@ -61,7 +61,8 @@ async fn create(agent: &TestAgent, query: Value) -> String {
     reply.json()["ID"].as_str().unwrap().to_owned()
 }
 
-/// Builds a query for the service `db` with extra conditions.
+/// Builds a prepared query named `name` for the service `db`. `conditions` holds the other fields
+/// of its `Service` object.
 fn db_query(name: &str, mut conditions: Value) -> Value {
     conditions["Service"] = "db".into();
     json!({"Name": name, "Service": conditions})
@@ -473,7 +474,7 @@ async fn client_without_servers_returns_servfail_for_queries() {
 }
 
 #[tokio::test]
-async fn prepared_queries_per_client_address_are_limited() {
+async fn number_of_prepared_queries_per_client_address_is_limited() {
     let agent =
         TestAgent::with_config(r#"{"limits": {"max_prepared_queries_per_client": 1}}"#).await;
     let create = async |name| {

@@ -3,9 +3,10 @@
 //! In those files, a line that starts with `> ` is a request and the next line is its response.
 //! Indexes and loopback addresses are masked.
 //!
-//! With `HERALD_RECORD=BINARY`, the test runs that herald binary instead and overwrites the files
-//! with its responses. Most recordings are from commit def13aa. The exceptions are those for keys,
-//! the web console, the newest command kind and a client agent's server list.
+//! With `HERALD_RECORD=BINARY`, the test runs that herald binary instead of the one that Cargo
+//! built, and overwrites the files with its responses. Most responses were recorded from commit
+//! def13aa. The exceptions are those about keys, the web console, the newest kind of Raft command
+//! and a client agent's server list.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -91,7 +92,8 @@ fn vector(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Sends the writes of `fill.txt` to both agents, and waits until the catalog has all of them.
+/// Sends the writes of `fill.txt` to both agents, and waits until the catalog has all of them. Each
+/// line of that file is the path and the body of a PUT.
 async fn populate(server: &Server, client: &Server) {
     let has_rows = async |path: &str, count: usize| {
         let rows = client.get(path).await.unwrap_or_default();
@@ -106,6 +108,8 @@ async fn populate(server: &Server, client: &Server) {
             assert_eq!(reply.status, 200, "{line}: {}", reply.text());
         }
     }
+    // `fill.txt` registers the service `own` on each agent, and gives the node `b` a coordinate.
+    // The `node-meta` query matches the nodes of the two agents once they have synced.
     wait_until(async || {
         has_rows("/v1/health/checks/own", 2).await
             && has_rows("/v1/catalog/nodes?node-meta=consul-network-segment:", 2).await

@@ -111,8 +111,8 @@ mod prometheus {
         let start = monotonic();
         let second = format!("{path}&index={}&wait=1600ms", first.index());
         let second = get(agent.http_address(), &second).await;
-        // Prometheus allows 15 s more than the wait time. The server adds jitter of at most 1/16 of
-        // the wait time, which must fit in those 15 s.
+        // Prometheus gives up on a request 15 s after its wait time has passed. The server adds
+        // jitter of at most 1/16 of the wait time, which must fit in those 15 s.
         assert!(start.elapsed() >= Duration::from_millis(1_600));
         assert!(start.elapsed() < Duration::from_millis(1_600 + 15_000));
         assert_eq!((second.index(), &second.body), (first.index(), &first.body));
@@ -383,8 +383,8 @@ mod consul_template {
         let start = monotonic();
         let path = format!("/v1/catalog/nodes?stale=&index={future_index}&wait=800ms");
         let reply = get(address, &path).await;
-        // A query with a future index waits at most a second, then returns the lower, current
-        // index.
+        // A query whose index is higher than the current one blocks for its wait time, but for at
+        // most a second. It then returns the current index.
         assert!(start.elapsed() >= Duration::from_millis(800));
         assert!(reply.index() < future_index);
         agent.stop().await;

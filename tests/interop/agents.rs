@@ -18,7 +18,7 @@ use crate::support::http::{self, Reply};
 
 const SERF: &str = "serf";
 
-/// The gossip port. All agents can use the same one, because each has its own address.
+/// The LAN gossip port. All agents can use the same one, because each has its own address.
 pub(super) const PORT: u16 = 8301;
 
 /// Returns the gossip timers for the herald and Consul agents. They match those of

@@ -8,7 +8,7 @@ use crate::support::eventually;
 use crate::support::http::Reply;
 use crate::support::loopback;
 
-/// Starts a Consul server and a herald client agent that has joined it.
+/// Starts a Consul server `s` and a herald client agent `h` that has joined it.
 async fn pair() -> (HttpAgent, HttpAgent) {
     let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     server.wait_for_leader().await;
@@ -150,7 +150,7 @@ async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server()
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn herald_client_filters_rows_where_a_consul_server_cannot() {
+async fn herald_client_applies_filters_that_a_consul_server_does_not_support() {
     let (server, client) = pair().await;
     let register = async |node: &str, service: &str, status: &str| {
         let body = json!({
@@ -202,7 +202,7 @@ async fn herald_client_filters_rows_where_a_consul_server_cannot() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn console_data_matches_consul_and_the_overview_is_live() {
+async fn console_data_matches_consul_and_the_overview_follows_changes() {
     let (server, client) = pair().await;
     let register = async |body| {
         assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
@@ -238,7 +238,8 @@ async fn console_data_matches_consul_and_the_overview_is_live() {
 
     let path = "/v1/internal/ui/overview";
     let mut latest = client.get(path).await;
-    // The leader is the server `s`, and both instances of `web` are up.
+    // The leader is the server `s`. `web` is listed under `Troubled` because one instance has a
+    // warning, but both of its instances count as up.
     assert_eq!(
         (
             &latest.json()["Leader"],

@@ -29,8 +29,9 @@ async fn wait_for_serf_health(agent: &HttpAgent, node: &str, (status, output): (
     eventually(async || serf_health(agent, node).await == expected).await;
 }
 
-/// Waits until a Consul client has completed `count` anti-entropy syncs. If the client leaves
-/// before its sync, the sync may register its node again. That happens with Consul servers too.
+/// Waits until a Consul client has completed `count` anti-entropy syncs. A test must wait for this
+/// before the client leaves, because a sync that runs after the leave may register the node again.
+/// That happens with Consul servers too.
 async fn wait_for_sync(client: &HttpAgent, count: usize) {
     let synced = async || client.process.log().matches("Node info in sync").count() >= count;
     eventually(synced).await;
@@ -63,7 +64,9 @@ async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
     assert_eq!(columns[..5], expected, "{row}");
     wait_for_serf_health(&herald, "c", PASSING).await;
     wait_for_sync(&client, 1).await;
-    // The node is critical after a kill, passing after a restart, and removed after a leave.
+    // The node is critical after a kill, passing after a restart, and removed after a leave. Before
+    // the kill, the client must have saved the server in its serf snapshot, so that it rejoins when
+    // it restarts.
     wait_until_persisted(&client, "h", &herald).await;
     client.process.kill().unwrap();
     wait_for_status(&herald, "c", "failed").await;
@@ -111,6 +114,8 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
         ],
         "{row}"
     );
+    // The client must have saved the server in its serf snapshot, so that it rejoins when it
+    // restarts.
     wait_until_persisted(&client, "s", &client).await;
     client.process.kill().unwrap();
     wait_for_status(&server, "h", "failed").await;

@@ -11,6 +11,7 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
     let consul = consul();
     let agent = TestAgent::start_registered().await;
     let address = agent.http_address();
+    // `limit` is the number of holders that the lock allows. The lock's KV prefix is `p`.
     for limit in [1, 2] {
         for (holding, waiting) in [(program(), &*consul), (&*consul, program())] {
             // A `Contender` is a running `lock` command. With `HOLD` as its script, it prints
@@ -18,7 +19,8 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
             let start =
                 |binary| Contender::start(binary, address, &format!("-n={limit} -verbose"), HOLD);
             let mut holders = Vec::new();
-            // Take every slot. With a limit of 2 (a semaphore), each binary holds one.
+            // Take every slot of the lock. With a limit of 2 (a semaphore), each binary holds one
+            // slot.
             for binary in [holding, waiting].into_iter().take(limit) {
                 holders.push(start(binary).wait_for_line("held").await);
             }

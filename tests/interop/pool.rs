@@ -1,5 +1,5 @@
-//! herald's RPC connection pool calls a Consul server and a herald server, with the same requests
-//! and the same expected results.
+//! herald's RPC connection pool sends the same requests to a Consul server and to a herald server,
+//! and must get the same results from both.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -94,7 +94,8 @@ impl Fixture {
     }
 }
 
-/// Builds a blocking query for `web` at this index.
+/// Builds a `Health.ServiceNodes` request for `web` that blocks until the service's index exceeds
+/// `index`. With 0, it does not block.
 fn query(index: u64) -> Value {
     json!({
         "Datacenter": "dc1", "ServiceName": "web",

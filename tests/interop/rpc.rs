@@ -2,7 +2,7 @@
 //! server as it does with a Consul server.
 //!
 //! In this module and its submodules, "the agent" is the Consul client agent. Each test starts the
-//! agent and a server, joins them, and queries either one.
+//! agent and a server, makes the agent join the server, and queries either one.
 //!
 //! The expected results are those that the agent gives with a Consul server. To verify that, set
 //! `HERALD_INTEROP_CONTROL=1`, which replaces the herald server with a Consul server. Every test

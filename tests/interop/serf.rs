@@ -57,6 +57,8 @@ async fn each_sees_the_other_alive_with_its_tags() {
 #[ignore = "needs serf"]
 async fn a_killed_serf_agent_is_failed_and_comes_back_alive() {
     let (herald, mut serf) = pair(json!({}), &[]).await;
+    // The agent must have saved the other member in its serf snapshot, so that it rejoins when it
+    // restarts.
     wait_until_persisted(&serf, "h", &herald).await;
     serf.process.kill().unwrap();
     wait_for_status(&herald, "s", "failed").await;

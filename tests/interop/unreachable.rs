@@ -1,5 +1,6 @@
-//! A herald server marks a node as unreachable before gossip declares it failed, and omits its
-//! instances from answers. These tests check what Consul and serf agents see meanwhile.
+//! A herald server marks a node as unreachable before gossip declares the node failed, and omits
+//! the node's instances from DNS answers and from `?passing` results. These tests check what Consul
+//! and serf agents see meanwhile.
 
 use serde_json::{Value, json};
 
@@ -28,7 +29,8 @@ async fn wait_for_instances(agent: &HttpAgent, instances: usize) {
     assert_eq!(rows.as_array().unwrap().len(), instances);
 }
 
-/// Returns the node, services and checks of `c1`, with their indexes.
+/// Returns two responses about the node `c1`: the node with its services, and its checks. Both
+/// include the Raft indexes of the entries.
 async fn entries(agent: &HttpAgent) -> [Value; 2] {
     let node = agent.get("/v1/catalog/node/c1").await.json();
     [node, agent.get("/v1/health/node/c1").await.json()]

@@ -1,4 +1,6 @@
 //! Sessions: their request formats, invalidation, and lock-delay.
+//!
+//! `send` and `status_and_text` take a method and a path relative to `/v1/`, such as `GET kv/a`.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
 /// Starts an agent that allows short session TTLs, with `limits` as its `limits` setting. Waits
-/// until its node has the `serfHealth` check, which sessions require by default.
+/// until its node `n1` has the `serfHealth` check, which sessions require by default.
 async fn agent(limits: Value) -> TestAgent {
     let config = json!({"session_ttl_min": "100ms", "limits": limits});
     let agent = TestAgent::with_config(&config.to_string()).await;
@@ -129,7 +131,7 @@ async fn invalid_session_is_rejected() {
 }
 
 #[tokio::test]
-async fn session_expires_twice_its_ttl_after_the_last_renewal() {
+async fn session_expires_when_twice_its_ttl_has_passed_since_the_last_renewal() {
     let agent = agent(json!({})).await;
     let address = agent.http_address();
     let long_lived = create_session(address, json!({"TTL": "1h"})).await;
@@ -171,7 +173,7 @@ async fn session_expires_twice_its_ttl_after_the_last_renewal() {
 }
 
 #[tokio::test]
-async fn lock_survives_maintenance_but_losing_its_check_starts_the_lock_delay() {
+async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_check_is_removed() {
     let agent = agent(json!({})).await;
     let address = agent.http_address();
     let check = json!({"TTL": "1h", "Status": "passing"});
@@ -191,6 +193,7 @@ async fn lock_survives_maintenance_but_losing_its_check_starts_the_lock_delay() 
     assert_eq!(held.json()[0]["Session"], holder);
 
     let invalidated = clock::now();
+    // Deregistering the service removes its check, which invalidates the holder's session.
     send(address, "PUT agent/service/deregister/web", "").await;
     let released = send(address, &format!("GET kv/k?index={}", held.index()), "").await;
     assert_eq!(released.json()[0]["Session"], Value::Null);

@@ -1,4 +1,6 @@
 //! Transactions over keys and the catalog.
+//!
+//! `kv_op` builds a KV operation whose value is "v" ("dg==" in base64) and which has no CAS index.
 
 use serde_json::{Value, json};
 
@@ -20,7 +22,7 @@ fn check_op(verb: &str) -> Value {
 }
 
 #[tokio::test]
-async fn operations_see_earlier_ones_and_share_one_index() {
+async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let api = InProcessApi::start().await;
     let address = api.address;
     let service = service_op("cas", &json!({"ID": "s", "Service": "web"}));
@@ -126,7 +128,8 @@ async fn transaction_limits_are_enforced() {
         ("null", "200"),
         (&sets(128), "200"),
         (&value(524_288), "200"),
-        // The key now holds 512 KiB, and 128 copies of that exceed the limit on results.
+        // The key now holds 512 KiB, and 128 copies of that value exceed the size limit on a
+        // transaction's results.
         (
             &reads,
             "500 the transaction has succeeded, but its results cannot be returned",
@@ -152,7 +155,7 @@ async fn transaction_limits_are_enforced() {
 }
 
 #[tokio::test]
-async fn catalog_entries_count_towards_the_result_limit() {
+async fn size_limit_on_results_also_applies_to_catalog_entries() {
     let api = InProcessApi::start().await;
     let check = json!({"Node": "x", "CheckID": "c", "Output": "o".repeat(500_000)});
     let set = json!({"Check": {"Verb": "set", "Check": check}});

@@ -1,4 +1,6 @@
-//! Reads and writes of keys, their indexes and their limits.
+//! Reads and writes of keys, with their Raft indexes and size limits.
+//!
+//! `send` and `status_and_text` take a method and a path relative to `/v1/`, such as `GET kv/a`.
 
 use serde_json::json;
 
@@ -55,7 +57,8 @@ async fn keys_are_read_in_every_form() {
     );
     assert_eq!(reply.text(), expected);
     assert_eq!(status_and_text(address, "GET kv/e?raw", "").await, "200 ");
-    // Base64 is encoded in chunks of 192 bytes, so test lengths on both sides of that boundary.
+    // herald encodes a value as base64 in chunks of 192 bytes, so test lengths on both sides of
+    // that boundary.
     for value in [1, 192, 193, 1_000].map(|bytes| "0123456789".repeat(100)[..bytes].to_owned()) {
         send(address, "PUT kv/e", &value).await;
         let expected = data_encoding::BASE64.encode(value.as_bytes());

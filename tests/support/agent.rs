@@ -68,7 +68,8 @@ impl TestAgent {
     pub(crate) async fn try_named(name: &str, content: &str) -> Result<Self, StartError> {
         let directory = Directory::new();
         let file = directory.write("test.json", content);
-        // If `content` sets any port, leave the DNS port to the configuration.
+        // If `content` has a `ports` setting, the DNS port comes from the configuration. Otherwise
+        // DNS listens on a free port.
         Self::start_from(name, vec![file], !content.contains("\"ports\"")).await
     }
 
@@ -164,7 +165,7 @@ impl TestAgent {
         wan.expect("the agent is a server").address()
     }
 
-    /// Returns the address of the agent RPC.
+    /// Returns the address on which this server accepts RPC connections.
     pub(crate) fn rpc(&self) -> SocketAddr {
         self.agent.rpc_address().expect("the agent is a server")
     }
@@ -182,13 +183,13 @@ impl TestAgent {
         response.expect("the agent responds to the query")
     }
 
-    /// Sends a request that must succeed.
+    /// Sends a PUT request that must succeed.
     pub(crate) async fn put(&self, path: &str, body: Value) {
         let response = self.http.put(path, &body).await;
         response.unwrap_or_else(|error| panic!("PUT {path} {body}: {error}"));
     }
 
-    /// Registers through the agent API.
+    /// Registers a service through the agent API.
     pub(crate) async fn register(&self, service: Value) {
         self.put("/v1/agent/service/register", service).await;
     }
@@ -198,8 +199,8 @@ impl TestAgent {
         self.put("/v1/catalog/register", registration).await;
     }
 
-    /// Stops the agent without checking the shutdown deadline. A separate test checks the deadline,
-    /// so that a busy machine does not fail every test that uses this helper.
+    /// Stops the agent without asserting that it stops within its shutdown deadline. A separate
+    /// test asserts that, so that a busy machine does not fail every test that uses this helper.
     pub(crate) async fn stop(self) {
         self.agent.stop().await;
     }

@@ -25,7 +25,8 @@ use super::loopback;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of a DNS query, which never blocks on other servers.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of an HTTP request: longer than a server holds a request while there is no leader.
+/// Timeout of an HTTP request. It exceeds the time for which a server keeps a request waiting while
+/// there is no leader.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Configuration that makes servers detect a failed peer quickly.
 pub(crate) const FAST_TIMERS: &str = r#"{
@@ -38,7 +39,7 @@ pub(crate) const FAST_TIMERS: &str = r#"{
 /// A flag that keeps gossip from declaring any member dead during a test.
 pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
 
-/// One server, running or not.
+/// One server, running or not. This type is also used for client agents.
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) ip: Ipv4Addr,
@@ -329,7 +330,7 @@ impl Server {
         voters
     }
 
-    /// Returns the applied log index and the digest of the catalog.
+    /// Returns the applied Raft index and the digest of the catalog.
     pub(crate) async fn digest(&self) -> Option<(u64, String)> {
         let digest = self.get("/v1/operator/catalog/digest").await.ok()?;
         Some((
@@ -341,7 +342,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // A running process prints the log itself.
+        // While the server is running, dropping its `Process` prints the log instead.
         if std::thread::panicking() && !self.is_running() {
             eprintln!("--- {} at {}\n{}", self.name, self.ip, self.log());
         }
@@ -447,7 +448,8 @@ impl TestCluster {
         self.servers.iter().filter(|server| server.is_running())
     }
 
-    /// Waits until all running servers agree that one of them is the leader, and returns its index.
+    /// Waits until all running servers agree that one of them is the leader, and returns the
+    /// leader's position in `servers`.
     pub(crate) async fn wait_for_leader(&self) -> usize {
         let mut leader = None;
         wait_until(async || {
@@ -458,8 +460,8 @@ impl TestCluster {
         leader.expect("`wait_until` saw a leader")
     }
 
-    /// Returns the leader's index in `servers`, if all running servers name the same running server
-    /// as leader.
+    /// Returns the leader's position in `servers`, if all running servers name the same running
+    /// server as leader.
     async fn agreed_leader(&self) -> Option<usize> {
         let mut leaders = Vec::new();
         for server in self.running() {
@@ -493,7 +495,7 @@ impl TestCluster {
         .await;
     }
 
-    /// Waits until all running servers have the same catalog, and returns the applied log index.
+    /// Waits until all running servers have the same catalog, and returns the applied Raft index.
     pub(crate) async fn wait_for_same_catalog(&self) -> u64 {
         let mut same = None;
         wait_until(async || {

@@ -1,6 +1,7 @@
 //! Records client operations on registers, and checks the history for linearizability with the
 //! algorithm of Wing, Gong and Lowe. A register is a single value that is read and written, here an
-//! optional port number.
+//! optional port number. (It is unrelated to `Operation::Register`, which is the write that sets
+//! the port.)
 //!
 //! This module owns the history, the client loop and the checker. The caller executes each
 //! operation, since some tests run servers as processes and others in-process.
@@ -35,9 +36,9 @@ pub(crate) enum Operation {
     Register(u16),
     /// Clears the key's port.
     Deregister,
-    /// A consistent read.
+    /// A read in consistent mode (`?consistent`).
     Read,
-    /// A read that relies on the leader's lease.
+    /// A read that relies on the leader's lease instead of confirming its leadership with a quorum.
     ReadLeased,
 }
 
@@ -224,7 +225,7 @@ impl Specification for Register {
     }
 }
 
-/// Returns the values observed by the reads in `keep`.
+/// Returns the values observed by the reads whose operation numbers are in `keep`.
 fn observed_values(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
     let saw = |event: &Event| match event {
         Event::Completed(number, OperationOutcome::Saw(value)) if keep.contains(number) => {

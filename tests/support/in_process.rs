@@ -26,7 +26,7 @@ use herald_types::{Member, MemberStatus, Meta, NodeId};
 pub(crate) struct InProcessApi {
     /// The address of the HTTP API.
     pub(crate) address: SocketAddr,
-    /// The source of the log stream; tests write to it.
+    /// The source of the API's log stream (`/v1/agent/monitor`). Tests write log lines to it.
     pub(crate) monitor: Monitor,
     /// The metrics registry.
     pub(crate) metrics: Metrics,

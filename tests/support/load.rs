@@ -36,7 +36,8 @@ const SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 9, 9, 9);
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of a DNS query, including retries. DNS never blocks on other servers.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of an HTTP request: longer than a server holds a request while there is no leader.
+/// Timeout of an HTTP request. It exceeds the time for which a server keeps a request waiting while
+/// there is no leader.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of names resolved at each server in the final check.
 const MAX_SAMPLED_NAMES: usize = 50;

@@ -22,8 +22,8 @@ pub(crate) enum Partition {
     Gossip,
 }
 
-/// The network. While it exists, the calling thread is in a private namespace, along with its
-/// sockets and the processes it starts.
+/// The network. While it exists, the thread that created it is in a private network namespace, as
+/// are the sockets that the thread opens and the processes that it starts.
 pub(crate) struct Network {
     /// The prefix of the namespace names, unique to this test.
     name: String,
@@ -161,7 +161,8 @@ impl Network {
         server
     }
 
-    /// Partitions the server with this index from the cluster.
+    /// Partitions a server from the cluster. `index` is the server's position in the cluster, which
+    /// is its machine number minus 1.
     pub(crate) fn partition(&self, index: usize, partition: Partition) {
         let machine = self.machine(index);
         let hooks: &[&str] = match partition {
@@ -185,8 +186,8 @@ impl Network {
         }
     }
 
-    /// Drops port 8300 traffic from `others` to the server with this index. Gossip and agents still
-    /// reach it.
+    /// Drops the Raft and RPC traffic (port 8300) from the addresses `others` to the server at
+    /// position `index`. Gossip, and traffic from all other addresses, still reaches that server.
     pub(crate) fn partition_raft(&self, index: usize, others: &[Ipv4Addr]) {
         for other in others {
             for port in ["sport", "dport"] {

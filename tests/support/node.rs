@@ -111,7 +111,7 @@ fn members(node: &herald_types::Node) -> Arc<[Member]> {
     [member].into()
 }
 
-/// Starts the leader task that reconciles the catalog with the members.
+/// Starts the leader task that reconciles the catalog with the gossip members.
 fn start_leader_tasks(
     node: &herald_types::Node,
     reader: &Reader,
@@ -215,8 +215,8 @@ impl Node {
     pub(crate) fn eligible_count(&self, service: &str) -> usize {
         let slot = self.reader.dns().service(service.as_bytes());
         let view = slot.and_then(|slot| slot.load().clone());
-        // The view is the service's instances, prepared for DNS. `false` means that instances with
-        // a warning count too (`only_passing` is off).
+        // `view` holds the service's instances, prepared for DNS. `false` means that `only_passing`
+        // is off, so instances with a warning are counted too.
         view.map_or(0, |view| view.all.eligible(false).instances().len())
     }
 }

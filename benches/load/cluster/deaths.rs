@@ -63,7 +63,7 @@ pub(super) enum Fault {
     Frozen,
 }
 
-/// Which of the victim's two instances is watched.
+/// Which of the victim's two service instances is watched. Each victim has one of either kind.
 #[derive(Clone, Copy)]
 pub(super) enum Instance {
     /// The instance whose service also has an instance on a healthy agent.
@@ -259,7 +259,8 @@ pub(super) async fn inject(
         Fault::Killed | Fault::Frozen => String::new(),
     };
     let table = format!("table ip fault{}", ip.to_bits());
-    // Wait a random time, so that faults are not synchronized with the probes.
+    // Wait a random time, so that faults are not synchronized with the periodic failure detection
+    // probes.
     sleep(Duration::from_secs_f64(full_or_smoke(rand::random(), 0.0))).await;
     nft(format!(
         "{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
@@ -299,7 +300,8 @@ async fn wait_until_back(cluster: &Cluster, victim: usize) -> Result<Duration> {
 }
 
 async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
-    // A smoke run polls less often, because polling would otherwise use most of its CPU time.
+    // A smoke run, which only checks that the measurement works, polls less often, because polling
+    // would otherwise use most of its CPU time.
     let interval = full_or_smoke(1, 10) * POLL_INTERVAL;
     for agent in observers(cluster) {
         let has_them = async || expect_instances(agent, service, count).await;
@@ -310,7 +312,7 @@ async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> R
     Ok(())
 }
 
-/// The agents that stay alive.
+/// Returns the agents that stay alive: the servers and the last client agent.
 fn observers(cluster: &Cluster) -> impl Iterator<Item = &Agent> {
     cluster.servers.iter().chain(cluster.clients.last())
 }

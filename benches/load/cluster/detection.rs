@@ -103,7 +103,7 @@ impl Pool {
     /// failure, shortest first.
     async fn kill_last(&mut self) -> Result<Vec<Duration>> {
         // Wait until gossip has spread the previous join. The random part keeps the kills from
-        // being synchronized with the probes.
+        // being synchronized with gossip's periodic probes.
         tokio::time::sleep(Duration::from_secs_f64(2.0 + rand::random::<f64>())).await;
         let failures = self.count(self.failed);
         self.agents[2].process.kill()?;

@@ -1,4 +1,4 @@
-//! What idle client agents cost: traffic on port 8300, server CPU, and memory.
+//! What idle client agents cost: traffic on the servers' RPC port (8300), server CPU, and memory.
 //!
 //! Each program runs one cluster with many client agents, and a control cluster with a single
 //! client agent. The difference in server CPU between the two is the cost of the additional agents.

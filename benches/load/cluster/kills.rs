@@ -21,11 +21,11 @@ use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::{CONVERGENCE, scaled};
 
-/// The time between two writes at each survivor while there is no leader.
+/// The time between two writes at each surviving server while there is no leader.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_WRITES_IN_FLIGHT: usize = 400;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(5);
-/// How long lookups run before the kill, and after the first acknowledgement.
+/// How long lookups run before the kill, and after the first write that is acknowledged again.
 const MARGIN: Duration = Duration::from_millis(500);
 /// The service that is looked up.
 const SERVICE: &str = "known";

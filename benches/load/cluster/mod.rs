@@ -196,8 +196,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deregisters the nodes of [`crate::agent::registration`], and waits until no server has a
-    /// service whose name starts with `prefix`.
+    /// Deregisters the nodes `node-0`, `node-1` and so on, on which the measurements register their
+    /// services. Then waits until no server has a service whose name starts with `prefix`.
     async fn clear(&self, prefix: &str) -> Result<()> {
         // The preceding load may have caused the cluster to lose its leader, so retry.
         let deregister = async || {
@@ -260,7 +260,8 @@ async fn wait_until_gone(agent: &Agent, path: &str, prefix: &str) -> Result<()> 
 }
 
 /// Retries `attempt` until it succeeds. Polls slowly, because each attempt reads the whole catalog.
-/// The timeout is long enough for an agent's next full sync, which happens once a minute.
+/// The timeout is long enough for an agent's next full sync of its services to the catalog, which
+/// happens once a minute.
 async fn wait_for_catalog(attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
     retry(
         Duration::from_secs(150),

@@ -1,9 +1,9 @@
 //! Registrations per second of new services, each with a passing check, over persistent
 //! connections.
 //!
-//! Every round starts with an empty catalog, and fails unless every server then has everything that
-//! was acknowledged. An agent may acknowledge first and update the catalog later, so CPU is counted
-//! until the servers are idle.
+//! Every round starts with an empty catalog. The round fails unless, at its end, every server has
+//! every acknowledged registration. An agent may acknowledge first and update the catalog later, so
+//! CPU is counted until the servers are idle.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -51,7 +51,7 @@ enum Case {
 
 pub(super) struct Sample {
     pub(super) load: Throughput,
-    /// Server CPU including deferred work.
+    /// The servers' CPU time, including the work that they do after the last response.
     total_cpu: Duration,
     pub(super) acknowledged: usize,
     /// Number of acknowledged services that were not yet in the catalog when the load ended.
@@ -138,6 +138,7 @@ pub(super) async fn measure_cluster(
     connections: usize,
     prefix: &str,
 ) -> Result<Sample> {
+    // Wait until the cluster has a leader.
     cluster.leader().await?;
     let connections = connect(&cluster.servers, connections).await?;
     let cpu = wait_until_idle(&cluster.servers).await?;

@@ -53,7 +53,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 
     let start = monotonic();
     server.daemon.process.restart()?;
-    // This service was written last, so a server that has it has replayed the log.
+    // This service was written last, so a server that has it has replayed its Raft log.
     let last = format!("service-{}", services - 1);
     let answered = retry(TIMEOUT, Duration::from_millis(5), async || {
         ensure!(
@@ -84,7 +84,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Registers the same catalog as [`crate::support::fill`], over HTTP.
+/// Registers `services` nodes and as many services over HTTP. The resulting catalog is the same as
+/// the one that [`crate::support::fill`] builds in memory.
 async fn fill(server: &Agent, services: usize) -> Result<()> {
     let nodes = services;
     let node = |number: usize| {

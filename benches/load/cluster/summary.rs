@@ -49,7 +49,8 @@ async fn add_failures(
 ) -> Result<()> {
     let starts = programs
         .iter()
-        // Servers and client agents run the same program. Each round has its own victim.
+        // Servers and client agents run the same program. Each round makes a different client agent
+        // fail, so start `rounds` of them.
         .map(|it| deaths::start(bench, it.name, it, it, rounds));
     let mut clusters = try_join_all(starts).await?;
     let killed = "an agent is killed";
@@ -114,10 +115,11 @@ async fn add_dns(
     options: &Options,
 ) -> Result<()> {
     bench.pin_load()?;
-    // 1 is `GOMAXPROCS` for Consul.
+    // The last argument of `start_agent` is `GOMAXPROCS`, which only affects Consul.
     let mut agents = try_join_all(programs.iter().map(|it| start_agent(bench, it, 1))).await?;
     let measure = async |agent: &mut Agent, _| {
-        // An agent without the record would be measured on its cheaper negative answers.
+        // Check that `web` resolves. Otherwise the measurement would time negative answers, which
+        // are cheaper.
         agent.expect_addresses("web", 1).await?;
         let cpu_time = || agent.daemon.cpu_time();
         let load = Load::Saturating(QUESTION);

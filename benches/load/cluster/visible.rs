@@ -34,7 +34,8 @@ pub(crate) struct Options {
 struct Delays {
     all_servers: Latencies,
     acknowledging_server: Latencies,
-    /// Registrations that were missing from the acknowledging server's first response.
+    /// Number of registrations that were missing from the first DNS response of the server that
+    /// acknowledged them.
     stale: usize,
 }
 
@@ -79,6 +80,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 /// Times `samples` registrations, while background load registers services as fast as possible over
 /// `others` additional connections.
 async fn measure(cluster: &Cluster, prefix: &str, samples: usize, others: usize) -> Result<Delays> {
+    // Wait until the cluster has a leader.
     cluster.leader().await?;
     wait_until_idle(&cluster.servers).await?;
     let (connections, is_done) = (connect(&cluster.servers, others).await?, Cell::new(false));

@@ -1,4 +1,6 @@
-//! herald's DNS engine without the rest of an agent, in a child process: `load serve IP MODE`.
+//! herald's DNS engine without the rest of an agent, in a child process: `load serve IP MODE`. The
+//! engine owns the sockets and worker threads, and passes each query to a handler. In a real agent,
+//! that handler is the responder, which answers from the catalog.
 //!
 //! The child answers DNS on port 8600 with one worker. Once it is ready, it accepts one control
 //! connection, on which each command and each reply is one line. The child exits when the control
@@ -56,7 +58,7 @@ pub(crate) enum Mode {
 }
 
 impl Mode {
-    /// A filled catalog with a node for each instance, up to 10,000 nodes.
+    /// Returns the `Filled` mode with one node for each instance, up to 10,000 nodes.
     pub(crate) fn filled(services: usize, instances: usize) -> Self {
         Self::Filled {
             services,
@@ -113,7 +115,7 @@ impl Engine {
     }
 
     /// Sets the check of the first node to critical or back to passing. Returns how long the
-    /// catalog took to publish the change.
+    /// catalog took to make the change visible to DNS.
     pub(crate) fn set_node_failing(&mut self, is_failing: bool) -> Result<Duration> {
         self.request(if is_failing { "fail" } else { "recover" })
     }

@@ -32,7 +32,8 @@ const SOCKETS: usize = 16;
 const SEGMENTS: usize = 32;
 /// Responses in one receive.
 const BATCH: usize = 64;
-/// Queries in flight while the saturation rate is measured.
+/// Number of queries in flight while the saturation rate (the server's maximum responses per
+/// second) is measured.
 const SATURATION_WINDOW: usize = 1_024;
 /// After this time without a response, the queries in flight count as lost.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -93,7 +94,7 @@ impl Generator {
     /// Measures the server's maximum responses per second.
     pub(crate) fn saturation_rate(&mut self, time: Duration) -> Result<f64> {
         let mut rate = 0.0;
-        // The first half warms up.
+        // Run twice, for half of the time each. The first run only warms up.
         for _ in 0..2 {
             let start = monotonic();
             let mut stats = self.closed_loop(time / 2, SATURATION_WINDOW)?;

@@ -34,7 +34,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     require("dnsperf", "dnsperf")?;
     bench.pin_load()?;
     let (instances, services) = (options.instances, options.services);
-    // Starts an engine with `services` services of `instances` instances each.
+    // Starts herald's DNS engine in a child process, with `services` services of `instances`
+    // instances each.
     let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
     let (few, many) = (start(1, 10).await?, start(1, instances).await?);
     let (small, large) = (start(100, 10).await?, start(services, 10).await?);

@@ -48,7 +48,7 @@ pub(crate) struct Options {
     queries: usize,
 }
 
-/// An engine under callgrind.
+/// herald's DNS engine in a child process that runs under callgrind.
 struct Profiled {
     engine: Engine,
     /// The base path of callgrind's output. Dump number N is written to `{profile}.N`.
@@ -62,7 +62,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     builds.extend(bench.before.iter().map(|it| (it.name, it.path.clone())));
     let mut table = Table::new("instructions per query", builds.iter().map(|it| it.0));
     let catalogs = [(Mode::Single, SINGLE), (Mode::filled(10, 100), FILLED)];
-    // valgrind takes seconds to start a debug build, so a smoke run starts it once.
+    // valgrind takes seconds to start a debug build. So a smoke run, which only checks that the
+    // measurement works, uses only the first catalog.
     for &(mode, questions) in &catalogs[..full_or_smoke(2, 1)] {
         let mut subjects = Vec::new();
         for (_, path) in &builds {
@@ -102,7 +103,7 @@ impl Profiled {
 
     /// Returns the instructions per query, and the length of the response.
     async fn count(&mut self, question: &Question, queries: usize) -> Result<(f64, usize)> {
-        // The first queries fill the worker's caches.
+        // The first queries only fill the DNS worker's caches, and are not counted.
         self.send(question, queries).await?;
         self.command("zero")?;
         let bytes = self.send(question, queries).await?;

@@ -1,5 +1,5 @@
-//! Measurements of DNS over UDP. Each server runs one worker on one core, and the load generator
-//! runs on another core.
+//! Measurements of DNS over UDP. Each server runs one worker thread on one core, and the load
+//! generator runs on another core.
 
 pub(crate) mod engine;
 pub(crate) mod floods;

@@ -1,7 +1,8 @@
 //! DNS latency while a node with 1,000 services fails and recovers. Each change removes one of the
 //! ten instances of every service, or restores it.
 //!
-//! The catalog's writer shares its core with the DNS worker, so the worker has to wait for it.
+//! The thread that updates the catalog shares its core with the DNS worker thread, so the worker
+//! has to wait for it.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use crate::time::seconds;
 
 /// The time between two changes of the node.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The query rate as a fraction of the saturation rate. It is low enough that the load alone causes
-/// no queueing.
+/// The query rate as a fraction of the saturation rate (the most that the server can answer). It is
+/// low enough that the load alone causes no queueing.
 const LOAD: f64 = 0.25;
 
 #[derive(clap::Args)]
@@ -60,7 +61,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         generator.drain(&mut stats);
         Ok((stats, changes))
     };
-    // The two subjects are the values of `has_changes`.
+    // Each round runs `measure` twice: with `has_changes` false, and then true.
     let results = interleave(options.rounds, &mut [false, true], measure).await?;
 
     let columns = ["nothing changes", "the node fails and recovers"];
@@ -80,8 +81,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Alternately fails and recovers the node for `time`, and returns how long the engine took to
-/// publish each change.
+/// Alternately fails and recovers the node for `time`, and returns how long the DNS server took to
+/// make each change visible.
 fn fail_and_recover(engine: &mut Engine, time: Duration) -> Result<Latencies> {
     let (start, mut changes) = (monotonic(), Latencies::default());
     let due = |changes: &Latencies| INTERVAL * changes.len() as u32;

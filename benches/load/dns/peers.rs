@@ -28,7 +28,7 @@ use crate::stats::Samples;
 use crate::table::Table;
 use crate::time::seconds;
 
-/// The records that herald has in [`Mode::Single`].
+/// A zone file with the records that herald serves in [`Mode::Single`].
 const ZONE: &str = "\
 $ORIGIN consul.
 $TTL 0

@@ -1,6 +1,6 @@
-//! Measures the DNS engine in two situations. First, it receives twice the query rate that it can
-//! answer, and every query must be accounted for. Second, it receives half the rate that it can
-//! answer, and its process is briefly stopped.
+//! Measures herald's DNS engine (its DNS server without the rest of an agent) in two situations.
+//! First, it receives twice the query rate that it can answer, and every query must be accounted
+//! for. Second, it receives half the rate that it can answer, and its process is briefly stopped.
 //!
 //! Queries in the first 100 ms of an overload may be answered late, so the p99 latency of a short
 //! run is not meaningful.

@@ -16,7 +16,7 @@ use crate::time::scaled;
 /// The node on which services are registered.
 const NODE: &str = "bench-node";
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Just below the wait that a blocking query requests.
+/// Timeout of a blocking query: just below the ten minutes for which it asks the server to wait.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(590);
 
 /// One connection to a server, opened by the first call. Clones share it.
@@ -135,7 +135,8 @@ impl Session {
     }
 }
 
-/// Returns the `MessagePack` bytes that `write` produces, in the old dialect of that format.
+/// Returns the msgpack bytes that `write` produces. Uses the old msgpack dialect, which has one
+/// type for strings and binary data.
 fn encode(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(&mut Writer::old_dialect(&mut bytes));

@@ -23,7 +23,7 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::{retry, seconds};
 
-/// Number of services that the blocking queries watch. Each service has the same number of queries.
+/// Number of services that the blocking queries watch. The queries are divided evenly among them.
 const SERVICES: usize = 100;
 const QUERIES_PER_SESSION: usize = 200;
 /// Time allowed for queries to start blocking, and for any spurious wake-ups of other services'
@@ -109,9 +109,10 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
 struct Watchers<'a> {
     server: &'a Agent,
     writer: Session,
-    /// The service and the arrival time of each response that has not been taken yet.
+    /// The service number and the arrival time of each response that `take_responses` has not
+    /// returned yet.
     responses: Arc<Mutex<Vec<(usize, Instant)>>>,
-    /// A task ends only if its query fails.
+    /// One task per blocking query, which it repeats. A task ends only if its query fails.
     queries: JoinSet<Result<()>>,
 }
 

@@ -69,7 +69,7 @@ pub trait TokenPermissions: Send + Sync {
     fn allows(&self, permission: Permission<'_>) -> bool;
 }
 
-/// An authorization failure. No state changed; a retry fails until the rules change.
+/// An authorization failure. No state changed; a retry fails until the token's permissions change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessDenied {
     /// The token does not exist.

@@ -31,8 +31,8 @@ pub(super) struct Caches {
 }
 
 impl Caches {
-    /// Returns the cached response to a read, once its index exceeds the index in `context` or the
-    /// wait times out. Returns `None` if the response is not cached and cannot be added to the
+    /// Returns the cached response to a read, once its Raft index exceeds the index in `context` or
+    /// the wait times out. Returns `None` if the response is not cached and cannot be added to the
     /// cache; the caller then forwards the read as usual.
     ///
     /// `is_polled` is for a method that does not support blocking queries. Its cached response is
@@ -60,8 +60,9 @@ impl Caches {
         let is_hit = views.responses.subscribe(&read).is_some();
         // Index 0 means that the caller does not want to block.
         let min_index = context.index.filter(|index| *index > Index::ZERO);
-        // Do not evict a response to make space for a blocking query. The query on the evicted
-        // response would return, be sent again and evict another response in turn.
+        // Do not evict a cached response to make space for a blocking query. A query that is
+        // blocked on the evicted response would return, be sent again and evict another response in
+        // turn.
         if !is_hit && min_index.is_some() && !views.responses.has_capacity() {
             return Ok(None);
         }

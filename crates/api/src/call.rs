@@ -210,8 +210,8 @@ impl Api {
         let cached = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
-        // The cache holds the server's response unchanged. That response is of no use if this agent
-        // has to select the rows itself, because the servers run Consul.
+        // The cache holds the servers' response unchanged. Servers that run Consul cannot select
+        // the rows of some methods, so for those methods the cache is bypassed.
         if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
             && let Some((response, meta)) = cached.await?
         {
@@ -247,8 +247,8 @@ impl Api {
         }
     }
 
-    /// Executes a lookup, which a server answers from its own knowledge. Only the context's token
-    /// and datacenter are used.
+    /// Executes a lookup: a method without arguments, such as `Status.Leader`, that any server
+    /// answers by itself. Only the context's token and datacenter are used.
     ///
     /// # Errors
     /// The lookup is denied, cannot be routed or forwarded, or its reply cannot be decoded.
@@ -388,7 +388,7 @@ impl Api {
         Some(views)
     }
 
-    /// Starts the views of a remote datacenter, like [`Api::start_views`].
+    /// Starts the views of a remote datacenter, as [`Api::start_views`] does for the local one.
     ///
     /// # Errors
     /// Fails if this server has no route to the datacenter.
@@ -473,7 +473,7 @@ impl Api {
         }
     }
 
-    /// Returns a server's memory limits. They have no effect on a client agent.
+    /// Returns the memory limits of a server's tables. They have no effect on a client agent.
     pub fn capacity(&self) -> &Arc<Capacity> {
         &self.capacity
     }
@@ -496,7 +496,8 @@ async fn forward_read<M: Read>(
     method: &M,
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
-    // Consul's servers cannot evaluate this selection, so fetch all instances and evaluate it here.
+    // Consul's servers cannot select the rows of this read, so fetch all instances and select the
+    // rows here.
     if method.needs_full_catalog_from_consul() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
         let checks = Scope::from(WatchKey::Checks);

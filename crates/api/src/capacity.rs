@@ -25,7 +25,8 @@ const MAINTENANCE_BYTES: u64 = 2048;
 const REASON_BYTES: usize = 256;
 
 /// A table has no capacity for a new entry. No state changed; a retry succeeds once entries are
-/// removed or the limit is raised. Client agents recognize the rejection by the message's prefix.
+/// removed or the limit is raised. Client agents receive only the message, and recognize this error
+/// by its prefix and by the setting at its end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "failed inserting {entry}: the {table} table would take {bytes} bytes of memory, at most {limit} \
@@ -102,7 +103,8 @@ impl Capacity {
         }
     }
 
-    /// Admits a write to the log and reserves its bytes until it completes.
+    /// Checks a write against the limits before it is proposed to Raft. The write's bytes stay
+    /// reserved until the returned permits are dropped.
     ///
     /// A change of a check's status is never rejected because of its output: a full catalog accepts
     /// the change and truncates the output.

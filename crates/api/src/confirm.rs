@@ -70,8 +70,9 @@ impl Api {
         }
         // Wait concurrently, so that one slow server does not use up the others' deadline.
         let outcomes = join_all(waits).await;
-        // A client agent that has just read the service pauses for `MIN_READ_INTERVAL` before it
-        // reads again. Wait for that pause too, so that its DNS answers also reflect the change.
+        // A client agent answers DNS queries from a cached copy of the service, and pauses for
+        // `MIN_READ_INTERVAL` between two refreshes of that copy. Wait for that pause too, so that
+        // the DNS answers of client agents also reflect the change.
         sleep_until(deadline.min(clock::now() + 2 * MIN_READ_INTERVAL)).await;
         outcomes.into_iter().partition_map(|outcome| outcome)
     }
@@ -122,7 +123,8 @@ impl Replica<'_> {
         }
     }
 
-    /// Returns whether the check exists, and the index of the node's checks.
+    /// Returns whether the check exists, and the Raft index at which the node's checks last
+    /// changed.
     async fn read_check(
         self,
         context: &RequestContext,

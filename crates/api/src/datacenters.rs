@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn local_datacenter_is_listed_without_members() {
+    fn local_datacenter_is_listed_even_without_members() {
         assert_eq!(names(&[], |_| None), ["dc1"]);
     }
 

@@ -28,7 +28,7 @@ pub enum EncodeLimitError {
 }
 
 /// Limits concurrent encoding of large responses, each of which needs a thread and a lot of memory.
-/// Clones share the limit. Default: four.
+/// Clones share the limit. By default, four responses are encoded at once.
 #[derive(Clone, Debug)]
 pub struct EncodeLimiter {
     permits: Arc<Semaphore>,
@@ -55,8 +55,9 @@ impl EncodeLimiter {
     /// # Errors
     /// [`EncodeLimitError::Busy`].
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, EncodeLimitError> {
-        // Small responses never wait, so only the bytes above that size are counted. One response
-        // counts for at most half of the limit, so that even the largest can be admitted.
+        // Responses of up to `MAX_INLINE_ROWS` rows never wait, so only the bytes above that size
+        // are counted. One response counts for at most half of `MAX_BACKLOG_BYTES`, so that even
+        // the largest can be admitted.
         let counted = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
         let reservation = self.backlog.try_reserve(counted.min(MAX_BACKLOG_BYTES / 2));
         reservation.ok_or(EncodeLimitError::Busy)

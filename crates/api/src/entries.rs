@@ -112,7 +112,7 @@ impl Api {
                 self.write(context, Deregister::with_owner(node_id, deregistration))
                     .await
             }
-            // Neither needs a call: the node ID is sent with each of the other calls, and only
+            // Neither needs a call: the node ID to check is sent with each deregistration, and only
             // servers mark nodes as unreachable.
             Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => Ok(()),
         }
@@ -176,7 +176,8 @@ fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
             }
             touched
         }
-        // The check's service is unknown here, so treat the whole node as changed.
+        // A check's deregistration does not name the check's service, so it counts as a change to
+        // the whole node.
         Operation::Deregister(Deregistration::Node(node) | Deregistration::Check(node, _)) => {
             vec![(node.clone(), None)]
         }

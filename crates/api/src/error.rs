@@ -83,7 +83,7 @@ pub enum QueryLookupError {
 /// The failure of a call to a server. The messages are those that Consul's clients expect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RemoteError {
-    /// Access was denied. No state changed; a retry fails until the rules change.
+    /// Access was denied. No state changed; a retry fails until the token's permissions change.
     #[error("{0}")]
     Denied(String),
     /// The server found the request invalid, or a table rejected the write. No state changed; a
@@ -125,7 +125,8 @@ impl MethodError {
         // Check for rejections first: they quote user-supplied names, which could contain the
         // phrases that identify the other errors.
         let kind = match is_rejection_message(inner) {
-            // Older herald versions call these limits `*_octets_max`.
+            // A full table's message names the setting that limits it, `*_max_bytes`. Older herald
+            // versions call these settings `*_octets_max`.
             true if contains("_max_bytes)") || contains("_octets_max)") => RemoteError::Full,
             true if contains("is reserved by node") => RemoteError::NameTaken,
             true => RemoteError::Rejected,
@@ -206,7 +207,8 @@ pub(super) fn is_forwarding_failure(message: &str) -> bool {
     inner.starts_with(UNREACHABLE_PREFIX) || (inner != message && inner == "EOF")
 }
 
-/// Returns whether the message says that the request is invalid.
+/// Returns whether the message says that the request is invalid, or that a table rejected the
+/// write.
 fn is_rejection_message(message: &str) -> bool {
     const PREFIXES: [&str; 8] = [
         "failed inserting ",

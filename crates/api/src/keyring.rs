@@ -16,7 +16,8 @@ use super::wire::{
 };
 use super::{Api, MethodError};
 
-/// Why a remote datacenter is skipped when TLS is not verified.
+/// The error for a remote datacenter that is skipped because this server does not verify TLS
+/// certificates.
 const UNVERIFIED_TLS_MESSAGE: &str = "not queried, because keys are sent only over TLS with verified certificates \
     (verify_outgoing and verify_incoming): repeat the command on a server in that datacenter";
 
@@ -34,7 +35,7 @@ pub struct RelayFactorError;
 pub struct KeyQueryOptions {
     /// Number of members that relay each response: 0 to [`MAX_RELAY_FACTOR`].
     relay_factor: u8,
-    /// Whether to query only the LAN pool.
+    /// Whether to query only the LAN pool of the local datacenter.
     lan_only: bool,
 }
 

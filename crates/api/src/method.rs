@@ -66,8 +66,8 @@ pub trait Read: Sized + Send + Sync + 'static {
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>>;
 
-    /// Returns whether a client agent should retain a row of a forwarded response. The server may
-    /// have ignored parts of the request, and then returns too many rows.
+    /// Returns whether to keep a row of the response to a forwarded read. The server may have
+    /// ignored parts of the request, in which case it returns too many rows.
     fn retain_forwarded(&self, _: &Self::Row<'_>) -> bool {
         true
     }

@@ -83,8 +83,8 @@ impl<M: Read> ReadResponse<M> {
         };
         let mut reader = response_field(bytes, M::FIELD)?;
         let count = if M::LIST {
-            // The length comes from the network, so check it against the entry limit before
-            // iterating.
+            // The length comes from the network, so check it against the maximum length of a list
+            // before iterating.
             check_length::<M::Row<'_>>(reader.array()?, &mut reader)?
         } else {
             usize::from(!reader.nil())

@@ -41,8 +41,8 @@ impl RpcService {
     }
 
     /// Decodes the context of a call, which must name a known datacenter. Call this before
-    /// validating the request: agents take a validation error to mean that the name does not exist,
-    /// so an unknown datacenter must be reported first.
+    /// validating the request: agents take a validation error to mean that the requested service or
+    /// node does not exist, so an unknown datacenter must be reported first.
     pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, ServiceError> {
         let context = self.context_from_header(decode(call)?, call)?;
         if context.datacenter.is_none() {
@@ -106,7 +106,7 @@ pub(super) const fn write<M: Write>() -> MethodEntry {
     })
 }
 
-/// Returns the table entry for a lookup.
+/// Returns the table entry for a lookup, a method that any server answers by itself.
 pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
     (M::METHOD, |service, call| {
         Box::pin(async move {

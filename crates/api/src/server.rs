@@ -31,8 +31,8 @@ const NO_CONTACT: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 /// Maximum wait of a read whose index is ahead of the latest applied index.
 pub(super) const FUTURE_INDEX_WAIT: Duration = Duration::from_secs(1);
 
-/// Maximum wait of a stale read on a server without a leader; jitter can double it. The caller may
-/// then retry on a server that still sees changes.
+/// Maximum wait of a stale read on a server without a leader; jitter can double it. The wait is
+/// short so that the caller can retry on a server that still sees changes.
 const LEADERLESS_WAIT: Duration = Duration::from_secs(10);
 
 /// Timeout for a call to the leader, the same as for a Raft command.
@@ -58,7 +58,7 @@ pub struct Server {
     pub(super) singletons: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
 }
 
-/// The index and freshness of a response.
+/// The Raft index and freshness of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadMeta {
     /// The last index at which the result changed; at least 1.
@@ -115,8 +115,8 @@ impl Server {
         sorted_by_distance(local, &pool.members(), |name| pool.round_trip(name))
     }
 
-    /// Returns the state once the index of `scopes` (the parts of the state that the read depends
-    /// on) exceeds `context.index`, or the wait times out.
+    /// Returns the state once `scopes` (the parts of the state that the read depends on) have
+    /// changed at a Raft index above `context.index`, or the wait times out.
     ///
     /// If `context.index` is ahead of the latest applied index, the client obtained it before the
     /// state was reset. Such a query returns at the next change or after a second, so that the
@@ -184,9 +184,9 @@ impl Server {
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest_kind = self.newest_kind.load(Ordering::Relaxed);
         let command = Command::new(rand::rng().random(), operations);
-        // Add the failover policies that the registrations imply. Then downgrade the command to
-        // what the oldest server version supports, because every server must be able to apply every
-        // log entry.
+        // Add the operations that store the DNS failover policies declared in the registered
+        // services' metadata. Then downgrade the command to what the oldest server version
+        // supports, because every server must be able to apply every log entry.
         let mut command = failover::with_policies(command).downgrade_to(newest_kind)?;
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
         // The proposal owns the permits, so the bytes stay reserved even if the caller gives up.
@@ -239,7 +239,9 @@ impl Server {
         };
         let response = peers.read_at(leader, &context, method, &request()).await;
         response.map(Some).map_err(|error| match error {
-            // The HTTP status must not depend on which server received the request.
+            // The leader itself reports a limit such as that on sessions per node as `TooMany`.
+            // Return the same error here, so that the HTTP status does not depend on which server
+            // received the request.
             MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
             error => error,
         })

@@ -249,7 +249,7 @@ async fn read_without_index_does_not_block() {
 }
 
 #[tokio::test]
-async fn blocking_query_wakes_only_for_its_scope() {
+async fn blocking_query_wakes_only_when_its_service_changes() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     let index = write(&api, register("web", 1)).await;

@@ -1,7 +1,7 @@
 //! Clock access. No other module reads the time, so tests can see where time enters.
 //!
 //! **Invariant**: timers, deadlines and leases use the monotonic clock. The wall clock is only for
-//! display (SOA serial, log lines, the history).
+//! display (the SOA serial, log lines, and the cluster's history of changes).
 
 #![expect(clippy::disallowed_methods, reason = "this module wraps the clocks")]
 
@@ -46,7 +46,8 @@ impl Utc {
         Self(time.unwrap_or(DateTime::<chrono::Utc>::MAX_UTC))
     }
 
-    /// Converts a timestamp. Returns `None` if the timestamp is unknown.
+    /// Converts a timestamp. Returns `None` if the timestamp is 0, which means that the time is
+    /// unknown.
     pub fn from_timestamp(time: Timestamp) -> Option<Self> {
         time.known()
             .map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))

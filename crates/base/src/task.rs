@@ -61,7 +61,8 @@ impl Tasks {
         Ok(())
     }
 
-    /// Returns a child set. Cancelling its [`Tasks::stopping`] token stops only the child's tasks.
+    /// Returns a child set, which is stopped along with this set. Cancelling the child's
+    /// [`Tasks::stopping`] token stops only the child's tasks.
     #[must_use]
     pub fn child(&self) -> Self {
         Self {

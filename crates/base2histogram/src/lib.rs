@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_accurate_to_a_quarter() {
+    fn percentiles_are_at_most_25_percent_too_low() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
         for value in 1..=1_000 {

@@ -173,8 +173,8 @@ impl fmt::Display for Answer {
 /// Time after which an unanswered UDP query is considered lost and sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Sends one query and waits for its answer. Datagrams can be lost or shed by an overloaded server,
-/// so a UDP query is resent every 500 ms, as resolvers do.
+/// Sends one query and waits for its answer. Datagrams can be lost, and an overloaded server can
+/// drop them, so a UDP query is resent every 500 ms, as resolvers do.
 ///
 /// # Errors
 /// [`DnsQueryError`].

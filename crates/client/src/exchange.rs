@@ -1,7 +1,7 @@
 //! A single HTTP/1 request on a dedicated connection, for the command line and for health checks.
 //!
 //! The caller connects and enforces the timeout. Errors are strings worded as in Go, because
-//! operators match on them.
+//! operators search for those texts.
 
 use std::fmt;
 use std::io;

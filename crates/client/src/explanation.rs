@@ -12,7 +12,7 @@ pub struct Explanation {
     /// The queried record type.
     #[serde(rename = "Type")]
     pub record_type: String,
-    /// The short name of the rule that matched the name, such as `service` or `reverse`.
+    /// The form of the name, such as `service` or `reverse`.
     pub rule: String,
     /// What the name refers to, in one sentence.
     pub meaning: String,
@@ -23,14 +23,15 @@ pub struct Explanation {
     pub tags: Vec<String>,
     /// The node that the name refers to.
     pub node: Option<String>,
-    /// The catalog index at which the instances were read.
+    /// The index of the agent's catalog when the instances were read. On a server, this is a Raft
+    /// index.
     pub index: u64,
     /// The TTL of the answer, if it comes from the configuration.
     #[serde(rename = "TTL")]
     pub ttl: Option<Ttl>,
     /// The instances of the service.
     pub instances: Option<Instances>,
-    /// The answer to each kind of client.
+    /// The answer to each kind of client: over UDP without EDNS, over UDP with EDNS, and over TCP.
     pub answers: Vec<ClientAnswer>,
     /// The records that a client with a UDP size limit of 1,232 bytes receives.
     pub records: Records,
@@ -56,7 +57,8 @@ pub struct Instances {
     pub registered: usize,
     /// The number of instances that the answer is selected from, counting duplicate records once.
     pub included: usize,
-    /// The first instances in listing order, at most `herald_dns::explain::MAX_INSTANCES`.
+    /// The instances that the explanation lists: at most the first
+    /// `herald_dns::explain::MAX_INSTANCES`.
     #[serde(rename = "List")]
     pub shown: Vec<InstanceReport>,
     /// Whether the answer is a CNAME to just one of the included instances.

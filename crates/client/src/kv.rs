@@ -55,7 +55,7 @@ pub struct BlockingQuery {
 pub enum Condition<'a> {
     /// The write is unconditional.
     Always,
-    /// The key has this modify index; 0 if it must not exist.
+    /// The write is applied only if the key has this modify index. With 0, the key must not exist.
     Cas(u64),
     /// This session acquires the key's lock.
     Acquire(&'a str),
@@ -142,7 +142,8 @@ impl KvClient {
         Ok(response?.1)
     }
 
-    /// Deletes a key. Returns `false` if its modify index differs from `cas`.
+    /// Deletes a key. If `cas` is given and differs from the key's modify index, deletes nothing
+    /// and returns `false`.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -187,7 +188,7 @@ impl KvClient {
         } else {
             http.decode(Method::GET, &path, &require_ok(response)?.body)?
         };
-        // An index of 0 would keep the caller's next query from blocking.
+        // Return at least 1, because the caller's next query would not block with an index of 0.
         let index = index.unwrap_or_default().max(1);
         Ok(Indexed { index, content })
     }

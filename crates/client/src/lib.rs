@@ -11,18 +11,19 @@
 //!    passes the body to a callback, one chunk at a time.
 //!
 //! `KvClient` adds typed KV calls. Its reads take an optional `BlockingQuery` and return the index
-//! for the next one. `SessionClient` creates, renews and destroys sessions; `keep_alive` renews one
-//! until it reports a `SessionLoss`. `explanation` and `drain` hold the response types that the
-//! HTTP API and the command line share.
+//! to pass to the next blocking query. `SessionClient` creates, renews and destroys sessions;
+//! `keep_alive` keeps renewing a session, and returns a `SessionLoss` once the session is lost. The
+//! modules `explanation` and `drain` hold the response types that the HTTP API and the command line
+//! share.
 //!
 //! `dns::send_query` sends one `Question` over UDP or TCP, and `dns::send_pipelined` sends many on
 //! one TCP connection. The `Answer` prints in the layout of `dig`.
 //!
 //! # Invariants
 //!
-//! - The clients depend on neither the agent nor the catalog.
+//! - These clients depend on the code of neither the agent nor the catalog.
 //! - Response size and wait time are bounded, except for the body of a streamed response.
-//! - Connection errors are worded as in Go, because operators match on them.
+//! - Connection errors are worded as in Go, because operators search for those texts.
 
 pub mod address;
 pub mod dig;

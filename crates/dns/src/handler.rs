@@ -39,7 +39,8 @@ pub struct QuerySummary {
     pub qtype: Option<u16>,
     /// Whether the answer is marked as stale.
     pub stale: bool,
-    /// Whether a limit caused instances to be omitted from the answer.
+    /// Whether instances were omitted from the answer, because of a limit on its size or on its
+    /// number of records.
     pub partial: bool,
     /// Whether another datacenter answered because the service has no eligible local instance.
     pub failed_over: bool,
@@ -64,8 +65,8 @@ pub enum Action {
     /// A secondary name server may be requesting the zone or its serial. Pass the query to the
     /// `Primary`, which serves zone transfers.
     Transfer,
-    /// The buffer holds an answer that ends in an alias. Pass it to the slow path, which follows
-    /// the alias.
+    /// The buffer holds an answer that ends in an alias (a CNAME). Pass it to the slow path, which
+    /// follows the alias.
     Alias {
         /// Length of the answer so far.
         length: u16,
@@ -128,7 +129,8 @@ pub trait Handler: Send + 'static {
         }
     }
 
-    /// Takes the miss that prevented the last query from being answered. By default there is none.
+    /// Takes the miss (the data that memory lacked) that prevented the last query from being
+    /// answered. By default there is none.
     fn take_miss(&mut self) -> Option<LookupMiss> {
         None
     }

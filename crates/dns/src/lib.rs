@@ -15,14 +15,15 @@
 //!
 //! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to
 //! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
-//! memory, and `Upstream` resolves each `LookupMiss` that the lookup reports: it catches up with
-//! the leader, fetches a name that a client agent has not cached, or executes a prepared query.
-//! `Recursors` resolves external names, and `server::aliases` follows CNAMEs across all sources.
+//! memory, which reports what it lacks as a `LookupMiss`. `Upstream` resolves each miss: it catches
+//! up with the leader, fetches a name that a client agent has not cached, or executes a prepared
+//! query. `Recursors` resolves external names, and `server::aliases` follows CNAMEs across all
+//! sources.
 //!
-//! The same code answers the names of a remote datacenter. It uses a partial catalog of that
-//! datacenter, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a
-//! service has the `dns-failover` meta key and no eligible local instance, its failover datacenters
-//! are queried in the same way.
+//! The same code answers the names of a remote datacenter. It uses a cache of that datacenter's
+//! catalog, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a
+//! service has the `dns-failover` meta key and no eligible local instance, the datacenters that the
+//! key lists are queried in the same way.
 //!
 //! Once the leader has enabled zone transfers, each change to the zone raises its serial, and
 //! `transfer::notify` notifies the secondaries. `Primary` builds AXFR and IXFR responses from the
@@ -36,8 +37,9 @@
 //! - A worker takes no lock that a writer holds, and writes only to its own metrics.
 //! - A record that cannot be encoded is omitted; the query is still answered.
 //! - An unresponsive remote datacenter delays no local name.
-//! - A zone serial has the same content on all servers, whatever their own configuration.
-//! - DNS does not consult the `Authorizer`.
+//! - For a given serial, the zone has the same content on all servers, whatever their own
+//!   configuration.
+//! - DNS does not check access permissions: it never consults the API's `Authorizer`.
 
 pub mod answer;
 mod config;
@@ -51,7 +53,7 @@ mod wire;
 mod recursors;
 mod transfer;
 
-pub use self::answer::partial_log::PartialAnswerLog;
+pub use self::answer::partial_answer_log::PartialAnswerLog;
 pub use self::config::options::{
     Options, RecursorOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
 };

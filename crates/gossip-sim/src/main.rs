@@ -47,7 +47,8 @@ fn main() -> ExitCode {
 }
 
 /// Counts the live members that packet loss would wrongly remove from DNS answers, with and without
-/// fast probing.
+/// fast probing. With fast probing, the servers mark a member unreachable without waiting for
+/// gossip to declare it dead.
 fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"

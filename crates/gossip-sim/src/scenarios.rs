@@ -1,4 +1,5 @@
-//! Scenarios for pools with three servers: a lossy network, and a steady rate of failures.
+//! Scenarios: a lossy network, a steady rate of failures, and a join storm. The first three members
+//! of a pool are its servers.
 
 use std::time::Duration;
 
@@ -17,8 +18,9 @@ const LOSSY: Conditions = Conditions {
     delay: (Duration::from_micros(100), Duration::from_millis(100)),
 };
 
-/// Runs a pool on the lossy network for `time`. With `fast_probing`, the servers also mark members
-/// as unreachable; without it, members can only be declared dead by gossip.
+/// Runs a pool on the lossy network for `time`. With `fast_probing`, the servers also ping members
+/// that miss an ack, and mark those that do not answer as unreachable. Without it, members can only
+/// be declared dead by gossip.
 pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool) -> Network {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.conditions = LOSSY;
@@ -29,8 +31,8 @@ pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool)
     network
 }
 
-/// Wrongly marks each live client unreachable in turn, as the servers do when their fast probes
-/// fail. Returns how long each stayed marked.
+/// Wrongly marks each live client unreachable in turn, as the servers do when their pings to it are
+/// lost. The leader clears a mark when the client acks. Returns how long each client stayed marked.
 pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>, String> {
     for client in SERVERS..network.len() {
         let (node, reachable) = (name_of(client), false);

@@ -30,7 +30,8 @@ fn survivors_stay_alive_when_a_third_of_the_pool_fails() {
 }
 
 #[test]
-fn heavy_loss_marks_nobody_unreachable_and_false_marks_clear_within_500_ms() {
+fn nobody_is_marked_unreachable_under_heavy_loss_and_a_forced_mark_is_cleared_within_500_ms() {
+    // `true` enables fast probing, in which the servers mark silent members as unreachable.
     let mut pool = scenarios::lossy(0, 20, Duration::from_secs(600), true);
     assert!(pool.unreachable_marks.active.is_empty() && pool.unreachable_marks.cleared.is_empty());
     let times = scenarios::false_unreachable_marks(&mut pool).unwrap();

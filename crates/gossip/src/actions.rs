@@ -1,5 +1,6 @@
-//! Output of the protocol layers: packets to send, streams to open, and notices for the agent.
-//! [`super::serf::Serf::handle`] produces it, and the pool's driver executes it.
+//! Output of the gossip protocol layers (SWIM and serf): packets to send, streams to open, and
+//! notices for the agent. [`super::serf::Serf::handle`] produces it, and the task that drives the
+//! gossip pool executes it.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -27,15 +27,17 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 const MAX_ERROR: f64 = 1.5;
 /// Maximum weight of a new sample in the error estimate.
 const ERROR_WEIGHT: f64 = 0.25;
-/// Maximum fraction of the spring force that one sample applies.
+/// A sample moves the coordinate by at most this fraction of the difference between the measured
+/// and the estimated round trip.
 const FORCE_WEIGHT: f64 = 0.25;
 /// Number of recent samples from which the adjustment (see `update_adjustment`) is averaged.
 const ADJUSTMENT_SAMPLES: usize = 20;
 /// Number of round trips per peer in the median filter.
 const FILTER_SAMPLES: usize = 3;
-/// Minimum height in seconds.
+/// Minimum height in seconds. The height models the latency between a node and the network core.
 const MIN_HEIGHT: f64 = 1e-5;
-/// Distance from the origin, in seconds, at which gravity has a force of 1 s.
+/// Distance from the origin, in seconds, at which gravity moves a coordinate by 1 s per update.
+/// Gravity pulls coordinates towards the origin, so that they do not all drift away together.
 const GRAVITY_DISTANCE: f64 = 150.0;
 /// Distances below this many seconds count as zero.
 const ZERO_THRESHOLD: f64 = 1e-6;

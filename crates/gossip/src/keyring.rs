@@ -1,9 +1,9 @@
-//! The encryption keys of a pool: the primary key encrypts, and any key decrypts. Rotation takes
-//! three pool-wide steps: install the new key, use it, then remove the old one.
+//! The encryption keys of a gossip pool: the primary key encrypts, and any key decrypts. Rotation
+//! takes three pool-wide steps: install the new key, make it the primary, then remove the old one.
 //!
 //! A [`Keyring`] is immutable: each change returns a new one, so a failure changes nothing. The
-//! file has serf's format, a JSON array of base64 keys with the primary first, and only its owner
-//! can read it.
+//! keyring file has serf's format, a JSON array of base64 keys with the primary first, and only the
+//! file's owner can read it.
 
 use std::ffi::OsString;
 use std::fs;

@@ -15,12 +15,13 @@
 //! 2. Pings and acks are handled immediately. Other messages wait in the `Backlog`.
 //! 3. `Swim` updates its `NodeTable` and queues anything new for broadcast.
 //! 4. `SerfLayer` turns the change into a `Notice`. The driver logs it, writes it to the snapshot
-//!    and publishes the new member list.
+//!    file (which preserves the members across restarts) and publishes the new member list.
 //!
 //! # A join
 //!
-//! 1. `Pool::join` fetches the members of the target without revealing this node.
-//! 2. The `Admission` rules check their datacenter, node IDs and server implementation.
+//! 1. `Pool::join` fetches the member list of the agent to join, without revealing this node.
+//! 2. The `Admission` rules check those members' datacenter and node IDs, and whether their
+//!    servers run herald or Consul.
 //! 3. A push/pull exchanges the full state over TCP, and this node broadcasts a join intent.
 //!
 //! # A failure

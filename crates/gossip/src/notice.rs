@@ -14,7 +14,8 @@ pub type LamportTime = u64;
 pub enum Notice {
     /// A member changed. Carries its new state, or its last state if it was reaped.
     Member(MemberChange, Member),
-    /// The fast prober has determined whether a member is reachable.
+    /// The fast prober, which pings a member rapidly after a sign of failure, has determined
+    /// whether the member is reachable.
     Reachability(Reachability),
     /// A user event has arrived.
     Event(UserEvent),
@@ -41,7 +42,8 @@ pub enum Notice {
     QueryFinished(QueryId),
     /// This node's leave has propagated, so the agent may stop.
     LeftPool,
-    /// The admission rules rejected a node. The driver counts and logs this.
+    /// The rules on who may be in the pool rejected a node. The task that drives the pool counts
+    /// and logs this.
     Rejected {
         /// The node's name.
         node: String,
@@ -59,7 +61,8 @@ pub enum Notice {
         /// Address of the node that claims it.
         other: SocketAddr,
     },
-    /// A Lamport clock or a member's address changed and should be written to the snapshot.
+    /// A Lamport clock or a member's address changed and should be written to the snapshot file,
+    /// which preserves them across restarts.
     Persist(SnapshotRecord),
 }
 
@@ -131,7 +134,7 @@ pub enum SnapshotRecord {
     Alive(Name, SocketAddr),
     /// A member is no longer alive.
     NotAlive(Name),
-    /// The member clock.
+    /// The time of the member clock, which orders joins and leaves.
     Clock(LamportTime),
     /// The event clock.
     EventClock(LamportTime),

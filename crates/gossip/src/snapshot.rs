@@ -1,11 +1,13 @@
 //! Persists the members and the Lamport clocks across restarts.
 //!
-//! The file has one text record per line in serf's snapshot format, so the file of a replaced agent
-//! remains usable: `alive: NAME ADDRESS`, `not-alive: NAME`, `clock: N`, `event-clock: N`,
-//! `query-clock: N`, `leave`. The WAN pool adds `member: [NAME, MEMBER]` in JSON, with `null` for a
-//! removed member. Unknown lines and a line torn by a crash are ignored. Records are appended and
-//! reach the disk within half a second. A file that has grown too large is compacted into a new
-//! file that replaces it.
+//! The file has one text record per line in serf's snapshot format, so herald can use the file of a
+//! Consul agent that it replaces. The records are `alive: NAME ADDRESS`, `not-alive: NAME`,
+//! `clock: N`, `event-clock: N`, `query-clock: N` and `leave`. The WAN pool adds
+//! `member: [NAME, MEMBER]` in JSON, with `null` for a removed member. Unknown lines, and a last
+//! line that a crash left incomplete, are ignored.
+//!
+//! Records are appended and reach the disk within half a second. A file that has grown too large is
+//! compacted into a new file that replaces it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -22,10 +24,10 @@ use tokio_util::sync::CancellationToken;
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
 use super::swim::Name;
 
-/// A file is never compacted below this size.
+/// A file that is smaller than this is never compacted.
 const MIN_COMPACT_BYTES: u64 = 128 * 1_024;
 
-/// File size allowed per member. A file that exceeds the total is compacted.
+/// File size allowed per member. A file that exceeds the allowance of all its members is compacted.
 const COMPACT_BYTES_PER_MEMBER: u64 = 256;
 
 /// Maximum size of a file that is loaded at startup. herald never writes a larger file.
@@ -64,7 +66,8 @@ pub(crate) struct SnapshotFile {
     size_bytes: u64,
     state: SavedState,
     rejoin_after_leave: bool,
-    /// Whether a failure may have left the file incomplete, or `file` referring to a replaced file.
+    /// Whether a failure may have left the file incomplete, or left the handle `file` pointing to a
+    /// file that has been replaced.
     needs_compaction: bool,
 }
 

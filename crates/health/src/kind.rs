@@ -11,7 +11,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default timeout of a run that executes a program.
 const DEFAULT_SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which an alias polls its target, in case no change notification arrives.
+/// Interval at which an alias check polls the service or node that it mirrors, in case no change
+/// notification arrives.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
 /// The standard HTTP methods (RFC 9110 §9, RFC 5789). They are matched case-insensitively, because
 /// many guides write `Get`.
@@ -176,7 +177,8 @@ pub enum CheckKind {
 /// The settings do not describe a valid check. The messages are Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckKindError {
-    /// The check has neither a target nor a TTL.
+    /// The check has neither a target (a URL, an address, a program or an OS service to test) nor a
+    /// TTL.
     #[error("TTL must be > 0 for TTL checks")]
     NoTtl,
     /// A check with a target has no interval.
@@ -188,7 +190,7 @@ pub enum CheckKindError {
     /// An alias has a TTL.
     #[error("TTL must be not be set for Alias checks")]
     AliasWithTtl,
-    /// An alias has a target and an interval.
+    /// An alias also has a target of its own, such as a URL, and an interval.
     #[error("Interval cannot be set for Alias checks")]
     AliasWithInterval,
 }
@@ -277,8 +279,8 @@ impl CheckKind {
         }
     }
 
-    /// Resolves an HTTP check that has only a path against its service's `host` and `port`. Returns
-    /// `None` for any other check.
+    /// Builds the full URL of an HTTP check that has only a path, from its service's `host` and
+    /// `port`. Returns `None` for any other check.
     pub fn resolve_path(&self, host: &str, port: u16) -> Option<Self> {
         let Self::Http(schedule, http) = self else {
             return None;
@@ -306,8 +308,8 @@ impl CheckKind {
     /// program.
     fn from_target(settings: CheckSettings) -> Self {
         let schedule = settings.schedule();
-        // HTTP is handled first because it consumes all of `settings`, although gRPC takes
-        // precedence.
+        // gRPC takes precedence over HTTP. HTTP is still handled first, because it needs all of
+        // `settings`, and the code below moves fields out.
         if !settings.http.is_empty() && settings.grpc.is_empty() {
             return Self::Http(schedule, Box::new(HttpCheck::new(settings)));
         }
@@ -420,7 +422,7 @@ mod tests {
     const TEN_SECONDS: Duration = Duration::from_secs(10);
 
     #[test]
-    fn each_rule_has_its_own_error() {
+    fn each_invalid_combination_has_its_own_error() {
         let error =
             |fill: fn(&mut CheckSettings)| CheckKind::from_settings(settings(fill)).unwrap_err();
         assert_eq!(error(|_| ()), CheckKindError::NoTtl);
@@ -467,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn short_interval_is_raised_and_timeout_defaults() {
+    fn short_interval_is_raised_and_missing_timeout_gets_default() {
         let short = settings(|s| {
             (s.tcp, s.interval) = ("a:1".into(), Duration::from_millis(1));
         });

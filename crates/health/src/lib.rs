@@ -1,7 +1,8 @@
 //! Health checks: their kinds, their runners, and a small state machine for each check.
 //!
-//! This crate has no timer of its own and does not write to the catalog. `herald-local` drives it:
-//! it owns the state machines, starts the runs they request, and publishes their results.
+//! This crate has no timer of its own and does not write to the catalog. Its driver, the crate
+//! `herald-local`, owns the state machines, starts the runs that they request, and publishes their
+//! results. A run is one execution of a check.
 //!
 //! - [`CheckKind`] is the validated definition of a check, built from the raw [`CheckSettings`].
 //! - [`CheckMachine`] is the pure state machine of one check. It takes the time and a

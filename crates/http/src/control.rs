@@ -1,5 +1,6 @@
-//! The [`Control`] trait, through which HTTP handlers query and control the agent. The HTTP server
-//! starts before the agent is fully assembled and must not depend on its structure.
+//! The [`Control`] trait, through which HTTP handlers query and control the agent. It is a trait
+//! because the HTTP server starts before the agent is fully assembled, and must not depend on the
+//! agent's structure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

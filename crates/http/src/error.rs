@@ -30,8 +30,9 @@ pub(crate) struct ApiError {
     retry: bool,
     /// Whether the connection is closed after the response.
     close: bool,
-    /// Whether the response has index headers. Failed reads of the replicated state need them,
-    /// because clients parse those headers before they look at the error.
+    /// Whether the response has `X-Consul-Index` and the other headers of a read. Failed reads of
+    /// the replicated state need them, because clients parse those headers before they look at the
+    /// error.
     indexed: bool,
 }
 
@@ -169,7 +170,7 @@ impl From<MethodError> for ApiError {
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             MethodError::Query(QueryLookupError::NotFound) => Self::not_found(text),
             MethodError::EncodeLimit(error) => error.into(),
-            // No `Retry-After`: a quota does not free up by waiting.
+            // No `Retry-After`: a storage quota is exhausted, and waiting does not free it.
             MethodError::Full(_) | MethodError::TooMany(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)
             }

@@ -30,7 +30,8 @@ pub(crate) struct ClientAddr(pub(crate) SocketAddr);
 #[derive(Clone, Debug)]
 pub(crate) struct PathTail(pub(crate) String);
 
-/// Extractor for the parsed head of a request, together with the components that serve it.
+/// Extractor for the parsed head of a request, together with the shared components (`app`) that
+/// handlers call.
 pub(crate) struct Call {
     pub(crate) app: SharedApp,
     /// The token, datacenter, consistency and blocking query parameters.
@@ -38,6 +39,7 @@ pub(crate) struct Call {
     pub(crate) query: Query,
     /// The path after the route's prefix; see `PathTail`.
     pub(crate) tail: String,
+    /// The client's address, for logging.
     pub(crate) caller: Caller,
     /// The `Cache-Control` header, which only reads with `?cached` use.
     pub(crate) cache_control: Option<HeaderValue>,
@@ -222,7 +224,7 @@ fn index(query: &Query) -> ApiResult<Option<Index>> {
     let Some(text) = query.get_non_empty("index") else {
         return Ok(None);
     };
-    // `u64::from_str` accepts a leading `+`, which is not valid in an index.
+    // `u64::from_str` accepts a leading `+`, which is not valid in `?index`.
     match text.parse() {
         Ok(index) if !text.starts_with('+') => Ok(Some(Index(index))),
         _ => Err(ApiError::bad_request("Invalid index")),

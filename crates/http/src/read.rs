@@ -145,7 +145,8 @@ impl Get {
     ) -> ApiResult<Response> {
         let meta = result.meta;
         let response = result.encode(&self.app.encode_limiter, encoder).await;
-        // The outer error comes from the encode limiter, the inner one from JSON encoding.
+        // The outer error comes from the limit on how many large responses are encoded at once, and
+        // the inner error from JSON encoding.
         Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))
     }
 
@@ -166,7 +167,8 @@ impl Get {
         response
     }
 
-    /// Builds a service request from the query parameters, leaving the service name empty.
+    /// Builds a service request from the query parameters that select and sort rows (`tag`,
+    /// `node-meta`, `passing`, `filter` and `near`). The service name is left empty.
     pub(crate) fn selectors(&self) -> ApiResult<ServiceRequest<'_>> {
         let requested = self.context.datacenter.as_ref();
         let datacenter = requested.unwrap_or(self.app.api.datacenter());
@@ -175,7 +177,8 @@ impl Get {
     }
 }
 
-/// Serves a lookup on a server of the local datacenter. The response has no index.
+/// Serves a lookup in the local datacenter. A lookup is an API method without arguments that any
+/// server answers by itself, even without a leader. The response has no `X-Consul-Index`.
 pub(crate) async fn lookup_local<M: Lookup>(
     LocalCall(call): LocalCall,
 ) -> ApiResult<Json<M::Reply>> {
@@ -232,7 +235,8 @@ fn parse_selectors<'a>(
             ..QuerySource::default()
         },
         health_filter: health as i64,
-        // Only `?passing` excludes instances on nodes marked unreachable.
+        // The servers mark a node as unreachable if they cannot reach its agent although gossip has
+        // not declared it dead. Only `?passing` excludes the instances on such nodes.
         include_unreachable: !passing,
         options: QueryOptions {
             filter: query.get("filter").unwrap_or_default().into(),
@@ -267,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_is_passed_on_or_rejected() {
+    fn valid_filter_is_kept_and_invalid_filter_gets_400() {
         let validate = |text| {
             ServiceNodes::new(&ServiceRequest {
                 service_name: "web".into(),

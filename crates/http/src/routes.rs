@@ -160,7 +160,8 @@ async fn common_middleware(
             // Pass on the parsed values, so that extractors need not parse them again.
             request.extensions_mut().insert(query);
             request.extensions_mut().insert(PathTail(tail));
-            // A handler that waits, for example for a write, still has the body in memory.
+            // The permit keeps the request body charged to the memory budget until the handler
+            // returns. A handler that waits, for example for a write, still has the body in memory.
             let _permit = body::BodyPermit::attach(&mut request);
             next.run(request).await
         }
@@ -219,7 +220,7 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
 async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -> Response {
     let is_json = response.headers().get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE);
     let pretty = pretty && is_json;
-    // The console's files are already compressed.
+    // The web console's files are already compressed.
     let compress = compress && !response.headers().contains_key(CONTENT_ENCODING);
     let (mut parts, body) = response.into_parts();
     let length = axum::body::HttpBody::size_hint(&body).exact();

@@ -1,4 +1,4 @@
-//! Settings of the leader's duties.
+//! Settings of the leader's duties, the background tasks that run only on the Raft leader.
 
 use std::time::Duration;
 
@@ -7,16 +7,18 @@ use herald_base::document::keys;
 use herald_raft::{Peer, ServerId};
 use herald_types::{Datacenter, Node};
 
-/// Settings of the node reconciler.
+/// Settings of the node reconciler, which maintains a catalog node for each gossip member.
 #[derive(Clone, Debug)]
 pub struct ReconcilerConfig {
-    /// This agent's node, which is created if it is missing.
+    /// This agent's own node, which is added to the catalog if it is missing there.
     pub node: Node,
     /// The local datacenter. Members of other datacenters get no node.
     pub datacenter: Datacenter,
     /// Interval between reconciliations while no member changes, and the maximum retry backoff.
-    /// Must not be zero. Nodes unknown to the pool are removed no earlier than this long after the
-    /// start. Default 60 s.
+    /// Must not be zero. Default 60 s.
+    ///
+    /// A new leader also waits this long before it removes nodes that the gossip pool does not
+    /// list.
     pub interval: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Runs a task for as long as this server is the leader.
+//! Duties: background tasks that run for as long as this server is the Raft leader.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use herald_raft::Raft;
 use herald_store::{Command, Operation};
 use herald_types::RequestContext;
 
-/// Maximum operations in one command of a duty, which bounds the size of its log entry.
+/// Maximum operations in one Raft command that a duty proposes, which bounds the size of the log
+/// entry.
 pub(super) const MAX_OPERATIONS: usize = 128;
 
 /// Delay before a duty retries after [`propose`] has failed.

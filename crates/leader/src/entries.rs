@@ -1,9 +1,11 @@
-//! A member's entries in the catalog: its health, and its service if it is a server.
+//! The catalog entries of a gossip member: its `serfHealth` check and, if it is a server, its
+//! `consul` service.
 
 use herald_gossip::tags::Server;
 use herald_types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE, Service, Status};
 
-/// The metadata key by which [`is_servers_service`] recognises the leader's registration.
+/// The metadata key by which [`is_servers_service`] recognises a service that the leader
+/// registered.
 const RAFT_VERSION: &str = "raft_version";
 
 /// Builds the `serfHealth` check that every member has.
@@ -53,7 +55,8 @@ pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
     }
 }
 
-/// Returns whether the leader registered `service` for a server. A user may register the same name.
+/// Returns whether `service` is the `consul` service that the leader registered for a server. The
+/// name alone does not prove that, because a user may register a service with the same name.
 pub(super) fn is_servers_service(service: &Service) -> bool {
     service.name.as_str() == SERVERS_SERVICE && service.meta.get(RAFT_VERSION).is_some()
 }

@@ -1,5 +1,6 @@
 //! Enables the cluster's history of changes once every server supports it, and records each new
-//! leader in it.
+//! leader in it. The history is built from Raft commands that carry a timestamp, so enabling it
+//! means that the leader starts to timestamp commands.
 //!
 //! **Invariant**: no command is timestamped while any server in the cluster may be unable to read
 //! timestamps.
@@ -17,7 +18,9 @@ use super::members::{MemberSource, all_can_apply};
 /// election.
 pub fn start_history(members: impl MemberSource, reader: Reader, raft: &Raft, tasks: &Tasks) {
     raft.set_timestamp_rule(move |status| {
-        // An existing entry proves that all servers already supported timestamps.
+        // An existing history entry proves that all servers already supported timestamps.
+        // Otherwise, all servers must support `KIND_LEAD`, the kind of operation that records a
+        // leader.
         reader.state().history.count() > 0 || all_can_apply(KIND_LEAD, status, &members.members())
     });
     Announcer(raft.clone()).start(raft, tasks);

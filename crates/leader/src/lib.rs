@@ -72,7 +72,7 @@ pub fn start(
     nodes::Reconciler::new(config, members, reader, raft.clone()).start(raft, tasks);
 }
 
-/// Bootstraps a cluster if so configured, and starts the duty that manages the voters.
+/// Bootstraps a cluster if so configured, and starts the duty that manages the voters (autopilot).
 pub fn start_servers(
     local: LocalServer,
     members: impl MemberSource + Clone,

@@ -1,4 +1,4 @@
-//! The members of the LAN pool, as the duties read them.
+//! The members of the LAN gossip pool, as the leader's background tasks see them.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::config::LocalServer;
 
 /// A source of gossip members.
 pub trait MemberSource: Send + Sync + 'static {
-    /// Returns all members, as last published.
+    /// Returns the pool's latest snapshot of all members.
     fn members(&self) -> Arc<[Member]>;
 
     /// Returns a receiver that is notified whenever the members change.
@@ -25,8 +25,8 @@ pub trait MemberSource: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether there are other members but none has been heard for so long that this agent
-    /// must be partitioned.
+    /// Returns whether this agent must be partitioned: there are other members, but it has not
+    /// heard from any of them for a long time.
     fn is_isolated(&self) -> bool {
         false
     }
@@ -61,7 +61,8 @@ impl MemberSource for Arc<[Member]> {
         Self::clone(self)
     }
     fn members_changed(&self) -> watch::Receiver<u64> {
-        // The sender is dropped immediately, so `changed` never completes.
+        // The sender is dropped immediately, so the function `changed` below never completes for
+        // this receiver.
         watch::channel(0).1
     }
 }

@@ -1,9 +1,9 @@
-//! Publishes the zone for secondary name servers, with this leader's settings and a serial above
-//! the serials that the secondaries have.
+//! Publishes the DNS zone for secondary name servers. Publishing means committing this leader's
+//! zone settings to the Raft log, with a serial above the serials that the secondaries have.
 //!
-//! A secondary ignores a serial below its own, which a new or restored cluster may have. A server
-//! cannot detect that it was restored, so each new leader queries the secondaries and republishes
-//! the zone.
+//! A secondary ignores a serial that is below its own, and a new cluster, or one restored from a
+//! snapshot, may have such a serial. A server cannot detect that it was restored, so each new
+//! leader queries the secondaries and republishes the zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -93,8 +93,8 @@ impl<M: MemberSource> Duty for Publisher<M> {
 }
 
 impl<M: MemberSource> Publisher<M> {
-    /// Polls the secondaries and republishes the zone if needed. Returns `None` if it must be
-    /// retried.
+    /// Polls the secondaries and republishes the zone if needed. `seen` holds the secondaries whose
+    /// serials this leader has taken into account. Returns `None` if the call must be retried.
     async fn poll_and_publish(
         &mut self,
         config: &ZoneConfig,
@@ -112,14 +112,15 @@ impl<M: MemberSource> Publisher<M> {
                 return Some(());
             }
         }
-        // An older server would halt at the first zone command. If a zone has been published
-        // before, all servers are known to support the command.
+        // A server of an older release would halt at the first zone command in the Raft log. If a
+        // zone has been published before, all servers are known to support the command.
         if current.is_none()
             && !all_can_apply(zone::KIND, &self.raft.status(), &self.members.members())
         {
             return None;
         }
-        // The current time usually exceeds earlier serials, even those of a secondary that is down.
+        // Use the Unix time as the minimum serial. It usually exceeds earlier serials, even that of
+        // a secondary that is down.
         let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
         let next_serials = serials.iter().map(|(_, serial)| serial.next());
         let version = Version {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use herald_health::CheckKind;
 use herald_types::{CheckId, NodeName, ServiceId};
 
-/// Alias checks by their local target. Aliases of other nodes are not included.
+/// Alias checks by their local target. Aliases that watch other nodes are not included.
 #[derive(Debug)]
 pub(super) struct AliasIndex {
     node: NodeName,

@@ -1,7 +1,7 @@
-//! The changes that are persisted before they take effect.
+//! The changes that are persisted to the journal on disk before they take effect.
 //!
-//! **Invariant**: [`Change::plan`] rejects whatever [`Change::apply`] would, so that the journal
-//! never holds a rejected change.
+//! **Invariant**: [`Change::plan`] rejects every change that [`Change::apply`] would reject, so
+//! that the journal never holds a rejected change.
 
 use std::convert::Infallible;
 
@@ -51,7 +51,8 @@ impl Change {
     /// output, which includes all of its strings.
     pub(super) fn estimate_bytes(&self) -> usize {
         match self {
-            // A full backlog must not prevent removals.
+            // Removals count as zero bytes, so that they are accepted even if the queue is at its
+            // memory limit.
             Self::DeregisterService(_) | Self::DeregisterCheck(_) => 0,
             _ => format!("{self:?}").len(),
         }

@@ -69,7 +69,7 @@ pub struct SyncConfig {
     /// is added. Default 60 s.
     #[default(Duration::from_secs(60))]
     pub interval: Duration,
-    /// The number of nodes; larger clusters sync less often. Default one.
+    /// The number of nodes in the cluster; larger clusters sync less often. Defaults to 1.
     pub nodes: NodeCount,
     /// The backoff after a first failure; it doubles with each further one. Default 100 ms.
     #[default(Duration::from_millis(100))]

@@ -27,11 +27,13 @@ pub struct ServiceDefinition {
 /// A check as registered at the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckDefinition {
-    /// The check ID. A service check without one gets `service:<id>`, or `service:<id>:1`, `:2` …
-    /// if the registration has several checks. A standalone check defaults to its name.
+    /// The check ID. A check nested in a service defaults to `service:<id>`, or to
+    /// `service:<id>:1`, `:2` … if the registration has several checks. A standalone check defaults
+    /// to its name.
     ///
-    /// Once the check is registered, this field is `None`, unless the check had to move to another
-    /// ID because another service's check took the requested one. It then holds the requested ID.
+    /// Registration moves the ID out of this field and leaves `None`. The exception is a check that
+    /// got a different ID because another service's check took the requested one. For such a check,
+    /// this field holds the requested ID.
     pub id: Option<CheckId>,
     /// A human-readable name. For a service check it defaults to `Service '<name>' check`.
     pub name: Box<str>,
@@ -189,7 +191,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn single_check_takes_service_id_and_several_are_numbered() {
+    fn default_check_ids_derive_from_the_service_id_and_are_numbered_if_there_are_several() {
         assert_eq!(ids(&[ttl("", 1)]), [("service:w1".into(), 1)]);
         assert_eq!(
             ids(&[ttl("", 1), ttl("own", 2), ttl("", 3)]),

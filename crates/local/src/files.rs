@@ -23,7 +23,7 @@ impl FileDefinitions {
         self.services.is_empty() && self.checks.is_empty()
     }
 
-    /// Declares the four keys that hold definitions; each takes one object or a list.
+    /// Declares the four configuration keys that hold definitions; each takes one object or a list.
     pub fn key() -> Key<Self> {
         Key::new("services|service|checks|check", |source| {
             let (read, validate) = (RawService::from_fields, RawService::validate);

@@ -1,13 +1,14 @@
 //! Writes registrations to the journal and syncs the file before they are applied. Other changes,
-//! such as check results, are written within a second.
+//! such as check results, take effect first and are written within a second (a deferred write).
 //!
 //! One task owns the files. Changes that queue up during a write are batched into the next write.
 //! Each change is first planned, that is, validated and turned into journal records, so that an
 //! invalid change is rejected without a write. The records of the batch are then written and synced
 //! together, and the changes are applied in arrival order. If the write fails, none is applied.
 //!
-//! TTL reports take effect immediately, even if the disk is slow or failing. Reports that arrive
-//! during a write are batched into the next write, and their responses wait for that write.
+//! TTL reports (updates of TTL checks) take effect immediately, even if the disk is slow or
+//! failing. Reports that arrive during a write are batched into the next write, and their responses
+//! wait for that write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +31,8 @@ use super::journal::{FileError, JournalFiles, Record};
 
 /// Maximum number of changes queued for the disk.
 pub(super) const MAX_QUEUED_CHANGES: usize = 4_096;
-/// Maximum total size of the queued changes, as [`Change::estimate_bytes`] estimates it. Each
-/// change is held in memory twice.
+/// Maximum total size of the queued changes, as [`Change::estimate_bytes`] estimates it. Their
+/// actual memory use is higher, because each change is held in memory twice.
 pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Maximum number of changes per write.
 const MAX_BATCH_LEN: usize = 512;
@@ -159,6 +160,8 @@ impl JournalWriter {
             // The caller may have been cancelled; the change remains in effect.
             drop(queued.reply.send(outcome));
         }
+        // Records that do not match the state after applying the batch are marked for a deferred
+        // write.
         if written.is_ok() {
             self.shared.core().reconcile_written(&records);
         }
@@ -178,7 +181,7 @@ impl JournalWriter {
         self.track_failure(written.and(states_written))
     }
 
-    /// Writes the check states and notifies the TTL reports that wait for them.
+    /// Writes the check states (status and output) and notifies the TTL reports that wait for them.
     async fn write_states(&self) -> Result<(), String> {
         let (now, wall_time) = (clock::now(), clock::since_epoch());
         let (states, count) = self.shared.core().take_states(now, wall_time);
@@ -207,8 +210,8 @@ impl JournalWriter {
         failed
     }
 
-    /// Appends the records of each change. If the file is rewritten instead, `snapshot` supplies
-    /// all current registrations.
+    /// Appends the records of each change. The journal may rewrite the whole file instead of
+    /// appending; `snapshot` then supplies all current registrations.
     async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let snapshot = move || shared.core().all_registrations();

@@ -21,8 +21,9 @@
 //! for `check_update_interval`.
 //!
 //! Maintenance mode and drains are implemented as critical checks. A drain is a maintenance that
-//! ends when the instance registers again. The sync removes checks last, so a drained instance that
-//! registers with a new address is never served with its old one.
+//! ends when the instance registers again. The catalog sync sends removals of checks last, so the
+//! drain's check stays in the catalog until the instance's new address is there, and the old
+//! address is never served.
 //!
 //! `Local::load` reconciles the definitions from configuration files, all or nothing, and leaves
 //! HTTP registrations alone. `events` retains the latest user events whose filters match this node.
@@ -95,7 +96,7 @@ pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;
 pub use herald_health::{CheckKind, CheckKindError, CheckResult, CheckSettings};
 
-/// How long a TTL report waits for the disk before it is acknowledged anyway.
+/// How long a TTL update waits for the disk before it is acknowledged anyway.
 const REPORT_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The component could not start.
@@ -214,8 +215,8 @@ impl Local {
         &self.shared.node_name
     }
 
-    /// Subscribes to changes of this agent's services, but not of its checks. Each change updates
-    /// the value.
+    /// Subscribes to changes of this agent's services, but not of its checks. The value is a
+    /// counter that each change increments.
     pub fn services_changed(&self) -> watch::Receiver<u64> {
         self.shared.services_changed.subscribe()
     }
@@ -412,7 +413,8 @@ impl Local {
         Ok(())
     }
 
-    /// Waits until the first `count` check state changes are persisted.
+    /// Waits until the first `count` changes of a check's status or output since startup are
+    /// persisted.
     async fn wait_until_persisted(&self, count: u64) {
         if self.journal_queue.is_none() {
             return;

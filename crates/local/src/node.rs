@@ -1,12 +1,12 @@
-//! This node's own entry.
+//! This node's own entry in the catalog.
 
 use std::net::IpAddr;
 
 use herald_types::{Address, Meta, Node, NodeId, NodeName};
 
 /// Builds this node's entry. Its address is `lan`. Both `lan` and `wan` are also added as tagged
-/// addresses, with and without their family, as in `wan` and `wan_ipv4`. The metadata gets an empty
-/// `consul-network-segment`, as in Consul.
+/// addresses, under labels with and without the address family, as in `wan` and `wan_ipv4`. The
+/// metadata gets an empty `consul-network-segment`, as in Consul.
 pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &Meta) -> Node {
     let tagged = [("lan", lan), ("wan", wan)]
         .into_iter()

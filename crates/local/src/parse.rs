@@ -1,5 +1,5 @@
 //! Parses service and check definitions from configuration files, `/v1/agent` request bodies and
-//! the journal.
+//! the journal, in which the agent persists its registrations.
 //!
 //! A raw definition holds the fields as they were written, and validation turns it into a
 //! definition. A `token` is accepted but ignored, since herald has no ACLs.
@@ -62,7 +62,7 @@ pub enum DefinitionError {
     /// A service's check has an invalid status.
     #[error("Status for checks must 'passing', 'warning', 'critical'")]
     ServiceCheckStatus,
-    /// A list of the service is too long.
+    /// The service has too many tags or checks.
     #[error("{count} {what}, at most {MAX_LIST_LENGTH} are allowed")]
     Length {
         /// `tags` or `checks`.
@@ -86,7 +86,7 @@ pub enum DefinitionError {
     /// The weights are out of their range.
     #[error(transparent)]
     Weights(#[from] WeightsError),
-    /// A name or ID is too long, or could never appear in an answer.
+    /// A name or ID is too long, or could never appear in a DNS answer.
     #[error(transparent)]
     Name(#[from] NameError),
 }
@@ -273,7 +273,7 @@ fn read_settings(fields: &mut Fields<'_>) -> CheckSettings {
     CheckSettings {
         // `ScriptArgs` is the fallback for `Args`.
         args: if args.is_empty() { script_args } else { args },
-        // Only H2PING uses TLS by default.
+        // Of all check types, only H2PING uses TLS by default.
         h2ping_use_tls: h2ping_use_tls.unwrap_or(!h2ping.is_empty()),
         h2ping,
         header: fields.get_with("Header", headers),
@@ -300,8 +300,9 @@ fn read_settings(fields: &mut Fields<'_>) -> CheckSettings {
 }
 
 impl CheckDefinition {
-    /// Checks that an HTTP check has a usable URL. This is a separate step because an API client
-    /// can fix its request, while a file that Consul accepts must not stop the agent from starting.
+    /// Checks that an HTTP check has a usable URL. This is separate from the other validation
+    /// because it must not apply to files: an API client can fix its request, but a file that
+    /// Consul accepts must not stop the agent from starting.
     ///
     /// # Errors
     /// [`DefinitionError::Url`].

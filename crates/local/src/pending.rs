@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use herald_types::{CheckId, ServiceId};
 
-/// Entries that may differ between this agent and the catalog. An ID that the agent knows will be
-/// registered; any other will be deregistered.
+/// Entries that may differ between this agent and the catalog. The sync registers an ID if the
+/// agent has that service or check, and deregisters it otherwise.
 ///
-/// **Invariant**: holds at most `max_len` IDs. Beyond that it only requests a full sync, which
-/// finds the same differences.
+/// **Invariant**: holds at most `max_len` IDs. Beyond that it drops the IDs and requests a full
+/// sync (anti-entropy), which finds the same differences.
 #[derive(Debug, Default)]
 pub(super) struct DirtyEntries {
     /// Whether the node's own entry must be synced.
@@ -52,7 +52,7 @@ impl DirtyEntries {
         self.enforce_limit();
     }
 
-    /// Adds the differences that a full sync found, ignoring the limit since they are about to be
+    /// Adds the differences that a full sync found, ignoring `max_len` since they are about to be
     /// sent.
     pub(super) fn merge_unbounded(&mut self, other: Self) {
         let max_len = std::mem::replace(&mut self.max_len, usize::MAX);

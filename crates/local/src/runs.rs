@@ -1,4 +1,5 @@
-//! Starts check runs and passes their results back to the core.
+//! Starts check runs and passes their results back to the core, the state machine that holds this
+//! agent's services and checks. A run is one execution of a check.
 //!
 //! There are two classes of runs: heavy ones, which start a program, and light ones, which are all
 //! others. For each class, one task waits for a due run and a free permit, and spawns the run as
@@ -71,7 +72,8 @@ impl RunDispatcher {
             // cancelled.
             let permit = acquire_permit(&class_permits).await;
             let job = self.next_due(class).await;
-            // Take the shared permit only once there is a job, or an idle class would hold one.
+            // Take the permit that both classes share only once there is a job, or an idle class
+            // would hold one.
             let permits = (permit, acquire_permit(&all_permits).await);
             // Create the guard before spawning, so that the run is recorded even if the task never
             // starts.
@@ -89,13 +91,15 @@ impl RunDispatcher {
             if let Some(job) = self.shared.core().take_run(class) {
                 return job;
             }
-            // `notify_one` stores a permit, so a run queued since the check above is not missed.
+            // `notify_one` stores the notification, so a run that was queued after `take_run`
+            // returned is not missed.
             self.shared.dispatcher_wake(class).notified().await;
         }
     }
 
-    /// Completes a check that only specifies a path, using its service's address and port. If the
-    /// service has no address, the node's address is used. Returns `None` for any other check.
+    /// For a check whose target is only a path, returns the check with its service's address and
+    /// port filled in. If the service has no address, the node's address is used. Returns `None`
+    /// for any other check.
     fn resolve_against_service(&self, definition: &CheckDefinition) -> Option<CheckKind> {
         let state = self.shared.published.load();
         let service = state.service(definition.service_id.as_ref()?)?;

@@ -1,4 +1,4 @@
-//! The queue of check runs that are due or in flight.
+//! The queue of check runs that are due or in flight. A run is one execution of a check.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use herald_types::CheckId;
 
 use super::definition::CheckDefinition;
 
-/// Which concurrency limit a run counts against, besides the limit on all runs.
+/// Which concurrency limit a run counts against, in addition to the overall limit on concurrent
+/// runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunClass {
     /// Sends a few packets, or reads from memory.

@@ -1,5 +1,6 @@
-//! The state shared by the tasks of `local`. Each change of the core is published and wakes the
-//! affected tasks.
+//! The state shared by the tasks of this crate. Its main part is the core, the state machine that
+//! holds this agent's services and checks. Each change of the core is published to readers and
+//! wakes the affected tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,20 +31,20 @@ pub(super) struct Shared {
     pub(super) ack_timeout: Duration,
     /// Signals that entries must be synced to the catalog.
     pub(super) sync_wake: Notify,
-    /// Signals that there are changes to write to the journal after a delay.
+    /// Signals that there are changes to write to the journal on disk after a delay.
     pub(super) journal_wake: Notify,
-    /// Signals that a TTL report is waiting to be written to the journal.
+    /// Signals that an update of a TTL check is waiting to be written to the journal.
     pub(super) report_wake: Notify,
     /// Signals that a server has joined.
     pub(super) servers_wake: Notify,
     /// Signals that the core's next deadline has changed.
     timer_wake: Notify,
-    /// Signal that runs are queued, indexed by `RunClass as usize`.
+    /// One signal per run class that check runs are queued, indexed by `RunClass as usize`.
     dispatcher_wakes: [Notify; 2],
     /// The generation up to which the catalog has been synced. The core increments its generation
     /// for each change that needs a sync.
     pub(super) synced: watch::Sender<u64>,
-    /// The number of check state changes that have been persisted.
+    /// The number of changes of a check's status or output that have been persisted.
     pub(super) persisted_states: watch::Sender<u64>,
     /// Counts changes of services.
     pub(super) services_changed: watch::Sender<u64>,
@@ -118,7 +119,7 @@ impl Shared {
     pub(super) fn publish(&self, core: &mut Core) {
         self.metrics.update(core);
         let (new, old) = (core.state(), self.published.load());
-        // The maps are persistent, so comparing pointers is enough to detect a change.
+        // The maps are copy-on-write (`imbl`), so comparing pointers is enough to detect a change.
         let services_differ = !new.services.ptr_eq(&old.services);
         if services_differ || !new.checks.ptr_eq(&old.checks) {
             self.published.store(Arc::new(new.clone()));

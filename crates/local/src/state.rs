@@ -1,4 +1,5 @@
-//! The registrations of this agent, as its API reads them.
+//! The services and checks registered with this agent, in the form that the `/v1/agent` endpoints
+//! read.
 
 use std::sync::Arc;
 

@@ -61,7 +61,7 @@ pub enum ProposeError {
         /// The timeout.
         limit: Duration,
     },
-    /// There is no leader, the agent is shutting down, or this server has stopped writing. Nothing
+    /// There is no leader, the agent is shutting down, or Raft has stopped on this server. Nothing
     /// changed.
     #[error("No cluster leader")]
     NoLeader,

@@ -16,9 +16,10 @@
 //!
 //! # A read
 //!
-//! `Raft::wait_until_fresh` obtains a read index from the leader, and waits until that index is
-//! applied locally. The leader answers either under its lease or after a majority has confirmed its
-//! leadership. Concurrent reads share one request.
+//! `Raft::wait_until_fresh` obtains a read index from the leader, and waits until the log is
+//! applied locally up to that index. The leader answers either under its lease (the time during
+//! which no other leader can be elected) or after a majority has confirmed its leadership.
+//! Concurrent reads share one request.
 //!
 //! # Startup and recovery
 //!
@@ -171,7 +172,8 @@ pub enum MembershipChange {
     Remove(BTreeSet<ServerId>),
     /// Updates the name or address of a server.
     Update(ServerId, Peer),
-    /// Completes an interrupted change. See [`Status::joint_consensus`].
+    /// Completes an interrupted change of voters by leaving Raft's joint consensus. See
+    /// [`Status::joint_consensus`].
     LeaveJoint,
 }
 
@@ -249,14 +251,14 @@ impl Raft {
         Arc::clone(&self.status.borrow())
     }
 
-    /// Subscribes to the status. Subscribers are not notified if only the time of the last contact
-    /// or the log indexes change, except when the first entry is applied.
+    /// Subscribes to the status. A change that affects only the time of the last contact or the log
+    /// indexes sends no notification. The exception is the first applied log entry.
     pub fn subscribe_status(&self) -> watch::Receiver<Arc<Status>> {
         self.status.clone()
     }
 
     /// Appends `command` to the log, forwarding it to the leader if necessary, and waits until it
-    /// is applied locally. If there is no leader, waits for one up to the hold timeout.
+    /// is applied locally. If there is no leader, waits for one for at most `Config::hold_timeout`.
     ///
     /// # Errors
     /// [`ProposeError`]. After `Deadline`, the command may have been applied. After any other
@@ -288,8 +290,8 @@ impl Raft {
         let outcome = async move {
             started_flag.store(true, Ordering::Relaxed);
             let outcome = proposer.propose(&context, command).await;
-            // Released here, on the Raft thread, so that a cancelled caller does not release it
-            // early.
+            // The guard is dropped here, on the Raft thread, so that cancelling the caller does not
+            // drop it early.
             drop(guard);
             outcome
         };
@@ -305,20 +307,20 @@ impl Raft {
         })
     }
 
-    /// Sets the rule that says whether this server, while it is the leader, adds a timestamp to
-    /// commands. The rule should allow that only if all servers can decode timestamps. Only the
-    /// first call has any effect. Without a rule, commands have no timestamp.
+    /// Sets the predicate that decides whether this server, while it is the leader, adds a
+    /// timestamp to commands. `rule` should return true only if all servers can decode timestamps.
+    /// Only the first call has any effect. Until then, commands have no timestamp.
     pub fn set_timestamp_rule(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
         self.node.core.timestamp_rule.get_or_init(|| Box::new(rule));
     }
 
-    /// Returns whether the rule from [`Raft::set_timestamp_rule`] currently allows timestamps.
+    /// Returns whether the predicate from [`Raft::set_timestamp_rule`] currently allows timestamps.
     pub fn timestamps_enabled(&self) -> bool {
         self.node.core.timestamps_enabled()
     }
 
-    /// Waits until the local state is as fresh as `consistency` requires, and returns an index that
-    /// is applied locally.
+    /// Waits until the local state is as fresh as `consistency` requires, and returns a Raft index
+    /// that is applied locally.
     ///
     /// Stale reads return immediately. Default reads wait for an index that the leader reports
     /// under its lease. Consistent reads wait for an index that the leader reports after a majority

@@ -1,5 +1,5 @@
-//! The server-to-server interface, independent of the transport. `network` decodes requests and the
-//! node handles them.
+//! The server-to-server interface, independent of the transport. The `network` module decodes
+//! requests, and the local Raft node handles them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use super::types::{
 };
 use super::{FreshnessError, Identity, ProposeError};
 
-/// A failure of the node itself: it has stopped, or its storage failed.
+/// A failure of the Raft node that handles a request: it has stopped, or its storage failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NodeFailure(pub(super) String);
@@ -66,7 +66,7 @@ pub(super) trait PeerService: Send + Sync + 'static {
     /// Proposes encoded commands forwarded by a follower, in order. Returns one result per command.
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>>;
 
-    /// Returns the index that a follower must apply before it serves a read.
+    /// Returns the Raft index up to which a follower must apply the log before it serves a read.
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError>;
 
     /// Returns this server's cluster id, or `None` before it has joined a cluster.
@@ -115,7 +115,8 @@ pub(super) trait PeerClient: Send + Sync + 'static {
         commands: Vec<Bytes>,
     ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError>;
 
-    /// Requests the index that must be applied before a read is served.
+    /// Asks the leader for the Raft index up to which the log must be applied before a read is
+    /// served.
     async fn read_index(
         &self,
         leader: ServerId,

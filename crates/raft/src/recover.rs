@@ -4,9 +4,9 @@
 //! That server continues alone, as a cluster with a new id, and the others join it as new servers.
 //!
 //! Keeping more than one log would gain nothing. The surviving log with the highest last term (and,
-//! on a tie, the highest index) has every committed entry that any surviving log has. It would also
-//! be unsafe: each log would end in an entry that recovery wrote, so Raft could not determine which
-//! log is missing entries.
+//! on a tie, the highest index) has every committed entry that any surviving log has. Keeping
+//! several logs would also be unsafe: each would end in an entry that recovery wrote, so Raft could
+//! not determine which log is missing entries.
 //!
 //! **Invariant**: the new cluster and any server that still has the old log reject each other. The
 //! old voters can therefore neither outvote the new cluster nor join it. They could still run as a
@@ -50,7 +50,8 @@ pub enum RecoverError {
     /// The log does not list its own server as a member.
     #[error("this server never received its cluster's membership, so it cannot be recovered")]
     NoMembership,
-    /// The server to keep is not a member of this cluster. Nothing was changed.
+    /// The server that the operator chose to continue alone is not a member of this cluster.
+    /// Nothing was changed.
     #[error("no server {0} is in this server's cluster: nothing was changed")]
     Unknown(ServerId),
     /// The disk failed.

@@ -59,9 +59,10 @@ pub struct Status {
     pub leader: Option<ServerId>,
     /// The leader's address.
     pub leader_address: Option<SocketAddr>,
-    /// Whether this server may be missing committed writes, in which case reads that are not stale
-    /// fail immediately. This is true if the server has had no leader for longer than an election
-    /// takes, if it is behind and has applied nothing for 5 s, or if it has stopped.
+    /// Whether this server may be missing committed writes. If so, reads fail immediately unless
+    /// they allow stale results. This is true if the server has had no leader for longer than an
+    /// election takes, if it is behind and has applied nothing for 5 s, or if Raft has stopped on
+    /// it.
     pub leader_lost: bool,
     /// When this server last heard from a leader or, as the leader, from a majority. `None` if it
     /// never has.

@@ -46,7 +46,7 @@ impl From<NodeId> for ServerId {
     }
 }
 
-/// The name and address of a server in the log.
+/// The name and address of a server, as recorded in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The server's node name.
@@ -80,8 +80,8 @@ pub struct Identity {
 /// How another server relates to this server's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterRelation {
-    /// It has proved that it is in the same cluster. Only then is the rest of its identity
-    /// authenticated.
+    /// It has proved that it is in the same cluster. Only then are the other fields of its
+    /// `Identity` authenticated.
     SameCluster,
     /// It is in no cluster.
     NoCluster,

@@ -1,4 +1,4 @@
-//! Serves the calls on one stream, sequentially.
+//! Serves the RPC calls on one yamux stream or plain connection, sequentially.
 //!
 //! **Invariant**: responses are sent in request order, each with its request's sequence number and
 //! method.
@@ -28,8 +28,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the peer to close a connection that we have shut down.
 const LINGER: Duration = Duration::from_secs(1);
-/// Responses up to this size do not count against the quota. They are small enough for every stream
-/// to hold one.
+/// Responses up to this size do not count against the quota for response memory. They are small
+/// enough that every stream may hold one.
 const UNMETERED_RESPONSE_BYTES: usize = 4_096;
 /// The unit in which larger responses are counted, in bytes.
 const RESPONSE_QUOTA_UNIT: usize = 1_024;
@@ -84,7 +84,7 @@ pub(super) fn response_quota() -> QuotaPool {
 /// Why the server closed a stream before the peer did.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ServeError {
-    /// The input could not be decoded. The peer was notified.
+    /// The header of a request could not be read, or the stream failed.
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// Reading a request or writing a response timed out.
@@ -250,7 +250,8 @@ pub(super) async fn linger(stream: &mut impl IoStream) {
     let _ = tokio::time::timeout(LINGER, drain).await;
 }
 
-/// Counts a call as abandoned if it is dropped before it completes.
+/// Counts a call as abandoned when dropped, unless the call has completed and the field was set to
+/// `None`.
 struct AbandonGuard<'a>(Option<&'a RpcMetrics>);
 
 impl Drop for AbandonGuard<'_> {

@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use herald_types::Index;
 
-/// What a blocking query watches in a table: one name, or all names with a prefix.
+/// What a blocking query watches in a table: the row with one name, or all rows whose names have a
+/// prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NameScope {
     /// The number that identifies the table.
@@ -22,8 +23,9 @@ impl NameScope {
         self.is_prefix.then_some((self.table, self.name.len()))
     }
 
-    /// Returns the scopes that a change of this name wakes: the name itself and its prefixes of the
-    /// given shapes. Trying only the watched prefix lengths keeps the number of lookups small.
+    /// Returns the scopes whose watchers must be woken when the row with this name changes: the
+    /// name itself, and its prefixes of the lengths that `shapes` lists for this table. Trying only
+    /// the watched prefix lengths keeps the number of lookups small.
     pub(super) fn enclosing(&self, shapes: &[PrefixShape]) -> impl Iterator<Item = Self> {
         let fits = |(table, length): &&_| *table == self.table && *length <= self.name.len();
         let prefixes = shapes.iter().filter(fits).map(|&(table, length)| Self {

@@ -17,7 +17,8 @@ pub struct Command {
     pub operations: Vec<Operation>,
 }
 
-/// A server cannot apply an operation. Nothing changed; a retry succeeds once all are upgraded.
+/// A server runs a release that is too old to apply an operation. Nothing changed; a retry succeeds
+/// once all servers are upgraded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this write needs commands of kind {kind}, but a server only supports kinds up to {newest}"
@@ -47,7 +48,7 @@ impl Command {
     /// a server halts when it has to apply an unknown kind.
     ///
     /// # Errors
-    /// Fails if an operation of a newer kind is not optional.
+    /// Fails if the command has an operation of a newer kind that cannot be omitted.
     pub fn downgrade_to(mut self, newest: u16) -> Result<Self, UnknownKind> {
         self.operations
             .retain_mut(|operation| operation.downgrade_to(newest));
@@ -61,7 +62,8 @@ impl Command {
 /// The result of a command, identical on every server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The command was applied. If the state was already as requested, no query index advances.
+    /// The command was applied. If the state was already as requested, the indexes that blocking
+    /// queries compare do not advance.
     Applied {
         /// The command's log index.
         #[serde(with = "IndexNumber")]

@@ -1,8 +1,9 @@
 //! The replicated state machine: every table that the servers agree on, and the views that DNS
 //! answers from. A view is an immutable copy of one service's or node's data, prepared for DNS.
 //!
-//! `State` holds all tables at one log index. Its collections are persistent, so a clone is cheap
-//! and readers never wait for the writer.
+//! `State` holds all tables at one Raft log index. Its collections are persistent, so a clone is
+//! cheap and readers never wait for the writer. A query index is the last log index that changed
+//! the result of a query; clients see it as `X-Consul-Index`.
 //!
 //! # A write
 //!
@@ -12,14 +13,15 @@
 //!    validates before it mutates. A `StoreError` rejects the command and changes nothing.
 //! 3. Other tables react at the same index. For example, a critical check invalidates its sessions,
 //!    which releases their locks, starts lock-delays and deletes their prepared queries. `history`
-//!    records the change, and `zone` increments its serial.
-//! 4. The writer publishes the batch.
+//!    records the change, and `zone` increments the serial of the DNS zone.
+//! 4. The writer applies commands in batches, and publishes the state to readers after each batch.
 //!
 //! # A read
 //!
-//! `Reader::state` is one atomic load. A blocking query first registers a `Watcher` for its
-//! `Scope`, then compares `State::index_of` with the client's index. DNS looks a name up in
-//! `catalog::index` once and caches its `Slot`, which always holds the latest pre-encoded view.
+//! `Reader::state` is one atomic load. A blocking query first registers a `Watcher` for its `Scope`
+//! (the part of the state that it watches), then compares `State::index_of` with the index in the
+//! request. DNS looks a name up once in the name index (`catalog::index`), and caches the name's
+//! `Slot`, a cell that always holds the latest view.
 //!
 //! # Adding a table
 //!
@@ -166,7 +168,7 @@ pub enum StoreError {
 /// The part of the state that a blocking query watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, From)]
 pub enum Scope {
-    /// Catalog entries. The catalog tracks its own indexes.
+    /// Catalog entries. The catalog is not a `Table`, and tracks its query indexes itself.
     Catalog(catalog::WatchKey),
     /// Rows of any [`Table`].
     Names(NameScope),
@@ -415,8 +417,8 @@ impl State {
             return command(self, changes);
         }
         let before = Arc::clone(&self.catalog);
-        // Set the batch's dirty set aside, so that the zone sees only the entries that this command
-        // changes.
+        // The dirty set lists the catalog entries that the batch has changed so far. Put it aside,
+        // so that the zone sees only the entries that this command changes.
         let batch_dirty = std::mem::take(&mut changes.catalog.dirty);
         let outcome = command(self, changes);
         let command_dirty = std::mem::replace(&mut changes.catalog.dirty, batch_dirty);

@@ -1,5 +1,6 @@
-//! A generic table with one value per name. It provides query indexes, watcher wake-ups and a
-//! snapshot section.
+//! A generic table with one value per name. It provides the indexes for blocking queries, the
+//! wake-ups of these queries, and a snapshot section. The index of a name or prefix is the last
+//! Raft index that changed it.
 //!
 //! Recent removals are recorded by name, as tombstones. When old tombstones are pruned, only the
 //! highest of their indexes is retained, and it becomes the minimum index of every missing name and

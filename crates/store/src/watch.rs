@@ -1,4 +1,5 @@
-//! Wakes exactly the blocking queries that watch a changed key, without scanning all watchers.
+//! Wakes exactly the blocking queries that watch a changed key, without scanning all watchers. A
+//! key here is not a KV key but a `Scope`: the part of the state that a query watches.
 //!
 //! **Invariant**: a key is registered if and only if it has a watcher.
 //!
@@ -76,7 +77,7 @@ impl Watches {
         self.lists.iter().map(|entry| entry.key().clone()).collect()
     }
 
-    /// Returns the shapes of the watched prefixes.
+    /// Returns the table numbers and lengths of the watched prefixes.
     pub(super) fn shapes(&self) -> Vec<PrefixShape> {
         self.shapes.lock().keys().copied().collect()
     }

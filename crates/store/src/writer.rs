@@ -1,4 +1,5 @@
-//! Applies the log, and publishes the state together with the views that DNS answers from.
+//! Applies the Raft log in batches of commands. After each batch, publishes the state together with
+//! the DNS views: the immutable data of each name, from which DNS answers are built.
 //!
 //! **Invariant**: the `Writer` is not `Clone`. On a server, the Raft state machine owns it.
 //!
@@ -90,7 +91,8 @@ impl Writer {
         Ok(outcomes)
     }
 
-    /// Replaces the state with that of a snapshot, and wakes all watchers whose scope differs.
+    /// Replaces the state with that of a snapshot, and wakes every blocking query whose scope (the
+    /// part of the state that it watches) has changed.
     ///
     /// # Errors
     /// [`CorruptState`] if `state` is older than the applied state, or differs from it at the same
@@ -178,15 +180,17 @@ impl Writer {
 
     /// Wakes the watchers of those `scopes` whose index has changed since `before`.
     fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
-        // Compare indexes, because a rolled-back command leaves its watch keys in the batch.
+        // Compare indexes, because a command that was rolled back still leaves its scopes in the
+        // batch's list of changes.
         let has_changed = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
         for scope in scopes {
             self.shared.watches.wake_if(&scope, has_changed);
         }
     }
 
-    /// Wakes the watchers of changed names and of their prefixes, once each. Indexes are not
-    /// compared, because computing the index of a prefix requires a scan.
+    /// Wakes the watchers of changed rows outside the catalog, and of the prefixes of their names,
+    /// once each. Indexes are not compared, because computing the index of a prefix requires a
+    /// scan.
     fn wake_names(&self, changed: &[NameScope]) {
         let (watches, mut woken) = (&self.shared.watches, HashSet::new());
         let shapes = watches.shapes();
@@ -251,8 +255,8 @@ fn apply_all(
             Err(ApplyError::Rejected(error)) => {
                 if let Some(before) = before {
                     *state = before;
-                    // Name watchers are woken without comparing indexes, so drop the names of the
-                    // undone steps.
+                    // The watchers of the rows in `changes.names` are woken without comparing
+                    // indexes, so drop the names that the undone steps added.
                     changes.names.truncate(names_len);
                 }
                 return Ok(Outcome::Refused(error));

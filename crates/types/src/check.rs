@@ -14,7 +14,8 @@ pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// ID prefix of the check that exists while a service is in maintenance mode. The service ID
 /// follows.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
-/// ID prefix of the check that exists while a service is drained. The service ID follows.
+/// ID prefix of the check that exists while a service is drained, which takes it out of service as
+/// maintenance mode does. The service ID follows.
 pub const SERVICE_DRAIN: &str = "_service_drain:";
 
 /// Returns the ID of the service that check `id` puts in maintenance. A drain counts as
@@ -30,9 +31,9 @@ pub fn maintained_service(id: &str) -> Option<&str> {
 pub enum Status {
     /// Healthy.
     Passing,
-    /// Degraded, but still returned in DNS answers unless `only_passing` is set.
+    /// Degraded. The instance is still returned in DNS answers unless `only_passing` is set.
     Warning,
-    /// Failing, and excluded from DNS answers.
+    /// Failing. The instance is excluded from DNS answers.
     Critical,
 }
 
@@ -105,8 +106,8 @@ impl CheckType {
     }
 }
 
-/// The definition of a check as given to the catalog API. herald only displays it and never runs
-/// it.
+/// The definition of a check as given to the catalog API. herald only displays this definition; it
+/// never runs a check that was registered that way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckDefinition {
     /// Time between runs.

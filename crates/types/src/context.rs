@@ -9,10 +9,10 @@ use super::{Datacenter, Index};
 /// The consistency mode of a read: the default, `?consistent` or `?stale`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Served by the leader under its lease.
+    /// Served by the leader, which relies on its lease to know that it still leads.
     #[default]
     Default,
-    /// Served by the leader after a quorum round.
+    /// Served by the leader, after a quorum has confirmed that it still leads.
     Consistent,
     /// Served by any server from memory.
     Stale,
@@ -29,8 +29,8 @@ pub struct CachePolicy {
     pub stale_if_error: Duration,
 }
 
-/// Per-request options for access control, routing and consistency. Passed to every call into `api`
-/// and forwarded verbatim between servers.
+/// Per-request options for access control, routing and consistency. They are passed to every call
+/// into the crate `herald_api`. Except for `cache`, servers forward them unchanged to each other.
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
     /// The caller's secret token; `None` is anonymous.
@@ -44,7 +44,8 @@ pub struct RequestContext {
     pub consistency: Consistency,
     /// Lets the agent answer a read from its cache. Never forwarded.
     pub cache: Option<CachePolicy>,
-    /// For a blocking query, the index that the result must exceed. `None` does not block.
+    /// For a blocking query, the Raft index that the result's index must exceed. With `None`, the
+    /// read does not block.
     pub index: Option<Index>,
     /// Maximum wait of a blocking query.
     pub wait: Option<Duration>,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 /// A node's Vivaldi coordinate with height and adjustment, as used by serf. Values are in seconds.
 ///
-/// Equality is bitwise, because coordinates are compared while the log is applied and every server
-/// must reach the same result.
+/// Equality is bitwise, because coordinates are compared while the Raft log is applied and every
+/// server must reach the same result.
 #[derive(Clone, Copy, Debug)]
 pub struct Coordinate {
     /// The Euclidean position.
@@ -30,7 +30,7 @@ pub enum CoordinateError {
 }
 
 impl Coordinate {
-    /// Number of dimensions. All agents of a pool must agree on it.
+    /// Number of dimensions. All agents of a gossip pool must agree on it.
     pub const DIMENSIONS: usize = 8;
 
     /// The coordinate of a node that has no measurements yet.

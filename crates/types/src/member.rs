@@ -40,6 +40,7 @@ pub struct Member {
     pub tags: Arc<BTreeMap<String, String>>,
     /// Status.
     pub status: MemberStatus,
-    /// The minimum, maximum and current protocol version of memberlist, then of serf.
+    /// The minimum, maximum and current protocol version of memberlist, then the same three for
+    /// serf.
     pub versions: [u8; 6],
 }

@@ -19,7 +19,8 @@ pub enum MetaError {
     /// More than 64 pairs.
     #[error("Node metadata cannot contain more than 64 key/value pairs")]
     TooManyPairs,
-    /// The list of failover datacenters is malformed.
+    /// The value of the key `dns-failover`, a list of datacenters that DNS fails over to, is
+    /// malformed.
     #[error(transparent)]
     Failover(#[from] FailoverError),
     /// One pair is invalid.
@@ -69,7 +70,8 @@ impl Meta {
     /// The first pair that breaks a rule.
     pub fn validate_for_service(&self) -> Result<(), MetaError> {
         self.validate(|character| !character.is_control())?;
-        // The failover list is stored in the metadata, so a malformed one fails the registration.
+        // The key `dns-failover` lists the datacenters that DNS fails over to. A malformed list is
+        // an error too.
         Ok(Failover::from_meta(self).map(drop)?)
     }
 

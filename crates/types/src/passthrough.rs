@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-/// Fields of a service or check that are stored only to be returned unchanged. Agents compare the
-/// catalog with their local state and register an entry again if it differs.
+/// Fields of a service or check that are stored only to be returned unchanged. They must be
+/// returned because agents compare the catalog with their local state, and register an entry again
+/// if it differs.
 ///
 /// The bytes are opaque to everything but the agent RPC. Equal values can share one allocation: see
 /// [`PassthroughFields::share`].

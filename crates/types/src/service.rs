@@ -73,7 +73,8 @@ pub struct Service {
     pub meta: Meta,
     /// DNS weights.
     pub weights: Weights,
-    /// Whether other registrations may change the tags.
+    /// Whether the tags may be changed through the catalog API, without the agent restoring its
+    /// own.
     pub enable_tag_override: bool,
     /// Additional addresses by tag, if any.
     pub tagged_addresses: Option<Box<TaggedAddresses>>,

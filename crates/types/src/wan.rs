@@ -68,9 +68,11 @@ impl Node {
         };
         let v6 = tagged.remove("wan_ipv6");
         let v6 = v6.filter(|entry| is_second_address(entry, &wan, &self.address));
-        // Drop the remaining tags, or DNS would serve LAN addresses to a remote datacenter.
+        // Drop the remaining tagged addresses, or DNS would serve LAN addresses to a remote
+        // datacenter.
         tagged.clear();
-        // DNS takes a second, IPv6 address from the tag `lan_ipv6`.
+        // DNS serves the address tagged `lan_ipv6` in addition to the main address, so store the
+        // WAN IPv6 address under that tag.
         tagged.extend(v6.map(|entry| ("lan_ipv6".into(), entry)));
         self.address = wan;
     }
@@ -102,8 +104,8 @@ impl Service {
 }
 
 /// Whether the `wan_ipv6` address `v6` is served in addition to the address `wan`. That requires
-/// `wan` to be an IPv4 address. `v6` must also differ from `lan`, because agents copy the LAN
-/// address into that tag automatically.
+/// `wan` to be an IPv4 address. `v6` must also differ from the LAN address `lan`, because agents
+/// copy an IPv6 LAN address into `wan_ipv6` automatically.
 fn is_second_address(v6: &Address, wan: &Address, lan: &Address) -> bool {
     v6 != lan && wan.ip().is_some_and(|ip| ip.is_ipv4())
 }

@@ -29,7 +29,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(50);
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    // This must come first, before any thread is spawned.
+    // Take the sockets inherited from systemd. This must come first, before any thread is spawned.
     let sockets = InheritedSockets::from_environment();
     let flags = read_flags(arguments)?;
     let mut config = Config::load(&flags).map_err(fail)?;
@@ -74,7 +74,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         files.extend(positions.zip(paths.iter().cloned()));
     }
     files.sort();
-    // Later settings win, so flags override the variables.
+    // Later settings win, so flags override the environment variables.
     let mut settings = interface_settings(|name| std::env::var(name).ok())?;
     settings.extend(options::settings(&matches)?);
     Ok(Flags {
@@ -88,10 +88,11 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
 }
 
 /// Environment variables, as used by container images, that name a network interface. The agent
-/// binds that interface's first IPv4 address.
+/// binds to that interface's first IPv4 address.
 ///
-/// Each entry is a setting and its two variables. The first variable that is set wins, and flags
-/// override both. Each variable is paired with the name under which errors report it.
+/// Each entry is a setting and its two variables. The first variable that is set wins, and a
+/// command-line flag overrides both. Each variable is paired with the text that error messages show
+/// in place of a flag name.
 const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "bind_addr",
@@ -183,7 +184,8 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     Ok(code)
 }
 
-/// Writes the HTTP address to the file named in the environment, if any.
+/// Writes the HTTP address to the file named by `HERALD_HTTP_ADDR_FILE`, if that is set, so that
+/// other herald commands can find the agent.
 fn publish_address(agent: &Agent) {
     if let Some(path) = environment::value(environment::ADDRESS_FILE)
         && let Some(address) = agent.http_addresses().first()

@@ -39,7 +39,8 @@ struct Flag {
     is_hidden: bool,
 }
 
-/// The kind of a flag's [`SettingValue`], with its placeholder in the help text.
+/// The kind of a flag's [`SettingValue`], with the placeholder for that value in the help text.
+/// `Item` is one item of a list, and `Pair` is one `key:value` entry of a map.
 #[derive(Clone, Copy)]
 enum Kind {
     Boolean,
@@ -255,7 +256,8 @@ pub(super) fn settings(matches: &ArgMatches) -> Result<Vec<Setting>> {
 
 #[cfg(test)]
 mod tests {
-    /// This test is here because `config` does not know the flags.
+    /// Checks that `docs/configuration.md` is up to date. This test is here because that page names
+    /// the flags, which the `config` module does not know.
     #[test]
     fn configuration_reference_is_current() {
         let flags = super::FLAGS.iter().map(|flag| (flag.key, flag.name));

@@ -68,8 +68,8 @@ impl AgentSelf {
         if peers.is_empty() {
             bail!("The agent knows no servers: use -dns-addr");
         }
-        // Warn if this agent is one of the primaries but does not listen on the address that is
-        // printed for it.
+        // The returned addresses are printed as the zone's primary name servers. Warn if this agent
+        // is one of them, but does not serve DNS on the address that is printed for it.
         if listener.ip() != self.member.advertised
             && peers.iter().any(|it| it.ip() == self.member.advertised)
         {
@@ -118,8 +118,9 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     (!is_local).then_some(ip)
 }
 
-/// Picks one of the agent's listeners, and replaces a wildcard with a concrete address. `remote` is
-/// the agent's address as seen from this machine, or `None` if the agent runs on this machine.
+/// Picks one of the agent's DNS listen addresses, and replaces a wildcard with a concrete address.
+/// `remote` is the agent's address as seen from this machine, or `None` if the agent runs on this
+/// machine.
 fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     // Fall back to a loopback listener; the caller warns about that.

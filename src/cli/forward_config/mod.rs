@@ -5,7 +5,8 @@
 //! - `reverse` turns networks into reverse zones.
 //! - `snippets` renders the settings for each resolver, and `secondary` for each name server.
 //!
-//! The end-to-end tests `resolvers` and `secondaries` run every snippet in the real program.
+//! The end-to-end tests `resolvers` and `secondaries` load every generated snippet into the real
+//! resolver or name server.
 
 mod agent;
 mod reverse;
@@ -139,7 +140,8 @@ impl Options {
                 Some(Key { name, secret })
             }
         };
-        // `-domain` wins over the agent's main domain. `alt_domain` is never used.
+        // The zone is `-domain` if given, or else the agent's main domain. `alt_domain` is never
+        // used.
         let zone = self.domain.iter().cloned().chain(domains).next();
         Ok(Primaries {
             servers: servers.into_iter().unique().collect(),

@@ -19,8 +19,8 @@ pub(super) fn parse_network(text: &str) -> Result<Network> {
     Ok(network)
 }
 
-/// Returns the zones that cover exactly `network`. There are several if its prefix ends inside a
-/// label.
+/// Returns the reverse zones that cover exactly `network`. There are several if the prefix length
+/// is not a whole number of DNS labels, as in 10.0.0.0/22.
 pub(super) fn zones(network: Network) -> Vec<String> {
     let (first, address_bits, label_bits) = match network.address {
         IpAddr::V4(ip) => (ip.to_bits().into(), 32, 8),

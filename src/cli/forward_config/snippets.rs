@@ -7,7 +7,8 @@ use itertools::Itertools;
 
 /// The only port that `resolv.conf` supports.
 const DNS_PORT: u16 = 53;
-/// glibc reads three `nameserver` lines, and one must remain for external names.
+/// Maximum number of agents in `resolv.conf`. glibc reads three `nameserver` lines, and one must
+/// remain for a server that resolves external names.
 const MAX_RESOLV_CONF_SERVERS: usize = 2;
 /// Maximum number of addresses for Knot Resolver's `policy.FORWARD`.
 const MAX_KNOT_SERVERS: usize = 4;
@@ -57,13 +58,13 @@ impl Resolver {
 }
 
 impl Forwarding {
-    /// Renders each zone with `write`, reverse zones last.
+    /// Renders each zone with `write`, reverse zones last, and joins the results with `separator`.
     fn each_zone(&self, separator: &str, write: impl Fn(&str) -> String) -> String {
         let zones = self.domains.iter().chain(&self.reverse_zones);
         zones.map(|zone| write(zone)).join(separator)
     }
 
-    /// Renders each server with `write`.
+    /// Renders each server with `write`, and joins the results with `separator`.
     fn each_server(&self, separator: &str, write: impl Fn(&SocketAddr) -> String) -> String {
         self.servers.iter().map(write).join(separator)
     }

@@ -46,10 +46,11 @@ impl Options {
     /// Returns the key or prefix to delete. Rejects arguments that would delete more than intended.
     fn key(&self) -> Result<&str> {
         match (key_argument(&self.key)?, self.recurse) {
-            // An unset variable in a script must not empty the store.
+            // An unset shell variable in a script leaves no argument, which must not delete every
+            // key.
             (None, true) => bail!("{MISSING_KEY}; to delete all keys, pass the prefix \"\""),
             (None | Some(""), false) => bail!(MISSING_KEY),
-            // Such a prefix is typically `$A/$B/` with an empty variable.
+            // Such a prefix typically comes from a script's `$A/$B/` in which a variable is empty.
             (Some(_), true) if self.key.iter().any(|it| it == "/" || it.ends_with("//")) => {
                 bail!(
                     "Error! The last segment of the prefix is empty, so it would delete more than intended"

@@ -1,10 +1,11 @@
 //! `herald lock`: runs a program while a session holds a lock or a semaphore slot.
 //!
-//! `protocol` implements the lock on KV entries.
+//! The submodule `protocol` implements the lock with KV entries.
 //!
 //! **Invariant**: the program starts after the lock is acquired, and has exited before the lock is
 //! released. If the session cannot be renewed, the program is stopped one TTL after the last
-//! renewal. The servers keep the session for twice the TTL, so nobody else holds the lock yet.
+//! renewal. The servers keep the session for twice the TTL, so at that point nobody else can hold
+//! the lock yet.
 
 mod protocol;
 
@@ -31,7 +32,8 @@ use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape_lines;
 use super::{Exit, block_on, format_error, print};
 
-/// Maximum bytes of the program, and of the prefix, that appear in the session name.
+/// The default session name quotes the program's command line and the prefix. Each is cut to this
+/// many bytes.
 const MAX_NAME_PART_BYTES: usize = 512;
 /// The session's TTL, and the timeout of each request.
 const TTL: Duration = Duration::from_secs(15);
@@ -150,7 +152,8 @@ impl Job<'_> {
         let session = session.context(ACQUISITION_FAILED)?;
         // A stale read could show the lock as held after another contender has taken it.
         parameters.push("consistent=".to_owned());
-        // Drop empty segments, because the server would redirect such a path.
+        // Drop the empty segments of the prefix, because the agent would redirect a path that
+        // contains `//`.
         let segments = self.prefix.split('/').filter(|it| !it.is_empty());
         let lock = Lock {
             kv: KvClient::new(http, parameters),
@@ -160,7 +163,8 @@ impl Job<'_> {
         };
         let renewal = sessions.keep_alive(&session);
         let outcome = Box::pin(self.hold(&lock, renewal, &mut signals)).await;
-        // Release even after a failure, because an abandoned acquisition may have succeeded.
+        // Release even after a failure, because an acquisition that was cancelled may still have
+        // succeeded on the servers.
         let released = lock.release().await;
         // If this fails, the session expires by its TTL.
         drop(sessions.destroy(&session.id).await);
@@ -238,7 +242,8 @@ impl Job<'_> {
     /// Terminates the program, and returns whether it exited successfully. `failure` holds the
     /// title and the error to report, or is `None` after an interrupt.
     async fn stop(&self, mut program: ForegroundProcess, failure: Option<(&str, Error)>) -> bool {
-        // Signal first: printing to a full pipe could block and keep the program alive.
+        // Terminate the program before printing anything: printing to a full pipe could block, and
+        // the program would keep running.
         let termination = program.terminate().await;
         if let Some((title, error)) = failure {
             report(title, Err(error));
@@ -285,7 +290,7 @@ impl Job<'_> {
     }
 }
 
-/// Reports a failed program in Go's wording, and returns whether it succeeded.
+/// If the program failed, prints its exit status in Go's wording. Returns whether it succeeded.
 fn report_status(status: ExitStatus) -> bool {
     let outcome = match (status.code(), status.signal().map(Signal::try_from)) {
         (Some(0), _) => Ok(()),

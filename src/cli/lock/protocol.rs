@@ -1,9 +1,10 @@
 //! Locks and semaphores on KV entries, in the layout of Consul's Go client library.
 //!
-//! A lock is the key `PREFIX/.lock`, acquired by a session. A semaphore stores its limit and
-//! holders in that key as JSON, and changes it only by check-and-set. Each contender for a
-//! semaphore also acquires the key `PREFIX/SESSION`, which is deleted together with the session. A
-//! listed holder whose key is missing is dead and does not count.
+//! A lock is the key `PREFIX/.lock`, acquired by a session. A semaphore stores its limit (the
+//! maximum number of holders) and its holders in that key as JSON, and changes the key only by
+//! check-and-set. Each contender for a semaphore also acquires a contender key, `PREFIX/SESSION`,
+//! which is deleted together with the session. A listed holder whose contender key is missing is
+//! dead and does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -53,13 +54,14 @@ struct LockState {
     cas: u64,
     /// The live sessions that hold the lock.
     holders: BTreeSet<String>,
-    /// Whether this session holds a key under the prefix.
+    /// Whether this session has acquired a key under the prefix. For a semaphore, that is its
+    /// contender key.
     is_contender: bool,
 }
 
 impl Lock {
-    /// Waits until this session holds the lock. Returns `false` if `timeout` expires, after at
-    /// least one attempt.
+    /// Waits until this session holds the lock. Returns `false` if `timeout` expires first. Always
+    /// checks the lock at least once.
     pub(super) async fn acquire(&self, timeout: Option<Duration>) -> Result<bool> {
         let (start, mut blocking) = (clock::now(), None);
         loop {
@@ -126,7 +128,7 @@ impl Lock {
         Ok(())
     }
 
-    /// Deletes the `.lock` key. Returns `false` if others are using it.
+    /// Deletes the `.lock` key. Returns `false`, and keeps the key, if other sessions are using it.
     pub(super) async fn clean_up(&self) -> Result<bool> {
         let state = self.parse_state(&self.read(None).await?.content)?;
         if !state.holders.is_empty() {
@@ -184,7 +186,7 @@ impl Lock {
         Ok(Indexed { index, content })
     }
 
-    /// Determines the holders from `entries`. Fails if the key is used for another purpose.
+    /// Determines the holders from `entries`. Fails if the `.lock` key is used for another purpose.
     fn parse_state(&self, entries: &[Entry]) -> Result<LockState> {
         let sessions = entries.iter().filter_map(|entry| entry.session.clone());
         let mut sessions: BTreeSet<String> = sessions.collect();

@@ -73,8 +73,8 @@ fn list_peers(options: &ListOptions) -> Result<()> {
     if configuration.servers.is_empty() {
         bail!("Error getting the servers: this server is not in a cluster yet");
     }
-    // The peers are listed even if this read fails. Only the WAN pool has the servers of remote
-    // datacenters.
+    // The gossip members only refine the `State` column, so the peers are listed even if reading
+    // the members fails. The servers of a remote datacenter are members only of the WAN pool.
     let is_remote = options.read.datacenter.is_some();
     let pool = if is_remote { "?wan=1" } else { "" };
     let members = block_on(client.get(&format!("/v1/agent/members{pool}")))?;

@@ -43,24 +43,27 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Recovers according to `keep`, and returns the report or instructions to print.
+/// Performs this server's part of the recovery, and returns the text to print. `keep` is the server
+/// whose data survives. If it is `None`, changes nothing and only reports this server's state.
 async fn recover(data_dir: &Path, keep: Option<NodeId>) -> Result<String> {
     let mut server = StoppedServer::open(&raft_directory(data_dir)).await?;
     let result = match keep {
         None => Ok(describe(&server, data_dir)),
         Some(id) if server.id() == id.into() => continue_alone(&mut server).await,
-        // A mistyped ID must not make every server discard its log.
+        // Check that the ID belongs to a known server. A mistyped ID must not make every server
+        // discard its Raft log.
         Some(id) if !server.servers().iter().any(|it| it.id == id.into()) => {
             Err(RecoverError::Unknown(id.into()))
         }
         Some(id) => move_log_aside(&server, id),
     };
-    // Close the log even if recovery failed.
+    // Close the Raft log even if recovery failed.
     server.close().await;
     Ok(result?)
 }
 
-/// Reports where the server's log ends and which peers it knows, followed by recovery instructions.
+/// Reports where the server's Raft log ends and which peers it knows, followed by recovery
+/// instructions.
 fn describe(server: &StoppedServer, data_dir: &Path) -> String {
     let (term, index) = server.last_term_and_index();
     let (id, servers) = (server.id(), server.servers());

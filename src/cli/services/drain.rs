@@ -45,7 +45,7 @@ pub(super) struct Options {
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let (id, undo) = (&options.id, options.undo);
     let mut client = options.connection.client()?;
-    // A stop hook must not hang even if the agent does.
+    // This command may run as a service's stop hook, which must not hang even if the agent does.
     client.timeout = options.wait + Duration::from_secs(5);
     let wait = duration::format(options.wait);
     let query = format!("enable={}&wait={}", !undo, encode(&wait));

@@ -128,8 +128,8 @@ fn deregister(options: &DeregisterOptions) -> Result<(), Exit> {
     outcome
 }
 
-/// Returns the hint that ends the error message for the ID `unknown`. `registered` holds the
-/// agent's services by ID.
+/// Returns the hint to append to the error message about `unknown`, an ID that the agent does not
+/// have. `registered` holds the agent's services by ID.
 fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
     // A common error is to give the service name instead of an instance ID.
@@ -261,14 +261,15 @@ fn service_for_api(service: Value) -> Value {
             "weights" => weights_for_api(value),
             // The API expects a list here, even if it has only one element.
             "tags" => value,
-            // The file reader unwrapped a single-element list, so restore it.
+            // The API expects a list here. The file reader has unwrapped a list of one object, so
+            // restore it.
             "ports" if value.is_object() => Value::Array(vec![value]),
             _ => unwrap_single(value),
         };
         translated.insert(key, value);
     }
-    // The entries of `checks` come before that of `check`, so that they get the same numbered IDs
-    // as in the agent's own files.
+    // Checks without an ID are numbered by position. Put the entries of `checks` before that of
+    // `check`, so that they get the same IDs as when an agent loads the file itself.
     checks.append(&mut trailing_checks);
     if !checks.is_empty() {
         translated.insert("checks".to_owned(), Value::Array(checks));

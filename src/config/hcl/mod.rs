@@ -132,6 +132,7 @@ impl Parser<'_> {
         let entries = self.items(&Token::Close, depth + labels.len());
         let entries = entries.map_err(|error| error.with_parent(&key))?;
         let mut node = self.node(line, Value::Object(entries));
+        // The repeatable keys are `service`, `services`, `check` and `checks`.
         if let [name] = labels
             && is_repeatable(&key)
         {

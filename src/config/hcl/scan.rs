@@ -189,7 +189,7 @@ impl<'a> Scanner<'a> {
         };
         let found = self.digits(digits);
         let all = format!("{}{found}", String::from_iter(ch));
-        // `\x` and octal escapes denote a single byte, which is a character only if it is ASCII.
+        // A `\x` escape denotes a single byte, which is a character only if it is ASCII.
         decode_char(&found, digits, radix)
             .filter(|ch| digits > 2 || ch.is_ascii())
             .ok_or_else(|| bad_escape(line, &all))
@@ -272,7 +272,8 @@ fn bad_escape(line: usize, text: &str) -> ScanError {
     (line, message)
 }
 
-/// Converts an escape's digits to a character, if all `count` digits are present.
+/// Converts an escape's digits to a character, if all `count` digits are present. An octal escape
+/// denotes a single byte, so it must be ASCII.
 fn decode_char(digits: &str, count: usize, radix: u32) -> Option<char> {
     let code = u32::from_str_radix(digits, radix).ok();
     let code = code.filter(|_| digits.len() == count)?;

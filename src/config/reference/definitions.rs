@@ -1,7 +1,8 @@
 //! Descriptions of the fields of service, check and watch definitions.
 //!
-//! The names and ranges of the fields come from the code that reads the definitions. The test of
-//! the reference page fails if a field has no description here, or if a description names no field.
+//! The names and ranges of the fields come from the code that reads the definitions. The test that
+//! generates `docs/configuration.md` fails if a field has no description here, or if a description
+//! names no field.
 
 use itertools::Itertools as _;
 
@@ -92,7 +93,9 @@ http_handler_config.timeout: Timeout for the request. Default: 10 s.
 http_handler_config.tls_skip_verify: Accepts any certificate.
 token: Has no effect.";
 
-/// Renders the field table for a list of definitions, in the order of `descriptions`.
+/// Renders the table of fields for one kind of definition. `list` is the shape of the setting that
+/// holds a list of such definitions. `descriptions` is one of the constants above, and determines
+/// the order of the rows.
 pub(super) fn fields(list: &Shape, descriptions: &str) -> String {
     let Shape::List(definition) = list else {
         panic!("{list:?} is not a list of definitions");

@@ -2,7 +2,7 @@
 //!
 //! The names of the accepted settings and their ranges come from the code that reads the
 //! configuration. The descriptions, the defaults and whether a setting is reloadable come from the
-//! `keys!` macro invocations.
+//! invocations of the `keys!` macro, which declares each component's settings.
 
 mod definitions;
 
@@ -26,8 +26,11 @@ type Shapes = BTreeMap<String, Shape>;
 /// Flag names by the setting they correspond to.
 type FlagNames = BTreeMap<&'static str, &'static str>;
 
-/// Asserts that the page is up to date and mentions every setting that the agent accepts.
+/// Asserts that `docs/configuration.md` is up to date and mentions every setting that the agent
+/// accepts.
 pub(crate) fn assert_current(flags: &FlagNames) {
+    // A shape describes the values that a setting accepts. It is inferred by running the code that
+    // reads the configuration.
     let keys = flatten("", &Shape::infer(|node| assemble::read(&node)));
     let (service, check) = (&keys["service"], &keys["check"]);
     let parts = [
@@ -80,8 +83,8 @@ fn descriptions() -> Vec<Description> {
     };
     // `true` selects development mode, which needs no `data_dir`.
     let identity = host.identity(true).unwrap();
-    // Build the components as for a server, which has all of them, but describe the default
-    // identity.
+    // Build the configuration for a server, because only a server has every component. But describe
+    // the default identity, in which `server` is not forced to true.
     let server = Identity {
         server: true,
         ..identity.clone()

@@ -273,7 +273,8 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
         }
         "flag" | "flags" => {
             let flags: Vec<_> = value.split('|').map(flag).collect::<Result<_, _>>()?;
-            // Flags must all match, whereas networks and RFCs are alternatives.
+            // An interface must have all the listed flags. For networks and RFCs, one match is
+            // enough.
             Box::new(move |iface| flags.iter().all(|flag| flag(iface)))
         }
         "size" => {

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Builds an interface that is up and has the flags typical of its name. `prefix` is the length of
-/// the network prefix.
+/// the network prefix. Only `eth0` has the default route.
 fn interface(name: &str, address: &str, prefix: u8) -> Interface {
     let mut flags = InterfaceFlags::IFF_UP;
     match name {
@@ -20,7 +20,8 @@ fn interface(name: &str, address: &str, prefix: u8) -> Interface {
     }
 }
 
-/// A machine with a public address, two private ones, a bridge that is down and a tunnel.
+/// A machine with a public interface (`eth0`), two private ones (`eth1` and `docker0`), a bridge
+/// that is down, and a tunnel.
 fn machine() -> Vec<Interface> {
     let mut down = interface("br0", "10.9.9.9", 30);
     down.flags.remove(InterfaceFlags::IFF_UP);

@@ -1,4 +1,5 @@
-//! Tests of service and check definitions in files.
+//! Tests of service and check definitions in configuration files. The helpers `read` and
+//! `load_error` load their text as a file named `c.json`.
 
 use herald_local::{CHECK_FIELDS, CheckKind};
 use herald_types::Status;
@@ -48,6 +49,7 @@ fn every_check_field_is_accepted_with_and_without_underscores() {
         |name: &str| name.to_owned(),
         |name: &str| name.replace('_', "").to_uppercase(),
     ] {
+        // `CHECK_FIELDS` has the name of each check field, with an example value in JSON.
         let fields = CHECK_FIELDS.iter();
         // In files, `args` and `script_args` are the same key.
         let fields = fields.filter(|(name, _)| *name != "script_args");
@@ -67,7 +69,7 @@ fn every_check_field_is_accepted_with_and_without_underscores() {
 }
 
 #[test]
-fn named_ports_select_the_default_port() {
+fn service_without_port_uses_the_named_port_marked_default() {
     let port = |fields: &str| {
         let text = format!(r#"{{"service":{{"name":"web",{fields}}}}}"#);
         load_definitions(&text).services[0].definition.service.port
@@ -374,6 +376,7 @@ fn all_errors_are_reported_together() {
 
 #[test]
 fn only_non_reloadable_changes_need_restart() {
+    // `restart_keys` holds the values of the settings that a reload cannot change.
     let restart_keys = |text: &str| read(text).unwrap().restart_keys;
     let before = restart_keys(r#"{"datacenter": "one", "ports": {"dns": 1}, "log_level": "info"}"#);
     let after = restart_keys(

@@ -1,4 +1,6 @@
-//! Tests of gossip settings and flags.
+//! Tests of gossip settings and flags. The helpers `read` and `load` use development mode, in which
+//! the agent is a server by default. `read` and `load_error` load their text as a file named
+//! `c.json`.
 
 use super::*;
 
@@ -127,7 +129,7 @@ fn assert_errors(cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn invalid_keys_and_join_addresses_are_rejected_with_location() {
+fn invalid_gossip_keys_and_join_addresses_are_rejected_with_location() {
     assert_errors(&[
         (
             r#""encrypt": "c2hvcnQ=""#,

@@ -38,7 +38,8 @@ impl Drop for TempDirectory {
     }
 }
 
-/// Loads `files` in development mode. `settings` stand for command-line flags.
+/// Loads `files` in development mode, in which the agent is a server by default. `settings` stand
+/// for command-line flags.
 fn load(files: &[&Path], settings: Vec<Setting>) -> Result<Config, ConfigError> {
     Config::load(&Flags {
         development: true,
@@ -262,7 +263,7 @@ fn unknown_key_error_has_location_and_suggestion() {
 }
 
 #[test]
-fn type_error_names_key_expected_type_and_value() {
+fn error_for_wrong_type_states_key_expected_type_and_value() {
     for (text, message) in [
         (
             r#"{"dns_config": {"node_ttl": 5}}"#,
@@ -300,7 +301,7 @@ fn type_error_names_key_expected_type_and_value() {
 }
 
 #[test]
-fn range_error_names_the_limit() {
+fn error_for_invalid_value_states_what_is_allowed() {
     for (text, parts) in [
         (
             r#"{"ports": {"dns": 65536}}"#,
@@ -422,7 +423,7 @@ fn single_element_list_is_unwrapped() {
 }
 
 #[test]
-fn last_single_element_list_wins_for_scalar_setting() {
+fn single_element_lists_override_for_a_scalar_setting_and_append_for_a_list() {
     let directory = TempDirectory::new();
     directory.write("a.json", r#"{"datacenter": ["a"], "retry_join": ["a"]}"#);
     directory.write("b.json", r#"{"datacenter": ["b"], "retry_join": ["b"]}"#);
@@ -869,7 +870,7 @@ mod arbitrary {
 
     proptest! {
         #[test]
-        fn text_never_panics(text in ".{0,200}") {
+        fn parsing_arbitrary_text_never_panics(text in ".{0,200}") {
             drop(Node::parse("x", &text));
         }
 

@@ -1,4 +1,5 @@
-//! Tests of RPC and TLS settings.
+//! Tests of RPC and TLS settings. The helpers `read` and `load_error` load their text as a file
+//! named `c.json`, in development mode, in which the agent is a server by default.
 
 use rcgen::{CertificateParams, KeyPair};
 
@@ -148,7 +149,7 @@ fn conflicting_tls_aliases_are_rejected() {
 }
 
 #[test]
-fn missing_tls_dependency_error_uses_name_as_written() {
+fn tls_setting_that_needs_another_is_named_in_the_error_as_it_was_written() {
     let authorities = "needs ca_file or ca_path: peers are verified against these CAs";
     for (keys, expected) in [
         (
@@ -202,7 +203,7 @@ fn unusable_certificate_files_are_named_in_error() {
 fn certificates_and_handshake_timeout_need_restart() {
     let directory = certificates();
     let before = read("{}").unwrap().restart_keys;
-    // Connection limits are reloadable.
+    // The two connection limits can be reloaded, so only the other settings need a restart.
     let text = r#"{"limits": {"rpc_max_conns_per_client": 7, "http_max_conns_per_client": 7,
             "rpc_handshake_timeout": "1s"},
         "tls": {"defaults": {"cert_file": "D/c.pem", "key_file": "D/k.pem"}}}"#;

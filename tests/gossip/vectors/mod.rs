@@ -171,7 +171,8 @@ fn option_contains_message(tree: Option<&Value>, name: &str) -> bool {
     tree.is_some_and(|tree| contains_message(tree, name))
 }
 
-/// Returns whether every map in the memberlist messages was encoded with sorted keys.
+/// Returns whether every map in the memberlist messages was encoded with sorted keys. A tree
+/// records the encoded order of a map's keys in `field_order`.
 fn is_sorted(tree: &Value) -> bool {
     match tree {
         Value::Object(fields) => fields.iter().all(|(name, value)| match name.as_str() {

@@ -261,7 +261,7 @@ fn filters(reader: &mut Reader<'_>) -> Option<Value> {
 }
 
 /// Converts a float by printing it and parsing the text as JSON. The JSON parser may be off in the
-/// last bit, so both sides of a comparison must go through it.
+/// last bit. The expected trees have gone through that parser, so the decoded values must too.
 fn float(number: f64) -> Value {
     serde_json::from_str(&format!("{number:?}")).unwrap()
 }

@@ -1,4 +1,7 @@
 //! Blocking queries that a Consul client agent forwards to a herald server.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it.
 
 use std::time::Duration;
 
@@ -15,7 +18,8 @@ async fn register(pair: &Pair, name: &str, id: &str) {
         .await;
 }
 
-/// Waits until a read on the agent returns `count` rows, and returns its index.
+/// Waits until a read on the agent returns `count` rows, and returns the `X-Consul-Index` of that
+/// response.
 async fn index_of(pair: &Pair, path: &str, count: usize) -> u64 {
     let mut index = 0;
     wait_within(10, &format!("{path} has {count} rows"), async || {

@@ -1,4 +1,8 @@
-//! A Consul agent that only does discovery logs no warnings or errors.
+//! A Consul client agent that only does service discovery logs no warnings or errors.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it. In a control run (`is_control`), a Consul server takes the place
+//! of the herald server.
 
 use serde_json::json;
 
@@ -27,7 +31,7 @@ fn unexpected_warnings(log: &str) -> Vec<&str> {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn agent_logs_no_warnings_during_a_normal_run() {
+async fn normal_run_leaves_no_warnings_in_the_agent_log() {
     let pair = pair().await;
     pair.register(
         json!({"ID": "web-1", "Name": "web", "Address": "10.1.0.1", "Port": 80,

@@ -30,6 +30,7 @@ async fn unsupported_methods_fail_immediately() {
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
     let no_body = Value::Null;
+    // The last element of each case is the RPC method that the error must name.
     for (method, path, body, text) in [
         (
             "GET",
@@ -53,7 +54,8 @@ async fn unsupported_methods_fail_immediately() {
         assert!(actual.contains("rpc: can't find"), "{path}: {actual}");
         assert!(actual.contains(text), "{path}: {actual}");
     }
-    // Features that Consul can disable are reported as disabled, with Consul's messages.
+    // Features that Consul can disable (ACLs and Connect) are reported as disabled, and an unknown
+    // prepared query is not found.
     for (path, status) in [
         ("/v1/acl/tokens", 401),
         ("/v1/connect/ca/roots", 500),

@@ -1,4 +1,7 @@
 //! User events and member lists, between a Consul client agent and a herald server.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it.
 
 use serde_json::{Value, json};
 

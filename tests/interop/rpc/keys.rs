@@ -1,4 +1,7 @@
 //! KV, session and transaction requests that a Consul client agent forwards to a herald server.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it.
 
 use serde_json::json;
 

@@ -1,5 +1,8 @@
 //! Maintenance, deregistration, leave, failure and restart, with a Consul client agent and a herald
 //! server.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it. The agent has the node metadata `rack: r1`.
 
 use serde_json::{Value, json};
 
@@ -133,6 +136,8 @@ async fn killed_agent_is_omitted_from_dns_and_restores_its_services_on_restart()
     let question = "web.service.consul A";
     let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
     pair.wait_for_records(question, both).await;
+    // The agent must have saved the server in its serf snapshot, so that it rejoins when it
+    // restarts.
     wait_until_persisted(&pair.agent, "h", &pair.server).await;
     pair.agent.process.kill().unwrap();
     wait_for_status(&pair.server, "c", "failed").await;

@@ -1,6 +1,10 @@
 //! RPC edge cases with a Consul client agent: responses larger than a yamux flow-control window,
 //! connections that outlive a keepalive ping, several agents, and registrations that use
 //! unsupported features.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it. In a control run (`is_control`), a Consul server takes the place
+//! of the herald server.
 
 use std::time::Duration;
 
@@ -65,8 +69,8 @@ async fn connection_survives_keepalive_pings() {
     let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80})).await;
     pair.wait_for_count("web", "", 1).await;
-    // The agent sends a keepalive ping every 30 s and closes the connection if it is not answered
-    // within 10 s, so a 42 s query spans both.
+    // The agent sends a keepalive ping every 30 s and closes the connection if the ping is not
+    // answered within 10 s. A 42 s query outlasts both periods together.
     let path = "/v1/health/service/web";
     let index = pair.agent.get(path).await.index();
     let blocking_path = format!("{path}?index={index}&wait=42s");
@@ -152,7 +156,8 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     assert_eq!(row["ServiceKind"], "connect-proxy");
     // The agent gets back the proxy configuration that it registered.
     assert_eq!(row["ServiceProxy"]["Upstreams"][0]["DestinationName"], "db");
-    // The proxy configuration has no effect, and herald warns the operator.
+    // herald has no service mesh, so the proxy configuration has no effect, and herald warns the
+    // operator.
     if !is_control() {
         let log = pair.server.process.log();
         let warnings = log.lines().filter(|line| line.contains("mesh"));

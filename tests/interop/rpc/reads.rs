@@ -1,4 +1,7 @@
 //! The HTTP and DNS responses of a Consul client agent match those of its herald server.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it. The agent has the node metadata `rack: r1`.
 
 use serde_json::{Value, json};
 
@@ -8,8 +11,8 @@ use super::{Pair, pair, wait_for_records, wait_within};
 use crate::support::http::Reply;
 use crate::support::loopback;
 
-/// Starts a pair with two instances of `web` on the agent, and a third on an external node,
-/// registered through the agent's catalog API.
+/// Starts the server and the agent. Registers two instances of `web` on the agent's node, and a
+/// third on the external node `ext` through the agent's catalog API.
 async fn populated() -> Pair {
     let pair = pair().await;
     for (id, tags, version) in [

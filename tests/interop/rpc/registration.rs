@@ -1,4 +1,7 @@
 //! What a Consul client agent registers appears unchanged in the herald server's DNS and catalog.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it. The agent has the node metadata `rack: r1`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,6 +89,7 @@ async fn ttl_check_states_reach_dns() {
     pair.wait_for_count("web", "", 1).await;
     pair.wait_for_no_eligible_instances("web.service.consul A")
         .await;
+    // The SRV target encodes the service address 10.1.0.1 in hexadecimal.
     let target = "0a010001.addr.dc1.consul.";
     // The weight is 3 while the check is passing and 2 while it is warning.
     let srv = |weight: u8| format!("1 {weight} 8080 {target}");

@@ -1,4 +1,8 @@
 //! TLS and gossip encryption between a Consul client agent and a herald server.
+//!
+//! `pair_with` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), each with extra configuration. It waits until the agent has synced its node
+//! metadata, `rack: r1`. `joined_pair` does the same without waiting for that sync.
 
 use std::path::PathBuf;
 
@@ -134,8 +138,8 @@ async fn plaintext_agent_is_rejected_when_tls_is_required() {
     let reply = pair.agent.get("/v1/catalog/nodes").await;
     assert_eq!(reply.status, 500, "{}", reply.text());
     assert!(reply.text().contains("rpc error"), "{}", reply.text());
-    // Gossip needs no TLS, so the agent is still a member and has a catalog node. Its node metadata
-    // is synced over RPC, so it is missing.
+    // Gossip needs no TLS, so the agent is still a member and has a catalog node. That node lacks
+    // the agent's node metadata, which can only be synced over RPC.
     wait_within(10, "the agent is a node", async || {
         pair.server.has_node("c").await
     })

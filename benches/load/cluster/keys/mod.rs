@@ -23,7 +23,7 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::seconds;
 
-/// The size of the preloaded values.
+/// The size of the values that are stored before the measurement starts.
 const STORED_BYTES: usize = 100;
 /// The size of the values that the write load sends.
 const WRITTEN_BYTES: usize = 200;

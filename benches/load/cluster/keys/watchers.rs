@@ -1,5 +1,5 @@
-//! Measures how quickly a change of one key wakes its blocking queries, while every other key also
-//! has a blocking query.
+//! Measures how quickly a change of one key wakes its watchers, while every other key also has a
+//! watcher. A watcher is a client that repeats a blocking query.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -30,7 +30,8 @@ const MAX_CONNECTING: usize = 64;
 const KEYS_PER_CHANGE: usize = 20;
 /// Time allowed for the watchers' queries to start blocking before the key is changed.
 const GRACE: Duration = Duration::from_millis(10);
-/// The timeout for all changes; shorter than the wait that the watchers request.
+/// The timeout for all changes together. It is shorter than the `wait` of the watchers' blocking
+/// queries.
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The wake-ups caused by the changes.

@@ -1,8 +1,10 @@
-//! DNS over UDP at half of its saturation rate, first alone and then while the agent is flooded.
+//! Measures DNS over UDP at half of its saturation rate (the most that the agent can answer), first
+//! alone and then while the agent is flooded with other requests.
 //!
 //! The agent is a single-server cluster with its Raft log on disk, and all its threads run on one
 //! core. The measured load and the floods share another core. The measured load sleeps between
-//! sends. The floods in `streams` run only during those sleeps, so they cannot delay it.
+//! sends. The TCP, HTTP and RPC floods, which are in the submodule `streams`, have idle scheduling
+//! priority. They run only during those sleeps, so they cannot delay the measured load.
 
 mod recursor;
 mod streams;
@@ -140,8 +142,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let quiet = measure(&agent, &mut generator, rate, options.time).await?;
 
     let stop = CancellationToken::new();
-    // Do not give the floods idle priority in a smoke run: on a busy machine they would never be
-    // scheduled.
+    // A smoke run only checks that the measurement works. It does not give the floods idle
+    // priority, because on a busy machine they would never be scheduled.
     let mut threads = vec![streams::spawn(
         &agent,
         &options.floods,

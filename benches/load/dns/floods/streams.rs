@@ -1,4 +1,5 @@
-//! Floods DNS over TCP, HTTP and the agent RPC, each as fast as the agent responds.
+//! Floods three TCP ports of an agent: DNS, HTTP and the agent RPC. Each client sends requests as
+//! fast as the agent responds.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -28,7 +29,8 @@ const PIPELINE: usize = 64;
 /// Number of instances that the registrations update in rotation, so that the catalog stays small.
 const INSTANCES: usize = 1_000;
 
-/// Each kind of client with its flood, its row in the table, and the number of clients.
+/// Each kind of client, with the flood that it belongs to, its row title in the result table, and
+/// the number of such clients.
 const CLIENTS: [(Kind, Flood, &str, usize); 6] = [
     (
         Kind::Pipeline,

@@ -58,7 +58,7 @@ impl Condition {
 
     fn evaluate_value(&self, value: Value<'_>) -> bool {
         let selected = self.target.part.extract(value);
-        // A missing key equals nothing, so it satisfies every negated comparison.
+        // A missing map key fails every comparison, so it satisfies every negated comparison.
         selected.is_some_and(|value| self.comparison.evaluate(&value)) != self.negated
     }
 }

@@ -57,7 +57,7 @@ pub(super) enum FieldType {
     StringMap,
     /// A map of addresses with ports. Like `StringMap`, with `Address` and `Port` below each key.
     AddressMap,
-    /// One entry of that map. It has no operators; only its subfields can be compared.
+    /// One entry of an `AddressMap`. It has no operators; only its subfields can be compared.
     AddressEntry,
     /// Supports `is empty`. A condition on a subfield is true if it is true for any element.
     List,
@@ -68,7 +68,7 @@ pub(super) enum FieldType {
 pub enum RowKind {
     /// `catalog/nodes`.
     Node,
-    /// `agent/services`, and services below a node.
+    /// A row of `agent/services`, or a service in the list of one node's services.
     Service,
     /// Checks.
     Check,
@@ -280,8 +280,8 @@ impl SelectorTarget {
         columns.find_map(|&(name, field, kind)| {
             let name = row_kind.selector(field, name)?;
             let name: Vec<&str> = name.split('.').collect();
-            // Whatever follows the field's name in the selector must be a map key or a subfield of
-            // one.
+            // The rest of the selector, after the field's name, must be empty, a map key, or a map
+            // key followed by `Address` or `Port`.
             let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
                 (_, []) => (FieldPart::Whole, kind),
                 (FieldType::StringMap, &[key]) => (FieldPart::Key(key.into()), FieldType::String),

@@ -13,8 +13,8 @@
 //!                                          value op selector:  in
 //! ```
 //!
-//! Every operator except `==` is negated with `not`: `not in`, `is not empty`. Keywords are lower
-//! case and selectors are case-sensitive.
+//! The negation of `==` is `!=`. The other operators are negated with `not`, as in `not in` and
+//! `is not empty`. Keywords are lower case and selectors are case-sensitive.
 //!
 //! **Invariant**: a parsed filter has at most [`MAX_CONDITIONS`] conditions, nested at most
 //! [`MAX_NESTING`] deep. At most [`MAX_REGEXES`] of them use a regular expression.

@@ -50,7 +50,8 @@ impl Forwarder {
         let queries = methods
             .iter()
             .map(|it| Box::pin(self.fetch_index(context, it)));
-        // Block until any one list changes, then read the other indexes without blocking.
+        // Block until the list that one of the `methods` returns has changed. Then read the Raft
+        // indexes of the other lists without blocking.
         let (first, position, _) = select_all(queries).await;
         let mut index = first?;
         // The index of the list that responded first is already known.
@@ -75,7 +76,7 @@ impl Forwarder {
         Ok(State::from_catalog(fragment.finish(meta.index), meta.index))
     }
 
-    /// Calls `method` with an empty request, and returns only the index of the response.
+    /// Calls `method` with an empty request, and returns only the Raft index of the response.
     async fn fetch_index(
         &self,
         context: &RequestContext,

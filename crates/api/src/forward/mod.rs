@@ -1,14 +1,14 @@
 //! Forwards calls from a client agent to its servers, and from a server to a remote datacenter. A
 //! read is forwarded with its filter and other selection options.
 //!
-//! This module decides when to retry; `servers` holds the connections. `catalog_fetch` builds a
-//! partial catalog from responses for the agent's own components, and `view_fetch` does the same
-//! for DNS.
+//! This module decides when to retry; the submodule `servers` holds the connections. The submodule
+//! `catalog_fetch` copies the parts of the catalog that the agent's own components need from the
+//! servers' responses, and `view_fetch` does the same for DNS.
 //!
 //! **Invariant**: a read is retried on another server when its connection breaks. A write is
 //! retried only if nothing was sent or no leader accepted it.
 //!
-//! **Invariant**: the index of a forwarded response is the one that the server reported.
+//! **Invariant**: the Raft index of a forwarded response is the one that the server reported.
 //!
 //! Source: calls observed from Consul agents.
 
@@ -96,8 +96,9 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
-        // A blocking query holds a stream permit for minutes. Blocking queries therefore use a
-        // separate `Caller`, with its own permits, so that they cannot starve short calls.
+        // The number of open RPC streams is limited, and a blocking query holds one for minutes.
+        // Blocking queries therefore use a separate `Caller`, with its own limit, so that they
+        // cannot starve short calls.
         let wait = self.config.wait_time(context);
         let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
             Some(_) if is_stale => (&servers.blocking_queries, wait),
@@ -111,8 +112,8 @@ impl Forwarder {
             .send_hedged(caller, context, wait, method, request)
             .await?;
         // A server without a leader sees no changes, so make the next query go to another server.
-        // This does not apply to a relayed call, whose response describes a server in the remote
-        // datacenter.
+        // This does not apply if the local server only relayed the call to another datacenter,
+        // because the response then describes a server in that datacenter.
         if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
             && servers.path != ServerPath::Relayed
             && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
@@ -131,7 +132,8 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let datacenter = self.config.target_datacenter(context);
-        // Keep the wait short: the server goes on waiting even if the caller gives up.
+        // A blocking query waits only one second here, because the server goes on waiting even if
+        // the caller gives up.
         let header = Header::new(context, datacenter, Duration::from_secs(1));
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);

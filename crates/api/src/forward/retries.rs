@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a read is retried, counted from its first broken connection. This time plus a
-/// subsequent wait for a leader stays below the default lock-delay of 15 s.
+/// subsequent wait for a leader stays below the default lock-delay of 15 s, so a lock holder's read
+/// fails before another client can take the lock.
 const MAX_RETRY_WINDOW: Duration = Duration::from_secs(5);
 /// A call that lasts longer than this was blocking on a healthy server. A call to a server without
 /// a leader fails after 7 s, and a call to an unresponsive server after 2 s.

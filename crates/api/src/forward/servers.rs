@@ -51,7 +51,8 @@ pub struct Servers {
     pub(super) calls: Caller,
     /// For blocking queries, which hold their stream permits for a long time.
     pub(super) blocking_queries: Caller,
-    /// For blocking queries that are not stale. Shares its permits with `blocking_queries`.
+    /// For blocking queries that do not allow stale results. Shares its permits with
+    /// `blocking_queries`.
     pub(super) consistent_blocking_queries: Caller,
     /// For the blocking queries that keep views up to date. These can be very numerous, and must
     /// not delay the queries of API clients.

@@ -23,8 +23,8 @@ use crate::wire::{
 };
 use crate::{MethodError, Read as _, ReadMeta};
 
-/// How long to suspend heartbeats after a server has rejected one. Older herald versions do not
-/// support heartbeats.
+/// How long to suspend heartbeats (calls that check that the views are still current) after a
+/// server has rejected one. Older herald versions do not support heartbeats.
 const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
 
 impl ViewSource for Forwarder {
@@ -33,8 +33,8 @@ impl ViewSource for Forwarder {
             let update = self.fetch_update(key, options).await?;
             let missing = update.content.is_none() && !options.is_watch;
             if missing && !update.has_leader && options.consistency == Consistency::Stale {
-                // A partitioned server cannot know that a name does not exist, so confirm with the
-                // leader.
+                // This server may be partitioned, and then cannot be sure that the name does not
+                // exist. Repeat the read through the leader.
                 let leader_options = ReadOptions {
                     consistency: Consistency::Default,
                     ..options.clone()
@@ -46,8 +46,9 @@ impl ViewSource for Forwarder {
     }
 
     fn take_server_changed(&self) -> bool {
-        // Relayed calls share their server list with local calls. Leave the flag set, so that the
-        // views of the local datacenter see it.
+        // Calls that are relayed to another datacenter use the same server list as local calls.
+        // Taking the list's "first server changed" flag clears it, so leave it for the views of the
+        // local datacenter.
         self.servers.path != ServerPath::Relayed && self.servers.rotation.take_first_changed()
     }
 
@@ -234,8 +235,8 @@ impl Forwarder {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
-        // Watches have their own stream permits, so that they cannot delay the initial fetch of a
-        // name.
+        // Watches (the blocking queries that keep views up to date) have their own limit on RPC
+        // streams, so that they cannot delay the initial fetch of a name.
         let (caller, wait) = if options.is_watch {
             (&self.servers.view_watches, options.wait)
         } else {

@@ -186,7 +186,7 @@ impl Read for ServiceNodes {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        // No scope covers a single address; any service or node may change the result.
+        // A blocking query cannot watch a single address, so it watches all services and nodes.
         if self.address.is_some() {
             return vec![WatchKey::Services, WatchKey::Nodes];
         }

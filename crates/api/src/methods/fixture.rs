@@ -118,7 +118,7 @@ impl Fixture {
         response.unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
-    /// Commits `operation` directly, without an RPC, and returns its index.
+    /// Commits `operation` directly, without an RPC, and returns its Raft index.
     pub(super) async fn write(&self, operation: impl Into<herald_store::Operation>) -> Index {
         let context = RequestContext::default();
         let server = self.service.api.server().unwrap();

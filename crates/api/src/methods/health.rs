@@ -15,10 +15,11 @@ use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, St
 #[derive(Debug)]
 pub struct ServiceNodes {
     service: ServiceSelector,
-    /// Whether to return the instances on unreachable nodes: nodes that the servers cannot reach,
-    /// although gossip has not declared them dead. herald agents request this. If so, those
-    /// instances are flagged, and each unhealthy instance reports when its worst check entered its
-    /// status. Otherwise, instances on unreachable nodes are returned only if no other instance is
+    /// Whether to always return the instances on unreachable nodes: nodes that the servers cannot
+    /// reach, although gossip has not declared them dead. herald agents set this.
+    ///
+    /// If set, those instances are flagged, and each unhealthy instance reports when its worst
+    /// check entered its status. If not set, they are returned only if no other instance is
     /// passing.
     include_unreachable: bool,
 }
@@ -110,7 +111,8 @@ impl Read for NodeChecks {
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let name = self.name.clone();
-        // An invalid name matches no node, but the read still needs a scope for its index.
+        // An invalid name matches no node, but the response still needs a Raft index, so use that
+        // of the node list.
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
     }
 

@@ -90,8 +90,8 @@ const METHODS: &[MethodEntry] = &[
     lookup::<status::Peers>(),
     lookup::<status::Voters>(),
     lookup::<status::Stats>(),
-    // These two methods neither return nor change replicated state. They call the authorizer
-    // themselves.
+    // These two methods neither return nor change replicated state, so they do not use `read`,
+    // `write` or `lookup`. They call the authorizer themselves.
     (HEARTBEAT, |service, call| {
         Box::pin(status::heartbeat(service, call))
     }),
@@ -110,7 +110,8 @@ impl Service for RpcService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         match METHODS.iter().find(|(name, _)| *name == call.method) {
             Some((_, serve)) => serve(self, call),
-            // Not in the table: either a replication call from a Consul secondary, or unsupported.
+            // Not in the table: either a replication call from a secondary datacenter that runs
+            // Consul, or an unsupported method.
             None => Box::pin(async move {
                 let response = secondary::handle(self, call).await;
                 response.unwrap_or_else(|| Err(unsupported::error_for(call.method, METHODS)))

@@ -84,15 +84,16 @@ impl Selection {
         }
     }
 
-    /// Estimates the work of selecting from `rows` rows, in rows. Returns `usize::MAX` if the
-    /// filter has a regular expression, so that the response is treated as large.
+    /// Estimates the cost of selecting from `rows` rows, expressed as a number of rows. Returns
+    /// `usize::MAX` if the filter has a regular expression, so that the response is treated as
+    /// large.
     pub(crate) fn estimate_cost(&self, rows: usize) -> usize {
         let is_expensive = self.filter.as_ref().is_some_and(Filter::is_expensive);
         if is_expensive { usize::MAX } else { rows }
     }
 
-    /// Orders `rows` by the round-trip time from `near` to their nodes. The sort is stable, and unknown
-    /// distances come last.
+    /// Orders `rows` by the round-trip time from the origin (the node `self.near`) to each row's
+    /// node. The sort is stable, and unknown distances come last.
     pub(crate) fn sort_by_distance<'a, T: 'a>(
         &self,
         state: &State,
@@ -130,12 +131,14 @@ impl Selection {
         }
     }
 
-    /// Returns whether a service list depends on individual instances and their nodes.
+    /// Returns whether the list of service names and tags depends on individual instances and their
+    /// nodes.
     pub(crate) fn depends_on_instances(&self) -> bool {
         self.depends_on_nodes() || self.filter.is_some()
     }
 
-    /// Returns the keys that a service list watches, including nodes if it depends on instances.
+    /// Returns the watch keys for a read of the list of services. They include the nodes if the
+    /// list depends on individual instances.
     pub(crate) fn service_list_watch_keys(&self) -> Vec<WatchKey> {
         if self.depends_on_instances() {
             vec![WatchKey::Services, WatchKey::Nodes]
@@ -145,7 +148,7 @@ impl Selection {
     }
 
     /// Returns the services that have a matching instance, each with the distinct tags of those
-    /// instances. The filter applies to `catalog/service` rows.
+    /// instances. The filter sees each instance as a row of `/v1/catalog/service`.
     pub(crate) fn matching_service_tags<'a>(
         &self,
         state: &'a State,

@@ -1,5 +1,5 @@
-//! The failover policies that DNS reads. A server reads them from its state; a client agent keeps a
-//! copy.
+//! The failover policies that DNS reads. A policy lists the datacenters to which a service fails
+//! over. A server reads the policies from its state; a client agent keeps a copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl Replica {
         self.requested.notified().await;
         let mut index = Index::ZERO;
         loop {
-            // Taking the index resets it, so that the read after a failure does not block.
+            // `mem::take` resets `index` to zero, so that the read after a failure does not block.
             let delay = match self.read(&api, std::mem::take(&mut index)).await {
                 Ok(Some(newer)) => {
                     index = newer;

@@ -1,4 +1,5 @@
-//! Limits the rate and the concurrency of initial fetches for uncached names.
+//! Limits the rate and the concurrency of fetches: the one-time reads with which an agent asks the
+//! servers about a name, usually one that it has not cached.
 
 use std::time::Duration;
 

@@ -1,11 +1,12 @@
 //! Heartbeats: a cheap way to wait for a change of `consul`, the service that lists the servers,
 //! while confirming that a server has a leader.
 //!
-//! An agent that has other views sends a heartbeat every two seconds, because it must know how old
-//! those views may be. An agent without other views is idle: it leaves one heartbeat pending for
-//! minutes, and counts as up to date meanwhile, because the server responds as soon as it loses its
-//! leader. If the server becomes unresponsive, the wait ends when gossip reports the failure, or at
-//! the latest when a ping fails after 40 s.
+//! A view is an agent's cached copy of one catalog entry, and every agent has a view of `consul`.
+//! An agent that also has other views sends a heartbeat every two seconds, because it must know how
+//! old those views may be. An agent without other views is idle: it leaves one heartbeat pending
+//! for minutes, and counts as up to date meanwhile, because the server responds as soon as it loses
+//! its leader. If the server becomes unresponsive, the wait ends when gossip reports the failure,
+//! or at the latest when a ping fails after 40 s.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,15 +1,18 @@
-//! Views: a partial cache of a catalog that this agent does not hold. Each name that DNS looks up
-//! is fetched from the servers once and then kept up to date, so that later queries are answered
-//! from memory. `failovers` caches the list of services that fail over.
+//! Views: a partial cache of a catalog that this agent does not hold. A view is the cached copy of
+//! one service, node or address owner. Each name that DNS looks up is fetched from the servers once
+//! and then kept up to date, so that later queries are answered from memory.
 //!
 //! This module owns the single `Writer` of that partial catalog. The first request for a name
 //! causes one stale read, which all concurrent callers share. A name that exists becomes a view. A
-//! blocking query keeps the view up to date (`watcher`) until it has been unused for ten minutes. A
-//! name that does not exist is remembered for one second (`negative_cache`). One task (`task`)
-//! makes all these decisions, and `catalog` merges the servers' updates into the catalog.
+//! blocking query keeps the view up to date (see the submodule `watcher`) until the view has been
+//! unused for ten minutes. A name that does not exist is remembered for one second (see
+//! `negative_cache`). One task (see `task`) makes all these decisions, and the submodule `catalog`
+//! merges the servers' updates into the partial catalog.
 //!
-//! The view of the `consul` service always exists, and its `heartbeat` shows whether servers are
-//! reachable. The response to a `?cached` read is also a view, and is stored in `responses`.
+//! The view of the `consul` service always exists, and its heartbeats (see `heartbeat`) show
+//! whether servers are reachable. The response to a `?cached` read is also a view (see
+//! `responses`). The submodule `failovers` caches the list of services that fail over to other
+//! datacenters.
 //!
 //! **Invariant**: a name that is not cached is reported missing only after a server has said so.
 //!
@@ -115,7 +118,8 @@ pub enum ViewError {
     Stopping,
 }
 
-/// The limits of the views that differ between the local datacenter and remote ones.
+/// The limits whose values differ between the views of the local datacenter and those of a remote
+/// one. The defaults are for the local datacenter.
 #[derive(Clone, Copy, Debug, SmartDefault)]
 #[expect(clippy::struct_field_names, reason = "every field is a limit")]
 pub(super) struct Config {
@@ -126,7 +130,8 @@ pub(super) struct Config {
     /// size.
     #[default(u64::MAX)]
     max_bytes: u64,
-    /// Maximum backoff of the `consul` view, which detects when the servers are back.
+    /// Maximum delay before retrying a failed read of the `consul` view, which detects when the
+    /// servers are back.
     #[default(Duration::from_secs(5))]
     max_heartbeat_backoff: Duration,
     /// Maximum backoff of the other views. It can be long, because the `consul` view wakes them
@@ -191,7 +196,7 @@ impl Views {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Returns the watched names that do not exist.
+    /// Returns the names that were requested with [`Views::watch`] and do not exist.
     pub fn absent(&self) -> &AbsentNames {
         &self.absent
     }

@@ -10,17 +10,19 @@ use tokio::time::Instant;
 
 use super::ViewKey;
 
-/// The watched names that do not exist. DNS workers read the set without a lock.
+/// The names that do not exist, but that the agent keeps watching with a blocking query. Unlike the
+/// entries of `NegativeCache`, they have no TTL. DNS workers read the set without a lock.
 #[derive(Clone, Debug, Default)]
 pub struct AbsentNames(Arc<ArcSwap<imbl::HashSet<ViewKey>>>);
 
 impl AbsentNames {
-    /// Returns whether the name is known not to exist. The answer is as current as the name's view.
+    /// Returns whether the name is known not to exist. The answer is as current as the latest
+    /// response to the name's blocking query.
     pub fn contains(&self, key: &ViewKey) -> bool {
         self.0.load().contains(key)
     }
 
-    /// Adds or removes a name. Only the view task calls this, so no update can be lost.
+    /// Adds or removes a name. Only one task calls this, so no concurrent update can be lost.
     pub(super) fn set(&self, key: &ViewKey, is_absent: bool) {
         // Copy the set only if it changes, because this runs on every update.
         let all = self.0.load();

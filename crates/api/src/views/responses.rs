@@ -1,4 +1,5 @@
-//! The responses cached for `?cached` reads, as the servers sent them.
+//! The responses cached for `?cached` reads, as the servers sent them. Each response is a view: a
+//! cached copy that the agent keeps up to date, usually with a blocking query.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +18,9 @@ use herald_types::Index;
 const MAX_RESPONSES: usize = 500;
 /// Maximum total size of the responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// A watched response counts as current if a server has responded within this time. It is a little
-/// longer than the heartbeat interval of two seconds.
+/// A response that a blocking query keeps up to date counts as current if a server has responded
+/// within this time. The time is a little longer than the two seconds between the agent's
+/// heartbeats to the servers.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
 /// A read as it is sent to the servers. Callers with different tokens never share a response.
@@ -86,7 +88,8 @@ impl ResponseCache {
         self.0.lock().by_read.remove(read);
     }
 
-    /// Records that a server has responded which last heard from the leader `last_contact` ago.
+    /// Records a response from a server. `last_contact` is how long ago that server last heard from
+    /// the leader.
     pub(super) fn record_contact(&self, last_contact: Duration) {
         let contact_at = &mut self.0.lock().contact_at;
         // A late response from a lagging server must not move the time backwards.

@@ -1,4 +1,6 @@
-//! The settings and channels that the view task shares with its watchers.
+//! The settings and channels that the view task shares with its watchers. A view is an agent's
+//! cached copy of one catalog entry or API response. The view task manages all views, and each view
+//! has a watcher task that keeps it up to date.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -8,15 +10,16 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::{Config, MethodError, ViewKey, ViewSource, ViewUpdate};
 
-/// Number of consecutive regressions (responses whose index is older than the view's) after which a
-/// view accepts the older index. A lagging server causes an occasional regression; servers whose
-/// indexes were reset cause one with every response.
+/// Number of consecutive regressions (responses whose Raft index is lower than the view's) after
+/// which a view accepts the lower index. A lagging server causes an occasional regression; servers
+/// whose indexes were reset cause one with every response.
 pub(super) const MAX_REGRESSIONS: u8 = 3;
 /// Minimum interval between two reads of one view, which throttles names that change constantly.
 pub(crate) const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of concurrent blocking queries. It is a little below the connection's limit, so
-/// that the view of `consul` can always be read.
+/// Maximum number of concurrent blocking queries. It is a little below the number of concurrent
+/// calls that the connection allows, so that the view of the `consul` service, which serves as the
+/// heartbeat, can always be read.
 pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
 
 /// How long a read of `consul` blocks. It is well below the age at which a DNS answer counts as

@@ -1,4 +1,5 @@
-//! The source of views: reads of one name at a time, and the updates that they return.
+//! The source of views (an agent's cached copies of catalog entries and API responses): reads from
+//! the servers, each about one name, and the updates that these reads return.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub(crate) struct ReadOptions {
 /// A server's response about one name.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewUpdate {
-    /// The last index at which the result changed. The content is at least this new.
+    /// The Raft index at which the result last changed. The content is at least this new.
     pub(crate) index: Index,
     /// How long ago the server had last heard from the leader.
     pub(crate) last_contact: Duration,
@@ -77,9 +78,9 @@ pub(crate) trait ViewSource: Debug + Send + Sync + 'static {
     /// Returns whether calls have moved to another server since this was last called.
     fn take_server_changed(&self) -> bool;
 
-    /// Waits up to `wait` until the index of `consul` exceeds `index`, or the server has no leader.
-    /// Returns an update without content, or `None` if the call times out or the servers do not
-    /// support heartbeats.
+    /// Waits up to `wait` until the Raft index of the `consul` service exceeds `index`, or the
+    /// server has no leader. Returns an update without content, or `None` if the call times out or
+    /// the servers do not support heartbeats.
     fn heartbeat(
         &self,
         index: Index,

@@ -1,5 +1,7 @@
 //! The single task that creates, updates and evicts views. A view is a cached copy of one service,
-//! node, address owner or API response, which its own watcher task keeps up to date.
+//! node, address owner or API response, which its own watcher task keeps up to date. The view of
+//! the `consul` service always exists, because its reads serve as the heartbeat that shows whether
+//! the servers are reachable.
 //!
 //! Long, since every view event is handled here, one at a time.
 
@@ -33,8 +35,8 @@ use super::{
     ViewContent, ViewError, ViewKey, ViewUpdate, Views,
 };
 
-/// Maximum number of address views. They are expensive: servers have no index by address, and no
-/// blocking query reports changes of an address.
+/// Maximum number of address views. They are expensive: a server must scan its catalog to find an
+/// address, and no blocking query reports changes of an address.
 const MAX_ADDRESS_VIEWS: usize = 256;
 /// Time after which an unused view is removed.
 const MAX_IDLE: Duration = Duration::from_secs(600);
@@ -92,7 +94,7 @@ pub(super) enum RequestKind {
 struct View {
     /// Distinguishes this view from earlier views of the same key.
     generation: u64,
-    /// The index of the latest accepted response.
+    /// The Raft index of the latest accepted response.
     index: Index,
     /// The result of the latest response. It is `None` before the first response, which only the
     /// view of `consul` has to wait for.
@@ -247,7 +249,8 @@ impl ViewTask {
         let (now, fresh) = (clock::now(), request.kind == RequestKind::Fresh);
         if request.kind == RequestKind::Watched {
             self.watched.insert(request.key.clone());
-            // A negative entry would answer the request below without ever starting a view.
+            // An entry in the negative cache would answer the request below without ever starting a
+            // view.
             self.missing.remove(&request.key);
         }
         let view = self.views.get_mut(&request.key);
@@ -626,8 +629,8 @@ impl ViewTask {
         for (view_key, view) in &mut self.views {
             let used = match view_key {
                 ViewKey::Service(name) => {
-                    // DNS sets a flag in the name's slot on each use; `take_used` reads and clears
-                    // it.
+                    // On each use, DNS sets a flag in the slot that holds the name's data;
+                    // `take_used` reads and clears the flag.
                     let slot = dns.service(&name.folded());
                     slot.is_some_and(|slot| slot.take_used())
                 }

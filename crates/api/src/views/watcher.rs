@@ -17,19 +17,23 @@ use super::{Config, ReadOptions, ViewKey, heartbeat};
 
 /// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` views.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// If there are more views than that, they take turns, and each gets one query within this time.
+/// If there are more than `MAX_BLOCKING_QUERIES` views, they take turns, and each gets one query
+/// within this time.
 const ROUND_TIME: Duration = Duration::from_secs(20);
-/// Minimum delay before the next read after a response with an older index.
+/// Minimum delay before the next read after a regression: a response whose Raft index is lower than
+/// that of the cached data.
 const REGRESSION_DELAY: Duration = Duration::from_secs(3);
 /// How often a polled view, such as that of an address, is read again.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Initial backoff after a failure. It doubles with each further failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
-/// Maximum delay between a wake-up and the next read, so that the views do not all read at once.
+/// Maximum delay between a wake-up and the next read, so that the views do not all read at once. A
+/// wake-up is a signal to all watchers that the server to use may have changed.
 const WAKEUP_JITTER: Duration = Duration::from_millis(500);
 
-/// Returns how long each blocking query waits. If there are more `views` than permits, the wait is
-/// shortened, so that every view gets a turn.
+/// Returns how long each blocking query waits. Each query holds one of `MAX_BLOCKING_QUERIES`
+/// permits. If there are more `views` than permits, the wait is shortened, so that every view gets
+/// a turn.
 fn wait_time(views: usize) -> Duration {
     if views <= MAX_BLOCKING_QUERIES {
         return MAX_WAIT;
@@ -61,7 +65,8 @@ pub(super) struct ViewWatcher {
     pub(super) index: Index,
     /// Number of consecutive responses with an older index.
     pub(super) regressions: u8,
-    /// Whether this is the view of `consul`, whose heartbeat shows whether servers are reachable.
+    /// Whether this is the view of the `consul` service, whose reads serve as the heartbeat that
+    /// shows whether servers are reachable.
     pub(super) is_heartbeat: bool,
 }
 

@@ -156,7 +156,7 @@ fn put_health(row: CheckServiceNode<'_>, fragment: &mut Fragment) -> Result<(), 
 }
 
 fn put_dump(row: NodeInfo<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
-    // A dump row has no indexes for the node.
+    // A row of `Internal.NodeDump` does not have the node's create and modify indexes.
     let node = Node {
         id: row.id,
         node: row.node,

@@ -47,8 +47,8 @@ impl<'a> Header<'a> {
         datacenter: &'a Datacenter,
         wait: Duration,
     ) -> Self {
-        // A server interprets a wait of zero as its default of several minutes. To avoid blocking
-        // in that case, send no index.
+        // A server interprets a wait of zero as its default of several minutes. So if the wait is
+        // zero or nearly so, send no `MinQueryIndex`, which keeps the query from blocking.
         let index = context.index.filter(|_| wait >= Duration::from_millis(1));
         Self {
             allow_stale: context.consistency == Consistency::Stale,

@@ -14,7 +14,7 @@ record! {
         flatten { options: QueryOptions<'a> }
     }
 
-    /// A request to run a keyring operation on the members of the pools.
+    /// A request to run a keyring operation on the members of the gossip pools.
     KeyringRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Forwarded" forwarded: bool,

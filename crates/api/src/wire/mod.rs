@@ -1,9 +1,9 @@
 //! Requests and rows of the API, with the field names of Consul's Go structs.
 //!
-//! `record` defines each type once, for both the msgpack of the agent RPC and the JSON of HTTP.
-//! Rows borrow their strings from the state or from a server's response. A missing or nil field
-//! decodes as its type's zero value, and unknown keys are skipped. The methods validate what was
-//! decoded.
+//! The `record!` macro defines each type once, for both the msgpack of the agent RPC and the JSON
+//! of HTTP. Rows borrow their strings from the state or from a server's response. A missing or nil
+//! field decodes as its type's zero value, and unknown keys are skipped. Decoding does not validate
+//! the values; the API methods do that.
 //!
 //! The `node` and `service` modules define the rows. A registration is parsed from JSON in `body`,
 //! checked in `validate`, and converted to catalog entries in `model`.

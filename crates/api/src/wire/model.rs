@@ -86,8 +86,9 @@ impl NodeService<'_> {
         // With `EnableTagOverride` the tags are always returned as a list, so there is no need to
         // record that they were empty rather than nil.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
-        // The catalog cannot distinguish empty tags or metadata from nil, but agents do. So record
-        // in the passthrough fields if they were sent empty.
+        // The catalog cannot distinguish empty tags or metadata from nil, but agents do. So the
+        // passthrough fields, which herald stores only to return them, record whether the tags or
+        // metadata were sent empty.
         let passthrough = ServicePassthrough {
             connect: self.connect,
             kind: self.kind,

@@ -1,4 +1,4 @@
-//! Nodes and checks.
+//! Nodes and checks as the API returns them (rows), and their conversion from catalog entries.
 
 use std::time::Duration;
 
@@ -140,7 +140,8 @@ impl<'a> HealthCheck<'a> {
         self.status.parse().unwrap_or(Status::Critical)
     }
 
-    /// Creates the row for a check, without indexes. `service` is the service that it belongs to.
+    /// Creates the row for a check, with `CreateIndex` and `ModifyIndex` left at 0. `service` is
+    /// the service that the check belongs to.
     pub(super) fn from_model(
         check: &'a Check,
         node: &'a str,
@@ -176,7 +177,8 @@ impl<'a> HealthCheck<'a> {
 }
 
 impl<'a> HealthCheckDefinition<'a> {
-    /// Clears the fields that [`CheckDefinition`] stores, leaving the passthrough fields.
+    /// Clears the fields that [`CheckDefinition`] stores. What remains are the passthrough fields,
+    /// which herald does not use and stores only to return them.
     pub(super) fn into_passthrough(self) -> Self {
         Self {
             deregister_critical_service_after: 0,
@@ -192,7 +194,7 @@ impl<'a> HealthCheckDefinition<'a> {
         }
     }
 
-    /// Fills in the fields that the catalog stores.
+    /// Fills in the fields that the catalog's [`CheckDefinition`] stores.
     fn with_model(self, definition: Option<&'a CheckDefinition>) -> Self {
         let Some(definition) = definition else {
             return self;

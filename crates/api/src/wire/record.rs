@@ -20,7 +20,8 @@ use super::value::{DecodeError, Encode, Fields};
 /// - JSON keys are in declaration order; msgpack keys are sorted, as Go writes them.
 /// - `=> rule` names the function in [`super::json`] that serializes the field as JSON.
 /// - `[rpc_omit_zero]` omits the field from msgpack when it is zero. It marks the fields that
-///   Consul 1.8 does not have, and all passthrough fields.
+///   Consul 1.8 does not have, and all passthrough fields (those that herald stores only to
+///   return them).
 /// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON form.
 #[macro_export]
 macro_rules! record {
@@ -80,7 +81,7 @@ macro_rules! record {
             record!(@write [$($part)?] $name [$($life)?] $($key $field [$($marker)?] [$($rule)?])*);
         };
     )+};
-    // Internal rule for a record with `flatten`: it has only a msgpack encoding.
+    // Internal arm for a record with `flatten`: it has only a msgpack encoding.
     (@write [$part:ident] $name:ident [$($life:lifetime)?] $($fields:tt)*) => {
         impl $(<$life>)? Encode for $name $(<$life>)? {
             fn write(&self, writer: &mut Writer<'_>) {
@@ -88,7 +89,7 @@ macro_rules! record {
             }
         }
     };
-    // Internal rule for any other record: it has a msgpack encoding and a JSON form.
+    // Internal arm for any other record: it has a msgpack encoding and a JSON form.
     (
         @write [] $name:ident [$($life:lifetime)?]
         $($key:literal $field:ident [$($marker:ident)?] [$($rule:ident)?])*

@@ -1,4 +1,4 @@
-//! Requests of the methods.
+//! The requests of the catalog and health RPC methods.
 
 use super::{HealthCheck, Map, NodeService, QueryOptions, QuerySource, Text, record};
 

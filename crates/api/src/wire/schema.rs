@@ -19,8 +19,8 @@ pub trait Schema {
 }
 
 /// Adds the schema of a record to `named` and returns a reference to it. Each entry of `fields` has
-/// the JSON key, the name of a serialization rule in [`super::json`], and the function that
-/// describes the field's type.
+/// the JSON key, the field's rule, and the function that describes the field's type. A rule is the
+/// name of the function in [`super::json`] that serializes the field, or empty if there is none.
 ///
 /// # Panics
 /// If a field's rule has no schema.

@@ -137,7 +137,7 @@ impl<'a> NodeService<'a> {
         }
     }
 
-    /// Creates the row for a service, without indexes.
+    /// Creates the row for a service, with `CreateIndex` and `ModifyIndex` left at 0.
     pub fn from_model(service: &'a Service) -> Self {
         let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
         Self {
@@ -194,7 +194,8 @@ impl<'a> ServiceNode<'a> {
             service_id: service.id.as_str().into(),
             service_kind: passthrough.kind,
             service_locality: passthrough.locality,
-            // Empty rather than nil, unlike all other metadata, because Consul copies this map.
+            // Empty rather than nil, unlike all other metadata, because Consul returns a copy of
+            // this map, and the copy is never nil.
             service_meta: Some(meta_to_wire(&service.meta).unwrap_or_default()),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),

@@ -1,4 +1,5 @@
-//! Tests of decoding records from arbitrary bytes: re-encoding is canonical, and errors name the
+//! Tests of decoding records (the API's requests and rows) from arbitrary msgpack. Decoding and
+//! encoding a record a second time must not change its bytes, and errors must name the invalid
 //! field.
 
 use proptest::collection::vec;

@@ -63,9 +63,9 @@ pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, D
         None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries(count)),
         None => {}
         Some(remaining) => {
-            // The budget is counted as in a partial catalog (`Fragment`): a record costs
-            // `ENTRY_WEIGHT`, and a string costs 1. Any type that is larger than a string counts as
-            // a record.
+            // The budget counts down in units of weight: a record costs `ENTRY_WEIGHT`, and a
+            // string costs 1, as in the store's `Fragment`. Any type that is larger than a string
+            // counts as a record.
             let is_record = size_of::<T>() > size_of::<String>();
             let weight = count.saturating_mul(if is_record { ENTRY_WEIGHT } else { 1 });
             *remaining = remaining.checked_sub(weight).ok_or(FragmentError)?;
@@ -74,8 +74,8 @@ pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, D
     Ok(count)
 }
 
-/// Creates a reader for a server's response. Its lists may be longer than a request's, but share
-/// one total limit.
+/// Creates a reader for a server's response. Its lists may be longer than a request's, but they all
+/// draw on one budget of entries.
 pub(super) fn response_reader(response: &[u8]) -> Reader<'_> {
     let mut reader = Reader::new(response);
     reader.entry_budget = Some(MAX_WEIGHT);
@@ -252,7 +252,8 @@ impl Encode for Encoded {
     }
 }
 
-/// Implements both traits for types that `Reader` and `Writer` handle in methods of the same name.
+/// Implements `Decode` and `Encode` for types that `Reader` and `Writer` handle in methods of the
+/// same name.
 macro_rules! scalars {
     ($($($kind:ty),* => $method:ident;)*) => {$($(
         impl Decode<'_> for $kind {

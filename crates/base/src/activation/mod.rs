@@ -3,8 +3,8 @@
 //!
 //! The manager keeps the sockets open, so queries that arrive while no agent is running wait for
 //! the next agent. The sockets come from a socket unit, or from the previous agent, which handed a
-//! copy of each to systemd's file descriptor store (`notify`). Before a component binds a socket,
-//! it looks here for an inherited one. After binding, it passes the new socket to
+//! copy of each to systemd's file descriptor store (see the submodule `notify`). Before a component
+//! binds a socket, it looks here for an inherited one. After binding, it passes the new socket to
 //! `InheritedSockets::store`.
 
 pub mod notify;
@@ -25,7 +25,8 @@ const STORE_NAME_PREFIX: &str = "herald-stored-";
 #[derive(Clone, Default)]
 pub struct InheritedSockets {
     inherited: Arc<Mutex<Vec<InheritedSocket>>>,
-    /// The name under which new sockets are stored, or `None` if they are not stored.
+    /// The name under which new sockets are put into systemd's file descriptor store, or `None` if
+    /// they are not stored.
     store_name: Option<String>,
 }
 
@@ -64,8 +65,9 @@ impl InheritedSockets {
         }
     }
 
-    /// Closes every socket that is not bound to one of these addresses. `workers` is the number of
-    /// threads that read each UDP address.
+    /// Closes every inherited socket that is not bound to one of these addresses, and chooses the
+    /// name under which new sockets are stored. `workers` is the number of threads that read each
+    /// UDP address.
     pub fn retain_configured(
         &mut self,
         udp_addresses: &[SocketAddr],
@@ -124,7 +126,8 @@ impl InheritedSockets {
         }
     }
 
-    /// Closes the sockets stored by an agent with a different layout, both here and in systemd.
+    /// Closes the sockets that an earlier agent stored for other addresses or another number of
+    /// workers, both here and in systemd.
     fn release_outdated(&self) {
         let is_outdated = |inherited: &mut InheritedSocket| {
             inherited.name.starts_with(STORE_NAME_PREFIX)

@@ -20,8 +20,8 @@ pub struct ConnectionLimiter {
     max_per_loopback: AtomicUsize,
 }
 
-/// Maximum connections per address. Loopback has its own limit, since all local programs share that
-/// address.
+/// Maximum connections per client address. A loopback address has its own limit, since all local
+/// programs share that address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientLimit {
     /// The limit of an address that is not loopback.

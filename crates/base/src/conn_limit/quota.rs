@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Minimum number of tracked addresses before idle ones are swept.
+/// Minimum number of tracked client addresses before the idle ones are removed.
 const MIN_SWEEP_SIZE: usize = 64;
 
 /// The total capacity and the quotas of all addresses. Clones share them.
@@ -26,12 +26,14 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct Sources {
+    /// The quota of each client address. An address is idle once nothing uses its quota.
     by_address: HashMap<IpAddr, Weak<Semaphore>>,
-    /// The map size that triggers the next sweep of idle addresses.
+    /// The map size at which idle addresses are next swept (removed from the map).
     sweep_at: usize,
 }
 
-/// The quota of one address, or a total without per-address limits.
+/// A handle for reserving capacity. It draws on a total and, if it comes from a [`QuotaPool`], also
+/// on the quota of one address.
 #[derive(Clone, Debug)]
 pub struct Quota {
     total: Arc<Semaphore>,

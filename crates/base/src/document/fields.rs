@@ -1,8 +1,9 @@
-//! Takes values out of a tree, field by field.
+//! Takes typed values out of a parsed document (a tree of nodes), field by field.
 //!
-//! A reader does not stop at an error. It records the error and continues with the default value,
-//! so that an operator sees all errors in a file at once. Keys are case-insensitive, and a known
-//! key set to `null` counts as missing.
+//! A reader is a function that takes the fields it knows and builds a value from them. It does not
+//! stop at an error. It records the error and continues with the default value, so that an operator
+//! sees all errors in a file at once. Keys are case-insensitive, and a known key set to `null`
+//! counts as missing.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -14,8 +15,8 @@ use super::problem::{
 };
 use super::tree::{Entry, Node, Value};
 
-/// Maximum items in a list of a request body, and maximum tags or checks per service. More would
-/// stall the catalog writer.
+/// Maximum items in a list of a request body, and maximum tags or checks per service. Longer lists
+/// would stall writes to the catalog.
 pub const MAX_LIST_LENGTH: usize = 1_024;
 
 /// Maximum number of errors reported for one document.
@@ -43,7 +44,7 @@ pub trait FromField: Sized {
 }
 
 /// Reads a document with `reader`. Returns the value and, if an unknown field was skipped, a note
-/// with the field's path and the closest known name.
+/// with that field's path and the most similar known name.
 ///
 /// # Errors
 /// One or more problems: sorted by line for a file, otherwise in the order found.
@@ -168,8 +169,8 @@ impl Field<'_> {
         let (items, path) = (self.items()?, self.path());
         let is_file = self.dialect() == Dialect::File;
         let items = items.into_iter().enumerate();
-        // In a file, `null` items are skipped. They are numbered first, so errors keep the right
-        // position.
+        // In a file, `null` items are skipped. All items are numbered before that, so errors give
+        // the right position.
         let items = items.filter(|(_, node)| !(is_file && node.value == Value::Null));
         let fields =
             items.map(|(index, node)| self.report.field(&path, PathSegment::Item(index), node));
@@ -274,8 +275,9 @@ impl Field<'_> {
 
 /// The fields of one object that have not been taken yet.
 ///
-/// Except in a lenient body, an HTTP API name also matches with underscores: `TLSSkipVerify`
-/// matches `tls_skip_verify`. One reader therefore serves both bodies and files.
+/// Readers request fields by their names in the HTTP API. Except in a lenient body, such a name
+/// also matches a key with underscores: `TLSSkipVerify` matches `tls_skip_verify`. One reader
+/// therefore serves both bodies and files.
 pub struct Fields<'a> {
     report: &'a Report,
     path: String,
@@ -318,10 +320,10 @@ impl Fields<'_> {
         self.take(name)?.object(reader)
     }
 
-    /// Takes a field out of the object.
+    /// Takes a field out of the object, and remembers `name` as a possible correction for misspelt
+    /// keys.
     pub fn take(&mut self, name: &'static str) -> Option<Field<'_>> {
-        // Names are collected to suggest corrections for unknown keys. That is unnecessary once no
-        // field is left.
+        // Once no field is left, there can be no unknown key that needs a correction.
         if self.dialect() != Dialect::Journal && !self.remaining.is_empty() {
             self.known.push(name);
         }

@@ -1,7 +1,8 @@
 //! The `keys!` macro, which declares each configuration key once, on the field it sets.
 //!
 //! A declaration gives the key's meaning, default and range, whether it is reloadable, and its name
-//! in `/v1/agent/self`. `config` assembles the components' settings.
+//! in `/v1/agent/self`. Each component declares its own settings struct, and the agent's `config`
+//! module assembles them.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -165,15 +166,16 @@ pub type Setter<T> = Box<dyn FnOnce(&mut T)>;
 pub struct Source<'a, 'r> {
     /// The fields that have not been taken yet.
     pub fields: &'a mut Fields<'r>,
-    /// Whether the settings of the WAN gossip pool are being read. If so, the second name of a
-    /// `lan|wan` pair applies.
+    /// Whether the settings of the WAN gossip pool are being read. A gossip key may be declared
+    /// with two names, as `lan_name|wan_name`; if this is set, the second name applies.
     pub is_wan: bool,
     /// The names of all reloadable keys.
     pub reloadable: Vec<&'static str>,
 }
 
 impl Source<'_, '_> {
-    /// Takes the value of a key such as `ports.dns`.
+    /// Takes the value of a key such as `ports.dns`. `names` is one name, or a pair
+    /// `lan_name|wan_name`.
     pub fn take(&mut self, names: &'static str) -> Option<Field<'_>> {
         let (lan, wan) = names.split_once('|').unwrap_or((names, names));
         let path = if self.is_wan { wan } else { lan };
@@ -396,8 +398,8 @@ impl Fields<'_> {
 /// The error message for a key whose feature herald lacks.
 pub const UNSUPPORTED: &str = "is not supported yet";
 
-/// Keys with values that request what herald does anyway, such as its protocol versions and its
-/// only partition and namespace.
+/// Pairs of a key and a value that requests what herald does anyway, such as a protocol version
+/// that it speaks, or its only partition or namespace.
 const NO_OP_VALUES: [(&str, &str); 8] = [
     ("backend", "default"),
     ("namespace", "default"),

@@ -1,4 +1,5 @@
-//! Rules for configuration trees: repeated keys, single-element lists, and merging.
+//! Rules for parsed configuration files: how repeated keys and single-element lists are treated,
+//! and how several files are merged.
 
 use std::mem;
 
@@ -14,8 +15,9 @@ const FREE_FORM_OBJECTS: [&str; 3] = ["node_meta", "service_ttl", "response_head
 const REPEATABLE_KEYS: [&str; 5] = ["check", "checks", "service", "services", "watches"];
 
 impl Entry {
-    /// Creates an object member. A list of one object is unwrapped, because HCL converters write
-    /// objects that way, unless the key expects a list.
+    /// Creates an object member. If the value is a list of one object, the list is unwrapped,
+    /// because tools that convert HCL to JSON write objects that way. The value of a repeatable key
+    /// is left as it is.
     pub fn new(key: String, location: SourceLocation, mut node: Node) -> Self {
         if !is_repeatable(&key) {
             node.unwrap_single_object();
@@ -104,8 +106,9 @@ impl Node {
         }
     }
 
-    /// Moves the nested key `object.key` to the top level under the name `alias`, so that the last
-    /// file wins whichever spelling it uses.
+    /// Moves the nested key `object.key` to the top level under the name `alias`, which is another
+    /// spelling of the same setting. When files are merged, the last file then wins whichever
+    /// spelling it uses.
     pub fn rename_to_alias(&mut self, object: &str, key: &str, alias: &str) {
         let Value::Object(entries) = &mut self.value else {
             return;
@@ -153,8 +156,9 @@ impl Node {
                 }
             }
             (Value::List(items), Value::List(mut others)) => {
-                // If the setting expects a single value, this list only wraps that value. Mark it,
-                // so that it can override the earlier one when the setting is read.
+                // If the setting expects a single value, a list of one item only wraps that value.
+                // Flag the item, so that it can override the earlier value when the setting is
+                // read.
                 if let [only] = &mut others[..] {
                     only.location.update(|origin| origin.was_singleton = true);
                 }

@@ -13,7 +13,8 @@ use serde_json::{Value as Json, json};
 use super::keys::UNSUPPORTED;
 use super::{Entry, Node, Problem};
 
-/// The key that marks the object whose fields are being listed.
+/// The key that marks an object in a probe document. The reader's lookups in that object are
+/// recorded.
 const MARK: &str = "?";
 
 thread_local! {

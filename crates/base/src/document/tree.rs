@@ -62,7 +62,7 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// A value and its source location.
+/// A node of the document tree: a value and its source location.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
     /// Where the value was written.

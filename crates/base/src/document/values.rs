@@ -45,7 +45,8 @@ impl Field<'_> {
         range: RangeInclusive<i64>,
     ) -> Option<T> {
         if self.dialect() == Dialect::Journal {
-            // An earlier release may have had a wider range.
+            // The journal (the agent's persisted registrations) may have been written by an earlier
+            // release that allowed a wider range.
             return self.deserialize();
         }
         if let Value::Number(number) = self.scalar()
@@ -73,8 +74,8 @@ impl Field<'_> {
         }
     }
 
-    /// Returns the value as a scalar. In a file, a list with one item is unwrapped. If such lists
-    /// from several files were merged, the last item wins.
+    /// Returns the value as a scalar. In a file, a list with one item is unwrapped. If several
+    /// files each gave such a list and the merge concatenated them, the last item wins.
     fn scalar(&mut self) -> &mut Value {
         while self.dialect() == Dialect::File
             && let Value::List(items) = &mut self.node.value
@@ -195,7 +196,8 @@ from_field! {
         _ => field.reject_type("a boolean", "true or false"),
     },
     Address => |field| match field.dialect() {
-        // An earlier release may have accepted what this one rejects.
+        // The journal may have been written by an earlier release that accepted addresses which
+        // this release rejects.
         Dialect::Journal => Some(Self::from_text(&field.get::<String>()?)),
         _ => field.parse("an IP address or host name as a string", str::parse),
     },
@@ -206,8 +208,8 @@ from_field! {
         let pairs = field.map(String::from_field)?;
         field.ok_or_reject(Self::validated(pairs))
     },
-    // An address without a prefix length is rejected: it may be a typo that would lock out all
-    // other addresses.
+    // An address without a prefix length is rejected: it may be a typo, and in a list of allowed
+    // networks it would lock out all other addresses.
     Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
         let network = text.parse().map(Self::truncated);
         network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))

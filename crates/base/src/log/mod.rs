@@ -1,4 +1,5 @@
-//! Formats log events as lines, and writes them to files and listeners.
+//! Formats log events as lines, and writes them to files and to listeners (clients that stream the
+//! live log).
 //!
 //! This module installs no `tracing` subscriber; the agent does that, and also writes to standard
 //! output.

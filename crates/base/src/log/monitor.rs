@@ -1,4 +1,5 @@
-//! Streams the log to listeners, each with its own level and format.
+//! Streams the live log to listeners, such as HTTP clients. Each listener has its own level and
+//! format.
 //!
 //! **Invariant**: logging never blocks on a listener. A slow listener loses lines and is notified
 //! of how many it lost.
@@ -123,7 +124,8 @@ impl Monitor {
         let ranks = listeners.iter().map(|queue| rank(queue.level));
         let max_rank = ranks.max().unwrap_or_default();
         let before = self.shared.max_rank.swap(max_rank, Ordering::Relaxed);
-        // Unlock first: rebuilding the cache calls back into the subscriber.
+        // Unlock first: rebuilding the call site cache below calls back into the `tracing`
+        // subscriber.
         drop(listeners);
         if before != max_rank {
             // tracing caches for each call site whether it is enabled.

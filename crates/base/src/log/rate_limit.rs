@@ -1,4 +1,5 @@
-//! Rate-limits log lines that remote peers can trigger.
+//! Rate-limits log lines that remote peers can trigger. Each limit applies per name, which is any
+//! string that identifies the subject of a line, such as a peer's address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,7 +1,8 @@
 //! The metrics registry. It is passed to each component, so that many agents can share a process.
 //!
-//! The registry applies the name prefix and the filter; `text` parses and converts the encoder's
-//! output. A metric is either updated when an event occurs or computed at scrape time.
+//! The registry applies the configured name prefix, and the filter that selects which metrics are
+//! exported. The submodule `text` parses and converts the output of the `prometheus_client`
+//! encoder. A metric is either updated when an event occurs or computed at scrape time.
 
 mod computed;
 pub mod macros;
@@ -36,7 +37,7 @@ pub struct Metrics {
 struct Shared {
     naming: Naming,
     registry: Mutex<Registry>,
-    /// The metric sets that `get_or_register` has created, by type.
+    /// The metric sets (structs of related metrics) that `get_or_register` has created, by type.
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
     start: Instant,
     #[cfg(feature = "test-support")]

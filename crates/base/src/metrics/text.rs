@@ -1,4 +1,5 @@
-//! Parses the encoder's `OpenMetrics` text and converts it to the Prometheus 0.0.4 format.
+//! Parses the `OpenMetrics` text that the `prometheus_client` encoder writes, and converts it to
+//! the Prometheus 0.0.4 format.
 //!
 //! The input always comes from that encoder, so each family is `# HELP`, `# TYPE`, optionally
 //! `# UNIT`, then its samples. Malformed lines are skipped.

@@ -42,8 +42,8 @@ pub enum ReadError {
 /// `?`.
 ///
 /// A missing key leaves the variable at its default. Unknown keys are skipped, for compatibility
-/// with later releases. If the last line is `..part`, unknown keys are first offered to
-/// `part.read`.
+/// with later releases. If the last line is `..part`, where `part` is a variable, each unknown key
+/// is first passed to `part.read`, which returns whether it consumed the value.
 #[macro_export]
 macro_rules! read_map {
     ($reader:ident {
@@ -65,7 +65,8 @@ pub use read_map;
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    /// How many more list and map entries may be decoded from this input. With `None`, each decoder
+    /// How many more list and map entries may be decoded from this input. The reader only carries
+    /// this number; the code that decodes lists and maps enforces it. With `None`, that code
     /// applies its own limit.
     pub entry_budget: Option<usize>,
 }

@@ -1,4 +1,5 @@
-//! Tests of reading, writing and scanning msgpack, in both the old and the new dialect.
+//! Tests of reading, writing and scanning msgpack, in both dialects. The old dialect has one type
+//! for strings and binary data, and the new dialect has separate types.
 //!
 //! The first byte of an encoded value is its type marker. The markers used here are `c0` nil, `c1`
 //! invalid, `c2` and `c3` booleans, `8x` small map, `9x` small array, `a0`–`bf` short string,

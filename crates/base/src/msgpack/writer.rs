@@ -4,10 +4,11 @@
 
 use std::net::IpAddr;
 
-/// How strings and binary data are encoded.
+/// The msgpack dialect, which determines how strings and binary data are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// The original format, with one type for both. Used by gossip and the agent RPC.
+    /// The original format, with one type for both strings and binary data. Used by gossip and the
+    /// agent RPC.
     Old,
     /// Separate string and binary types. Used in event payloads.
     New,

@@ -15,8 +15,8 @@ use super::credentials::{self, Identity};
 use super::error::{TlsError, explain_handshake_error};
 use super::trust::{Trust, system_roots};
 
-/// TLS settings of a command. The default trusts the system CAs, verifies the server and presents
-/// no certificate.
+/// TLS settings of a CLI command. The default trusts the system CAs, verifies the server and
+/// presents no certificate.
 #[derive(Clone, Debug, Default)]
 pub struct TlsSettings {
     /// PEM file of the CAs to trust instead of the system's.
@@ -47,10 +47,12 @@ impl TlsClient {
     /// # Errors
     /// [`TlsError`].
     pub fn new(settings: &TlsSettings) -> Result<Self, TlsError> {
+        // Unless verification is skipped, the certificate must come from a trusted CA and must
+        // match the server name.
         let trust = if settings.skip_verify {
             Trust::AnyCertificate
         } else {
-            Trust::Named(Arc::new(load_roots(settings)?))
+            Trust::MatchingName(Arc::new(load_roots(settings)?))
         };
         let config = trust.client_config(load_identity(settings)?)?;
         let server_name = settings.server_name.as_deref();

@@ -4,7 +4,7 @@ use std::io;
 
 use super::credentials::CredentialsError;
 
-/// The TLS settings are invalid. Nothing was sent.
+/// The TLS settings are invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be used.

@@ -1,6 +1,8 @@
-//! TLS configuration keys. Consul accepts each at the top level and in the sections of `tls`.
+//! TLS configuration keys. Consul accepts each key both at the top level and in the sections of the
+//! `tls` block.
 //!
-//! Both forms may be present if they agree, as in files shared by agents of several releases.
+//! Both forms may be present if their values agree. That happens in files that are shared by agents
+//! of several releases.
 
 use std::path::PathBuf;
 

@@ -15,7 +15,7 @@ use super::error::TlsError;
 /// Which server certificates a client accepts. The server must always hold the certificate's key.
 pub enum Trust {
     /// Certificates from these CAs that match the server name.
-    Named(Arc<RootCertStore>),
+    MatchingName(Arc<RootCertStore>),
     /// Certificates from these CAs, with any name. The certificates of a cluster often do not
     /// include the addresses of its servers.
     AnyName(Arc<RootCertStore>),
@@ -38,7 +38,7 @@ impl Trust {
             })
         };
         let verifier: Arc<dyn ServerCertVerifier> = match self {
-            Self::Named(roots) => {
+            Self::MatchingName(roots) => {
                 WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?
             }
             Self::AnyName(roots) => any_name(Some(roots)),

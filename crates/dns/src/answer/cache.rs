@@ -56,8 +56,8 @@ impl<V> SlotCache<V> {
         self.entries = Vec::new();
     }
 
-    /// Returns the view and TTL for `key`, calling `find` on a cache miss. Returns `None` if there
-    /// is no such name.
+    /// Returns the view and TTL for `key`. On a cache miss, calls `find` to get the name's slot and
+    /// TTL. Returns `None` if there is no such name.
     pub(crate) fn view(
         &mut self,
         key: &[u8],

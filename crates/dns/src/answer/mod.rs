@@ -1,12 +1,13 @@
 //! Answers queries in place from the catalog's views, which are immutable snapshots of one service
-//! or node each. This module routes each query, and sets the RCODE and flags. A query that needs
-//! waiting or a long scan is handed to the slow path, which runs on tokio.
+//! or node each. This module routes each query, and sets the RCODE and flags. It usually runs on a
+//! worker: a thread that must never wait. A query that needs waiting or a long scan is handed to
+//! the slow path, which runs on tokio.
 //!
-//! `wire::question` decodes the query and `query_name` parses its name. `instances` finds a
-//! service's instances, and `records` writes the answer over the query. Nothing here locks or
-//! waits, and nothing allocates once the queried names are cached. `remote` answers from another
-//! datacenter's views. `dispatch` picks out the queries for the recursors, the alias resolver and
-//! the zone's primary.
+//! `wire::question` decodes the query, and the submodule `query_name` parses its name. The
+//! submodule `instances` finds a service's instances, and `records` writes the answer over the
+//! query. Nothing here locks or waits, and nothing allocates once the queried names are cached. The
+//! submodule `remote` answers from another datacenter's views, and `dispatch` picks out the queries
+//! that go to the recursors, to the CNAME resolver or to the code that serves zone transfers.
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
@@ -14,7 +15,7 @@ pub(crate) mod cache;
 mod dispatch;
 pub(crate) mod instances;
 pub(crate) mod partial;
-pub(crate) mod partial_log;
+pub(crate) mod partial_answer_log;
 pub(crate) mod prepared;
 pub(crate) mod query_name;
 pub(crate) mod records;
@@ -31,7 +32,7 @@ use prometheus_client::metrics::counter::Counter;
 use herald_store::Reader;
 use herald_types::Datacenter;
 
-use self::partial_log::PartialAnswerLog;
+use self::partial_answer_log::PartialAnswerLog;
 use self::prepared::PreparedQuestion;
 use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
@@ -71,9 +72,9 @@ pub struct Sources {
     pub freshness: Arc<Freshness>,
     /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,
-    /// Rate-limits log lines about partial answers. With `None`, as for `explain`, nothing is
-    /// logged.
-    pub partial_log: Option<Arc<PartialAnswerLog>>,
+    /// Rate-limits log lines about partial answers (answers that omit instances). With `None`, as
+    /// for `explain`, nothing is logged.
+    pub partial_answer_log: Option<Arc<PartialAnswerLog>>,
 }
 
 /// Answers the queries of one worker or connection. It is cheap to create, and owns what it needs
@@ -95,7 +96,11 @@ impl Responder {
     pub fn new(sources: Sources) -> Self {
         let settings = sources.settings.load_full();
         let remotes = RemoteStates::new(sources.datacenters.clone(), sources.unencodable.clone());
-        let mut state = WorkerState::new(sources.catalog, sources.unencodable, sources.partial_log);
+        let mut state = WorkerState::new(
+            sources.catalog,
+            sources.unencodable,
+            sources.partial_answer_log,
+        );
         state.datacenters = sources.datacenters;
         Self {
             latest_settings: arc_swap::Cache::new(sources.settings),
@@ -247,7 +252,7 @@ impl Exchange<'_> {
             {
                 Action::Transfer
             }
-            // Only the primary serves transfers, and only of its own zone.
+            // Only the `Transfer` arm above serves zone transfers, and only of the zone `domain`.
             _ if matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) => {
                 self.reject(buffer, Rcode::Refused)
             }
@@ -270,8 +275,8 @@ impl Exchange<'_> {
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
         let query = buffer.iter_mut().zip(&state.saved_query);
         query.for_each(|(target, byte)| *target = *byte);
-        // Fetching again cannot help without an upstream, or if the name was already confirmed and
-        // then evicted.
+        // Fetching again cannot help if there is no upstream (no server to ask), or if a server
+        // already confirmed the name and it was then evicted.
         let is_final = self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
         if !is_final {
             return Action::SlowPath;
@@ -318,8 +323,9 @@ impl Exchange<'_> {
             (_, QueryName::PreparedQuery { .. }) => {
                 return self.answer_prepared(state, buffer, zone, query_name, None);
             }
-            // Only a name without a datacenter label may fail over. A name with the label of the
-            // local datacenter is always answered locally.
+            // `when_empty` says what to do if the service has no eligible instance; `Deny` means a
+            // negative answer. Only a name without a datacenter label may fail over. A name with
+            // the label of the local datacenter is always answered locally.
             (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
             (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
@@ -415,7 +421,8 @@ impl Exchange<'_> {
         if may_recurse && reverse::is_for_recursors(self.name, zone, self.query.qtype) {
             return Action::Forward;
         }
-        // Generated names go under the primary zone, since the query name is not in a catalog zone.
+        // The query name is not in a catalog zone, so the names in the answer's records go under
+        // the zone of the `domain` setting.
         let primary = self.settings.primary();
         let age = match self.staleness(state) {
             Staleness::Usable(age) => age,
@@ -480,7 +487,7 @@ impl Exchange<'_> {
             truncated: outcome.truncated,
         };
         let edns = self.edns;
-        // A partial answer has no code of its own in RFC 8914, so it is "Other" with a text.
+        // RFC 8914 has no code for an answer that omits instances, so it gets "Other" with a text.
         let partial = state.query.coverage.map(|_| EdeCode::Other);
         let errors = [stale_code, outcome.error.or(partial)];
         // Extended errors travel in the OPT record, which only an EDNS client gets.

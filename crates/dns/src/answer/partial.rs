@@ -1,5 +1,5 @@
-//! Reports answers that omit instances: to the client in an extended error if it fits, and to the
-//! operator in the log.
+//! Reports partial answers, which omit instances: to the client in an extended DNS error (EDE) if
+//! that fits, and to the operator in the log.
 
 use herald_types::ServiceName;
 
@@ -7,8 +7,8 @@ use super::instances::lookup::ServiceMatch;
 use super::instances::select::RecordKind;
 use super::state::{ClientKind, Context, Coverage, WorkerState};
 
-/// Size of the shortest extended error that reports a partial answer: 6 bytes for the option code,
-/// option length and error code, and the text.
+/// Size of the shortest extended error that reports a partial answer. It is the text plus 6 bytes
+/// for the option code, the option length and the error code.
 const MIN_EDE_BYTES: usize = 6 + "1 of 2 instances".len();
 
 /// A limit that can cause instances to be omitted from an answer.

@@ -29,7 +29,7 @@ pub(crate) struct PreparedQuestion<'a> {
     pub(crate) results: &'a UpstreamResults,
 }
 
-/// Answers a prepared query name. Returns `None`, having written nothing, until the upstream has
+/// Answers a prepared query name. Returns `None`, having written nothing, until a server has
 /// executed the query.
 #[cold]
 #[inline(never)]
@@ -64,15 +64,15 @@ pub(crate) fn answer(
         let owner = NameParts::question_suffix(name, labels);
         return Some(zone::write_negative(message, rcode, owner));
     };
-    // A `ServiceView` sorts its instances by address. So express the query's order as a list of
-    // positions in the view.
+    // A `ServiceView` (the snapshot of a service that answers are written from) sorts its instances
+    // by address. So express the query's order as a list of positions in that snapshot.
     let view = ServiceView::untagged(service, selected.views.clone());
     let sorted = view.all.eligible(false).instances().iter();
     let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
     let position = |instance| positions.get(&Arc::as_ptr(instance)).copied();
     let order: Vec<_> = selected.views.iter().filter_map(position).collect();
     let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
-    // `false`: the name is not of the form that has only SRV records.
+    // `false`: unlike `_web._tcp.consul`, this name is not restricted to SRV records.
     let truncated = service::write_records(context, state, message, &found, false);
     Some(zone::finish_answer(
         context, message, name, labels, truncated,

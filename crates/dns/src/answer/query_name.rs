@@ -1,4 +1,5 @@
-//! Parses a name below `domain` by its syntax alone, without consulting the catalog.
+//! Parses a name below the configured domain, such as `consul.`, by its syntax alone, without
+//! consulting the catalog.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -28,7 +29,7 @@ pub(crate) enum QueryName {
         labels: usize,
     },
     /// `[<tag>.]<service>.service`, `_<service>._<tag>.service` (RFC 2782), and the other forms
-    /// that `lookup` accepts.
+    /// that the module `instances::lookup` accepts.
     Service {
         /// Number of labels before the keyword.
         labels: usize,
@@ -133,7 +134,7 @@ impl QueryName {
     }
 }
 
-/// Why a name matches no known form, for `explain`.
+/// Why a name matches no known form. Used to explain an answer to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueryNameError {
     /// The labels after the keyword are not a known datacenter.

@@ -2,8 +2,9 @@
 //! it.
 //!
 //! The code for local names does the work, using that datacenter's settings and its views: the
-//! local copies of those of its services and nodes that have been queried. A worker cannot wait, so
-//! it leaves anything that must be fetched to the slow path.
+//! local copies of those of its services and nodes that have been queried. A worker thread cannot
+//! wait, so it leaves anything that must be fetched to the slow path, which runs on tokio.
+//! `Exchange::results` holds what the slow path has fetched, and is `None` on a worker.
 
 use herald_types::{Datacenter, Failover};
 
@@ -87,8 +88,8 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
     ) -> Action {
-        // A client agent must fetch the list from a server; a server knows it once its state is
-        // loaded.
+        // A client agent (`is_partial`) must fetch the list from a server; a server knows the list
+        // once its state is loaded.
         let is_list_current = if state.datacenters.is_partial() {
             self.results.is_some_and(|results| results.has_datacenters)
         } else {
@@ -108,8 +109,9 @@ impl Exchange<'_> {
         Action::SlowPath
     }
 
-    /// Answers a prepared query of this datacenter or of `named_datacenter`. Generated names use
-    /// the datacenter that has the instances.
+    /// Answers a prepared query of this datacenter or of `named_datacenter`. The names in the
+    /// answer's records, such as SRV targets, carry the label of the datacenter that has the
+    /// instances.
     #[cold]
     pub(super) fn answer_prepared(
         &self,
@@ -193,8 +195,8 @@ impl Exchange<'_> {
         self.answer_local(state, buffer, zone, query_name)
     }
 
-    /// Answers from the views of `remote`. Misses and the flags for metrics are copied to `state`.
-    /// `is_failover` is false if the name itself carries the datacenter's label.
+    /// Answers from the views of `remote`. Copies to `state` what must still be fetched, and the
+    /// flags for metrics. `is_failover` is false if the name itself carries the datacenter's label.
     #[inline]
     fn try_datacenter(
         &self,

@@ -8,7 +8,7 @@ use super::state::{CatalogMode, WorkerState};
 use crate::upstream::{LeaderSync, LookupMiss};
 use crate::wire::edns::EdeCode;
 
-/// Whether this server's memory is fresh enough to answer from.
+/// Whether this agent's in-memory catalog is fresh enough to answer from.
 pub(super) enum Staleness {
     /// No state is loaded yet.
     NotReady,
@@ -37,7 +37,8 @@ impl Exchange<'_> {
             return Staleness::Usable(age);
         }
         match self.results.map(|results| results.leader) {
-            // There are no results on a worker, which cannot wait.
+            // `results` is what the slow path has fetched. It is `None` on a worker thread, which
+            // cannot wait.
             None => Staleness::NeedsLeader,
             Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
             // A server holds the whole catalog, so one catch-up with the leader refreshes every

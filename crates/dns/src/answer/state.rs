@@ -4,8 +4,8 @@
 //! A view is the catalog's immutable snapshot of one service or node. A `folded` name is in lower
 //! case.
 //!
-//! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that
-//! `answer` queries a server before it reports the name as missing.
+//! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that a
+//! server is asked before the name is reported as missing.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -23,7 +23,7 @@ use super::cache::{SlotCache, View};
 use super::instances::random::Random;
 use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
-use super::partial_log::{LogThrottle, PartialAnswerLog};
+use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
 use crate::config::settings::Settings;
 use crate::upstream::remote_dc::Datacenters;
 use crate::upstream::{LookupMiss, UpstreamResults};
@@ -73,7 +73,7 @@ pub(crate) struct QueryState {
     pub(crate) is_partial: bool,
     /// How many instances a partial answer contains, if that can be reported to the client.
     pub(crate) coverage: Option<Coverage>,
-    /// The first thing that must be fetched from the upstream.
+    /// The first thing that must be fetched from the servers before the query can be answered.
     pub(crate) miss: Option<LookupMiss>,
     /// Whether a name that a server confirmed was evicted from memory during this query.
     pub(crate) lost_confirmed_name: bool,
@@ -156,9 +156,10 @@ pub(crate) struct Coverage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Glue {
     pub(crate) target: NameSpan,
-    /// The target's addresses, IPv4 first. Both are `None` if the target leads to another name.
+    /// The target's addresses, IPv4 first. Both are `None` if the target is a host name that must
+    /// still be resolved.
     pub(crate) addresses: [Option<IpAddr>; 2],
-    /// The instance's position in its subset.
+    /// The instance's position among the service's eligible instances.
     pub(crate) position: usize,
     /// The memory address of its node's view, which serves as the node's identity.
     pub(crate) node: usize,
@@ -201,7 +202,7 @@ impl WorkerState {
     pub(crate) fn new(
         catalog: Reader,
         unencodable: Counter,
-        partial_log: Option<Arc<PartialAnswerLog>>,
+        partial_answer_log: Option<Arc<PartialAnswerLog>>,
     ) -> Self {
         let mut random = Random::new();
         Self {
@@ -223,7 +224,7 @@ impl WorkerState {
             glue: Vec::new(),
             dotted: DottedName::default(),
             alias_name: Name::default(),
-            log_throttle: LogThrottle::new(partial_log),
+            log_throttle: LogThrottle::new(partial_answer_log),
             unencodable,
         }
     }
@@ -311,14 +312,14 @@ impl WorkerState {
         owner
     }
 
-    /// Returns whether any instance has this tag. Always true with a partial catalog, since a name
-    /// that may exist must not be reported as missing.
+    /// Returns whether any instance has this tag. Always true if the in-memory catalog is
+    /// incomplete, since a name that may exist must not be reported as missing.
     pub(crate) fn is_tag(&self, folded: &[u8]) -> bool {
         self.catalog_mode != CatalogMode::Complete || self.catalog.dns().is_tag(folded)
     }
 
-    /// Records a name that is missing from a partial catalog. `None` stands for an invalid name,
-    /// which cannot exist.
+    /// Records a name that is missing from an incomplete in-memory catalog. `None` stands for an
+    /// invalid name, which cannot exist.
     #[cold]
     fn record_miss(&mut self, key: Option<ViewKey>) {
         let Some(key) = key else { return };
@@ -347,7 +348,7 @@ impl WorkerState {
     #[cold]
     pub(crate) fn try_defer(&mut self, service: &[u8]) -> bool {
         let failover = match self.query.when_empty {
-            // The service may still have instances here that the upstream has yet to supply.
+            // The service may still have instances in this datacenter that have yet to be fetched.
             _ if self.query.miss.is_some() => return false,
             WhenEmpty::Deny | WhenEmpty::Deferred(_) => return false,
             WhenEmpty::Defer => None,
@@ -363,7 +364,7 @@ impl WorkerState {
     /// Resets the per-query state. `results` is what the slow path has fetched for the new query.
     pub(crate) fn start_query(&mut self, query: &[u8], results: Option<&UpstreamResults>) {
         self.query = QueryState::default();
-        // With a partial catalog, a miss may be detected after the answer has overwritten the
+        // With an incomplete catalog, a miss may be detected after the answer has overwritten the
         // query, so the query is saved. Servers have the complete catalog and skip the copy.
         if self.catalog_mode != CatalogMode::Complete {
             self.catalog_mode = CatalogMode::Partial;

@@ -1,6 +1,6 @@
-//! Finds the current answers for three kinds of client, by sending the question down the same path
-//! as a real query: first to a responder, which answers from memory, and then if necessary to the
-//! slow path, which may wait for other servers.
+//! Finds the current answers for three kinds of client: UDP without EDNS, UDP with EDNS, and TCP.
+//! The question takes the same path as a real query: first to a responder, which answers from
+//! memory, and then if necessary to the slow path, which may wait for other servers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::wire::question::CLASS_IN;
 const EDNS_BYTES: u16 = 1232;
 /// The source address of the simulated queries, which determines the UDP size limit.
 pub(super) const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// Maximum wait for the upstream.
+/// Maximum wait for the upstream: the servers that are asked for data that is missing from memory.
 pub(super) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Index in [`CLIENTS`] of the client whose records are shown.
 const SHOWN_CLIENT: usize = 1;
@@ -66,7 +66,7 @@ pub(super) async fn query_all(
     question: &Question,
 ) -> (Vec<Vec<u8>>, Option<Datacenter>) {
     let mut responder = Responder::new(sources.clone());
-    // Alias targets are resolved by separate responders, so that the state of `responder` still
+    // CNAME targets are resolved by separate responders, so that the state of `responder` still
     // describes the queried name afterwards.
     let sources = sources.clone();
     let targets = HandlerPool::new(Arc::new(move || Responder::new(sources.clone())));
@@ -77,8 +77,8 @@ pub(super) async fn query_all(
     (replies, responder.failed_over().cloned())
 }
 
-/// Answers as a worker and the slow path would. Returns an empty message where they would send
-/// SERVFAIL.
+/// Answers as a DNS worker thread and the slow path would. Returns an empty message where they
+/// would send SERVFAIL.
 async fn query_as(
     responder: &mut Responder,
     targets: &HandlerPool<Responder>,
@@ -96,7 +96,8 @@ async fn query_as(
     buffer.resize(MAX_MESSAGE_BYTES, 0);
     let settings = sources.settings.load_full();
     let (action, message) = match responder.handle(&received, &mut buffer) {
-        // Same order as the slow path: static zones first, then memory with the upstream.
+        // Same order as the slow path: the zones from files first, and then memory, with any
+        // missing data fetched from the upstream.
         Action::SlowPath => {
             if let Some(next) = sources.zones.answer(&query, &received, &settings) {
                 next
@@ -115,7 +116,8 @@ async fn query_as(
             let answer = sources.complete(targets, action, &message, &received);
             answer.await.unwrap_or_default()
         }
-        // Show only the SOA record, because an explanation must not leak the zone.
+        // Of the transfer requests, answer only an SOA query, because an explanation must not leak
+        // the zone.
         Action::Transfer if question.qtype() == rtype::SOA => {
             let mut messages = sources.transfer(&message, &received).await;
             messages.recv().await.unwrap_or_default()

@@ -1,8 +1,8 @@
 //! Explains why each instance of a service is included in the answer or excluded from it.
 //!
-//! Eligibility comes from the catalog, which builds a view of each eligible instance: the
-//! precomputed data that DNS answers from. Everything else is derived from the fields of those
-//! views.
+//! The catalog decides which instances are eligible for DNS answers, and builds a view of each of
+//! them: the precomputed data that answers are made from. Everything else is derived from the
+//! fields of those views.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -58,7 +58,8 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
         || candidates().filter_map(|it| question.eligible_view(it.node, it.instance).ok());
     // One instance with an address rules out a CNAME for the whole service (RFC 2181 §10.1).
     let has_addresses = eligible().any(|view| view.family() != Family::Host);
-    // An instance on an unreachable node is included only if there is no other.
+    // An instance on an unreachable node is included only if no instance on a reachable node has a
+    // record.
     let has_reachable =
         eligible().any(|it| !it.unreachable && question.record(&it, has_addresses).is_ok());
     let mut first_by_record: HashMap<Record, Candidate<'_>> = HashMap::new();
@@ -102,7 +103,8 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Describes the record of an included instance, with any warnings and unreachable mark.
+    /// Describes the record of an included instance. Adds any checks with a warning, and a note if
+    /// its node is unreachable.
     fn describe_included(self, view: &InstanceView, record: &Record) -> String {
         let mut parts = vec![match record {
             Record::Service { .. } => format!("{record} weight {}", view.weight),

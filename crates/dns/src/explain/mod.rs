@@ -1,9 +1,12 @@
 //! Explains to operators why a question gets its answer, over HTTP and on the command line.
 //!
-//! `answers` runs the question through the real answering code, as three kinds of client. `rule`
-//! determines what the name refers to, using the same name parsers. `instances` derives from the
-//! catalog why each instance is included or excluded. This is not on the hot path: it allocates,
-//! and scans all instances of a service.
+//! The submodule `answers` sends the question through the real answering code three times: over UDP
+//! without EDNS, over UDP with EDNS, and over TCP. The submodule `rule` uses the real name parsers
+//! to determine which form of name this is (its rule: service, node, reverse and so on) and what it
+//! refers to. The submodule `instances` derives from the catalog why each instance is included or
+//! excluded.
+//!
+//! None of this is on the hot path: it allocates, and scans all instances of a service.
 //!
 //! **Invariant**: wherever the answering code exposes a decision, this module calls it and does not
 //! reimplement it. If the catalog changes during an explanation, the parts of the explanation may
@@ -40,7 +43,8 @@ const MAX_CHARACTERS: usize = 512;
 const NOT_LOADED: &str = "the catalog is not loaded yet: queries that need it fail (not ready) \
                           until a server has been reached";
 
-/// The note that explains where a client agent's answers come from.
+/// The note for a client agent, whose catalog is only a cache of the names that have been queried.
+/// The index in its explanations is the version number of that cache, not the servers' Raft index.
 const PARTIAL_CATALOG_NOTE: &str = "this client agent caches the names that have been queried, under \
                        an index of its own; it asks a server for others";
 
@@ -135,10 +139,11 @@ impl Explainer {
     /// Explains the current answer to `question`. The cost grows with the size of the service, so
     /// do not call this on a thread that must not block.
     pub async fn explain(&self, question: &Question) -> Explanation {
-        // An explanation is not a query, so it is neither counted nor logged.
+        // An explanation is not a real query. So unencodable records go to a private counter, and
+        // answers that omit instances are not logged (`partial_answer_log`).
         let sources = Sources {
             unencodable: Counter::default(),
-            partial_log: None,
+            partial_answer_log: None,
             ..self.sources.clone()
         };
         // Run the queries first, so that whatever they fetch from the servers is in memory
@@ -151,7 +156,7 @@ impl Explainer {
         let sources =
             remote::remote_sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
         let settings = sources.settings.load_full();
-        // Use a client without limits, so that the rule covers every instance.
+        // Lift the limits, so that the lookup considers every instance.
         let context = Context {
             settings: &settings,
             qtype: question.qtype(),
@@ -229,7 +234,8 @@ fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
     })
 }
 
-/// Returns a note if the data comes from another datacenter or from a partial catalog.
+/// Returns a note if the data comes from another datacenter, or from a client agent's cache of the
+/// catalog.
 fn origin_note(sources: &Sources, settings: &Settings) -> Option<String> {
     if settings.is_remote {
         let remote = &settings.datacenter;

@@ -14,7 +14,8 @@ use crate::config::settings::ZoneMatch;
 use crate::wire::encode::Rcode;
 use crate::wire::name::Name;
 
-/// Parses a catalog name, and also returns the label that may name a datacenter.
+/// Parses a name in the catalog's zone, or returns `None` for any other name. Also returns whether
+/// the name specifies a datacenter, and the label that may do so.
 fn parse_name<'n>(
     sources: &Sources,
     name: &'n Name,
@@ -29,8 +30,9 @@ fn parse_name<'n>(
     Some((query_name, datacenter_match, label))
 }
 
-/// Returns the sources of the remote datacenter that `replies` came from, or `None` if they are
-/// local.
+/// Returns the `Sources` (catalog and settings) of the remote datacenter that `replies` came from,
+/// or `None` if the replies are local. `failed_over` is the datacenter that the query failed over
+/// to, if any.
 pub(super) fn remote_sources(
     sources: &Sources,
     name: &Name,
@@ -63,8 +65,8 @@ pub(super) fn remote_sources(
     Some(sources)
 }
 
-/// Describes where the name fails over to, if it has a failover. `answering` is the datacenter that
-/// it has currently failed over to, if any.
+/// Describes where the name fails over to, if its service lists failover datacenters in its
+/// metadata. `answering` is the datacenter that it has currently failed over to, if any.
 pub(super) fn failover_note(
     sources: &Sources,
     name: &Name,

@@ -32,7 +32,7 @@ pub(super) struct Rule {
     pub(super) meaning: String,
     pub(super) service: Option<NamedService>,
     pub(super) node: Option<String>,
-    /// The name of a prepared query, which [`run_prepared_query`] has yet to explain.
+    /// The name of a prepared query that [`run_prepared_query`] has yet to execute.
     pub(super) query: Option<String>,
     pub(super) ttl: Option<Ttl>,
     pub(super) notes: Vec<String>,
@@ -70,7 +70,7 @@ impl Rule {
     }
 }
 
-/// Finds the rule for `name`. `state` is `None` while nothing is loaded.
+/// Finds the rule for `name`. `state` is `None` until this agent has loaded the catalog.
 pub(super) fn find(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
@@ -120,8 +120,8 @@ fn catalog_name(
     let is_known = worker_state.datacenters.contains(datacenter);
     let query_name = match QueryName::parse(name, zone_start, settings) {
         (_, DatacenterMatch::Remote) if !is_known => QueryName::Missing,
-        // If the remote datacenter had answered, `settings` would be that datacenter's settings,
-        // and the name would have been parsed as local.
+        // If the remote datacenter had answered, the caller would have passed that datacenter's
+        // settings, and the name would have been parsed as local.
         (query_name, DatacenterMatch::Remote) if query_name.needs_catalog() => {
             let meaning = "that datacenter cannot be queried, and NXDOMAIN might be wrong";
             return Rule::new("unreachable datacenter", meaning);
@@ -263,6 +263,7 @@ fn node_name(
 }
 
 /// Finds the rule for a service name, which consists of the first `labels` labels of `name`.
+/// `implied` is true if no `service` label follows them.
 fn service_name(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
@@ -290,7 +291,8 @@ fn service_name(
                 rule.notes.push(note.to_owned());
             }
             let queried = lossy_string(lookup::split_service_name(name, labels).0);
-            // Point out the fallback spelling, since the name differs from the registered one.
+            // A `-` in a query also matches a `_` in the service name. Point that out if it
+            // happened.
             if queried.contains('-') && queried.replace('-', "_").eq_ignore_ascii_case(service) {
                 let note = format!("no service is named {queried:?}: - is read as _");
                 rule.notes.push(note);

@@ -1,4 +1,4 @@
-//! Caches complete recursor responses for the lowest TTL that they contain.
+//! Caches the recursors' responses. Each is stored whole, and expires with its lowest TTL.
 //!
 //! A response is only ever served for the request that it answered, so its records cannot poison
 //! another name.
@@ -79,7 +79,8 @@ impl Cache {
         Some(response)
     }
 
-    /// Caches a NOERROR or NXDOMAIN response if it is complete, small and has a TTL.
+    /// Caches a NOERROR or NXDOMAIN response if it is not truncated, is small, and has a TTL above
+    /// 0.
     pub(super) fn insert(&self, request: &Request, found: &Message) {
         // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
         let is_missing_soa =
@@ -119,7 +120,7 @@ impl Generations {
 }
 
 /// Returns whether a response has none of the requested records. A negative answer may still
-/// contain aliases.
+/// contain CNAME records.
 pub(super) fn is_negative(request: &Request, response: &Message) -> bool {
     let has_records = match request.question.query_type {
         RecordType::ANY => !response.answers.is_empty(),

@@ -67,7 +67,8 @@ impl Request {
         }
     }
 
-    /// Returns the cache key of its answer. EDNS alone does not affect the records.
+    /// Returns the key under which the answer is cached. It ignores `has_edns`, because EDNS alone
+    /// does not affect the records.
     pub(super) fn cache_key(&self) -> Self {
         Self {
             has_edns: false,
@@ -150,8 +151,8 @@ impl Exchange {
         if self.transport == Transport::Udp {
             return udp.await;
         }
-        // Consul forwards TCP queries over TCP, so existing setups may have TCP-only recursors. Try
-        // UDP first, then TCP.
+        // Consul forwards TCP queries over TCP, so existing setups may have TCP-only recursors. For
+        // a TCP client, therefore, try UDP first and then TCP.
         match timeout(self.interval, &mut udp).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),

@@ -1,8 +1,9 @@
-//! Resolves names outside herald's zones through the recursors. All of it runs on the slow path,
-//! that is, in tokio tasks and not on the UDP worker threads.
+//! Resolves names outside herald's zones by forwarding them to the configured name servers, the
+//! recursors. All of it runs on the slow path, that is, in tokio tasks and not on the UDP worker
+//! threads.
 //!
-//! `resolver` picks the recursor, `cache` stores the answers, `server` tracks whether a recursor is
-//! responsive, and `exchange` does the socket I/O.
+//! The submodule `resolver` picks the recursor, `cache` stores the answers, `server` tracks whether
+//! a recursor is responsive, and `exchange` does the socket I/O.
 
 mod cache;
 mod exchange;
@@ -36,8 +37,8 @@ pub struct Recursors {
 }
 
 impl Recursors {
-    /// Creates a handle that lets `max_in_flight` queries wait for recursors at once. Lookups and
-    /// probes run in `tasks`.
+    /// Creates a handle that lets `max_in_flight` queries wait for recursors at once. Lookups, and
+    /// the probes of unresponsive recursors, run in `tasks`.
     pub fn new(max_in_flight: usize, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
             resolver: Arc::default(),

@@ -1,9 +1,9 @@
 //! Tries the recursors in order, sharing one lookup among concurrent clients with the same
 //! question.
 //!
-//! Recursors are not interchangeable: the first may know internal names for which a public fallback
-//! answers NXDOMAIN. So a recursor is moved to the end of the order only while it is unresponsive,
-//! and answers from any recursor but the first get short TTLs.
+//! Recursors are not interchangeable: the first may know internal names for which a later, public
+//! one answers NXDOMAIN. So a recursor is moved to the end of the order only while it is
+//! unresponsive, and answers from any recursor but the first get short TTLs.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -32,7 +32,8 @@ use crate::wire::response;
 
 /// Maximum TTL of a negative answer from a fallback, which is any recursor but the first.
 const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
-/// Maximum TTL of a fallback's records, which may be the external view of an internal name.
+/// Maximum TTL of a fallback's records, which may be the public addresses of a name that the first
+/// recursor resolves to internal ones.
 const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 
 metrics! {
@@ -54,7 +55,8 @@ pub(super) struct Resolver {
     #[debug(skip)]
     pub(super) cache: Cache,
     servers: Vec<Arc<Server>>,
-    /// The lookups in flight. Each holds a permit, which bounds their number.
+    /// The lookups in flight. Each holds a permit of the `in_flight` semaphore, which bounds their
+    /// number.
     #[debug(skip)]
     lookups: Mutex<HashMap<Request, Lookup>>,
     metrics: RecursorMetrics,

@@ -1,8 +1,8 @@
 //! One recursor and its health.
 //!
 //! If a response is missing, the fault may lie with the authoritative servers of the queried name
-//! and not with the recursor. So the recursor is probed as soon as a response is overdue, and
-//! counts as unresponsive only if the probes get no response either.
+//! and not with the recursor. So as soon as a response is overdue, the recursor is probed with
+//! separate queries. It counts as unresponsive only if the probes get no response either.
 //!
 //! **Invariant**: an unresponsive recursor is probed until it responds, whether or not clients send
 //! queries.
@@ -134,7 +134,8 @@ impl Server {
 /// Probes `server` until it has responded after `since`, or until a reload has replaced it.
 async fn probe(server: Weak<Server>, since: Instant, question: Query) {
     // Ask for the root name servers, which most recursors have cached. A recursor that has lost its
-    // uplink may respond only for internal names, so also send a client's question.
+    // uplink may respond only for internal names, so also send `question`, which a client has
+    // asked.
     let requests = [Query::query(Name::root(), RecordType::NS), question].map(Request::plain);
     while let Some(server) = server.upgrade() {
         let next = clock::now() + PROBE_INTERVAL;

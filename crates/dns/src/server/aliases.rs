@@ -1,14 +1,14 @@
-//! Completes the answers that a worker cannot finish from memory: external names, and aliases from
-//! any source.
+//! Completes the answers that a UDP worker thread cannot finish from memory: those for external
+//! names, which go to the recursors, and those that end in an alias (a CNAME record).
 //!
 //! A stub resolver treats a CNAME without its target as "no such host". Each target is therefore
-//! looked up as if the client had queried it: in the catalog of any datacenter, in a static zone,
-//! or at the recursors. Workers have already followed the first steps within their own catalog
-//! (`cname`).
+//! looked up as if the client had queried it: in the catalog of any datacenter, in a static zone
+//! (one loaded from a file), or at the recursors. A worker has already followed the first aliases,
+//! as far as they stay in its catalog.
 //!
-//! **Invariant**: a chain ends in the target's records, in a negative answer, or in SERVFAIL. It
-//! ends in a CNAME only at a loop, or at an external name that herald does not resolve for this
-//! client.
+//! **Invariant**: a chain of aliases ends in the target's records, in a negative answer, or in
+//! SERVFAIL. It ends in a CNAME only at a loop, or at an external name that herald does not resolve
+//! for this client.
 
 use std::time::Duration;
 
@@ -55,7 +55,8 @@ struct Chain {
     aliases: Vec<Record>,
     /// The question for the name that is looked up next.
     end: Query,
-    /// Whether the catalog contributed, in which case `enable_truncate` controls TC.
+    /// Whether any response came from the catalog. If so, TC is set only if the setting
+    /// `enable_truncate` allows it.
     has_catalog: bool,
 }
 
@@ -166,7 +167,8 @@ impl AliasResolver<'_> {
                 }
             }
             ZoneMatch::Catalog(_) | ZoneMatch::Reverse(_) => match self.query_memory(query).await {
-                // A reverse name that the catalog does not own falls through to the recursors.
+                // A reverse name whose address is not in the catalog falls through to the
+                // recursors.
                 Ok((Action::Forward, _)) => {}
                 Ok((Action::Send(_) | Action::Alias { .. }, bytes)) => {
                     let found = Message::from_vec(&bytes);
@@ -255,7 +257,8 @@ impl Chain {
     }
 }
 
-/// Builds the query that the client of `answer` would send for `question`.
+/// Builds the query that the client would send for `question`. The client's flags and subnet are
+/// copied from `answer`, which echoes them.
 fn next_query(answer: &Message, question: Query, max_bytes: u16) -> Message {
     let mut query = Message::query();
     query.metadata.recursion_desired = answer.recursion_desired;

@@ -1,4 +1,5 @@
-//! A pool of handlers and buffers, for queries that are answered outside the worker threads.
+//! A pool of DNS query handlers and their buffers, for queries that are answered outside the UDP
+//! worker threads.
 
 use crate::handler::{
     Action, Handler, HandlerFactory, MAX_MESSAGE_BYTES, QuerySummary, ReceivedQuery,
@@ -51,10 +52,11 @@ impl<H: Handler> HandlerPool<H> {
 /// Answers queries from this agent's memory.
 pub trait InMemoryResolver: Send + Sync {
     /// Returns the next action, the DNS message that the action applies to, and a summary for the
-    /// metrics. Returns `None` if the query gets no response.
+    /// metrics. Returns `None` if the query gets no response. `results` holds what has been fetched
+    /// from the servers for this query so far.
     ///
     /// # Errors
-    /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.
+    /// [`LookupMiss`] if the answer needs data that is neither in memory nor in `results`.
     fn answer(
         &self,
         query: &[u8],

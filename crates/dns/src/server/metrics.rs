@@ -44,7 +44,7 @@ pub(crate) struct RowCounter(AtomicU64);
 pub(crate) struct MetricsRow {
     /// Messages received.
     pub(crate) received: RowCounter,
-    /// Queries shed because they had waited too long.
+    /// Queries shed (discarded under overload) because they had waited too long.
     pub(crate) shed: RowCounter,
     /// Messages that were responses or too short, and queries left unanswered because of a bug.
     pub(crate) dropped: RowCounter,
@@ -84,7 +84,7 @@ metrics! {
     }
 }
 
-/// All metrics of one engine.
+/// All metrics of one DNS engine: its UDP workers, TCP server and slow path.
 #[derive(Debug)]
 pub(crate) struct DnsMetrics {
     workers: Vec<MetricsRow>,

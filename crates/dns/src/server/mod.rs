@@ -75,8 +75,9 @@ impl Handle {
     }
 }
 
-/// Binds the sockets and starts answering. `handlers` creates a handler for each worker, and more
-/// for TCP. The slow path answers from `sources`. Must be called within a tokio runtime.
+/// Binds the sockets and starts answering. `handlers` is called to create a handler for each UDP
+/// worker, and further ones for TCP and the slow path. The slow path answers from `sources`. Must
+/// be called within a tokio runtime.
 ///
 /// # Errors
 /// [`StartError`] if an address cannot be bound or a thread cannot be spawned. A bind error names
@@ -104,7 +105,7 @@ pub fn start<H: Handler>(
     let freshness = Arc::clone(&sources.freshness);
     let slow_path = SlowPath::start(&config.slow, sources, memory_source, &dns_metrics, tasks);
     // Workers block in system calls on their own threads, so they poll a flag instead of awaiting
-    // the token.
+    // the cancellation token of `tasks`.
     let stop = stop_flag(tasks);
     let runtime = tokio::runtime::Handle::current();
     for index in 0..workers {
@@ -135,8 +136,8 @@ pub fn start<H: Handler>(
     })
 }
 
-/// Waits for the initial state, for at most [`INITIAL_STATE_TIMEOUT`] or until the agent stops.
-/// Meanwhile queries queue in the kernel, which can hold more of them than the slow path.
+/// Waits until the catalog is loaded, for at most [`INITIAL_STATE_TIMEOUT`] or until the agent
+/// stops. Meanwhile queries queue in the kernel, which can hold more of them than the slow path.
 async fn wait_for_initial_state(freshness: Arc<Freshness>, stopping: CancellationToken) {
     let loaded = freshness.wait_until_loaded(clock::now() + INITIAL_STATE_TIMEOUT);
     stopping.run_until_cancelled(loaded).await;
@@ -149,7 +150,8 @@ fn worker_sockets(bound: &[BoundSockets], worker: usize) -> Vec<Arc<DnsSocket>> 
 }
 
 /// Returns a flag that is set when the tasks are stopped or their runtime is dropped. Workers check
-/// it every few batches, because checking the token itself takes a lock.
+/// it every few batches of datagrams. They do not check the cancellation token, because that takes
+/// a lock.
 fn stop_flag(tasks: &Tasks) -> Arc<AtomicBool> {
     struct SetOnDrop(Arc<AtomicBool>);
     impl Drop for SetOnDrop {

@@ -1,10 +1,11 @@
-//! The slow path: answers the queries that memory cannot, outside the worker threads.
+//! The slow path: answers the queries that need more than this agent's memory, outside the UDP
+//! worker threads.
 //!
 //! A worker passes on the query's bytes and where to send the answer. A bounded pool of tasks first
-//! tries the static zones. It then tries this agent's memory again, after the `upstream` module has
-//! fetched what was missing. This module enforces the limits and the deadline. Queries for the
-//! recursors and unfinished alias chains have their own capacity and deadlines, so that a dead
-//! recursor does not delay other names.
+//! tries the static zones, which are loaded from files. It then tries this agent's memory again,
+//! after the `upstream` module has fetched the missing data from the servers. This module enforces
+//! the pool's capacity and the deadline. Queries for the recursors and unfinished CNAME chains have
+//! their own capacity and deadlines, so that a dead recursor does not delay other names.
 //!
 //! Until the initial state (the catalog) is loaded, queries that need it wait here. A delay of a
 //! second does less harm than SERVFAIL: resolvers cache a SERVFAIL for 5 to 60 s, and a stub
@@ -69,7 +70,8 @@ struct Job {
     message: Vec<u8>,
     received: ReceivedQuery,
     started: tokio::time::Instant,
-    /// Held until the query is answered, which bounds the pool.
+    /// Held until the query is answered, which bounds the pool. `None` if no permit was left for
+    /// the job's next action.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -80,20 +82,21 @@ pub struct SlowPathSources {
     pub zones: StaticZones,
     /// The recursors, for names outside all zones.
     pub recursors: Recursors,
-    /// Answers secondary name servers.
+    /// Serves zone transfers to secondary name servers.
     pub primary: Primary,
-    /// The upstream, for data that is missing from memory.
+    /// The servers that are asked for data that is missing from memory.
     pub upstream: Upstream,
-    /// The remote datacenters, for their names.
+    /// The remote datacenters, for queries that name one of them or fail over to one.
     pub datacenters: Datacenters,
-    /// The current settings, which limit the answers from static zones.
+    /// The current DNS settings.
     pub settings: Arc<ArcSwap<Settings>>,
     /// Signals when the initial state is loaded.
     pub freshness: Arc<Freshness>,
 }
 
 impl SlowPathSources {
-    /// Performs an [`Action::Forward`] or [`Action::Alias`], and returns the complete answer.
+    /// Forwards a query to the recursors ([`Action::Forward`]) or follows the CNAME at the end of
+    /// an answer ([`Action::Alias`]), and returns the complete answer.
     pub async fn complete(
         &self,
         memory: &dyn InMemoryResolver,
@@ -244,6 +247,7 @@ impl Pool {
 
     /// Carries a job through its remaining actions, and sends the answer.
     async fn run_job(self: Arc<Self>, mut job: Job, reply_to: ReplyTarget) {
+        // `Action::SlowPath` stands for a query that a worker could not answer from memory.
         if job.action == Action::SlowPath {
             // The query may turn out to need another datacenter, which gets extra time.
             let deadline = job.started + self.deadline + WAN_EXTRA_TIME;
@@ -355,7 +359,7 @@ impl Pool {
 fn servfail(job: &Job, code: EdeCode) -> Vec<u8> {
     let query = &job.message;
     let mut answer = query.clone();
-    // Make space for the OPT record, which is longer than the shortest one in a query.
+    // Make space for the OPT record with the extended error, which may be longer than the query's.
     answer.resize(query.len() + 32, 0);
     let size = write_servfail(&mut answer, query.len(), job.action, code);
     answer.truncate(size);

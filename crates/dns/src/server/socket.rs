@@ -7,8 +7,9 @@
 //! would also let a second agent share it unnoticed. Binding the TCP listener first makes the
 //! second agent fail.
 //!
-//! An inherited UDP socket is read by all workers. Queries still queued in it when the agent stops
-//! are not lost, because the next agent inherits them.
+//! Sockets may be inherited from the service manager, which keeps them open while the agent
+//! restarts. An inherited UDP socket is read by all workers. Queries still queued in it when the
+//! agent stops are not lost, because the next agent inherits them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -475,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn second_agent_fails_with_address_and_port() {
+    fn error_of_second_agent_names_address_and_port() {
         let first = bind(&config(&["127.0.0.1"], 0), 1).unwrap();
         let port = first[0].address.port();
         let error = bind(&config(&["127.0.0.1"], port), 1).unwrap_err();

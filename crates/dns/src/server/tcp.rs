@@ -36,14 +36,14 @@ use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transpor
 use crate::wire::encode::rtype;
 use crate::wire::question::HEADER_BYTES;
 
-/// Buffered answers are flushed when they reach this size, or when no further query is ready.
+/// Buffered answers are flushed when they reach this size, or when no further query has arrived.
 const FLUSH_BYTES: usize = 16 * 1024;
 
 /// Bytes to read at a time, enough for many typical queries.
 const READ_BYTES: usize = 2 * 1024;
 
-/// Maximum time for which a query on the slow path holds up the later queries of its connection. It
-/// can take longer, for example if a CNAME in a static zone leads to a recursor.
+/// Maximum time for which a query on the slow path holds up the later queries of its connection.
+/// The query itself can take longer, for example if a CNAME in a zone file leads to a recursor.
 const IN_ORDER_WAIT: Duration = Duration::from_millis(250);
 
 /// Delay after a failed accept, which gives the rest of the process time to free file descriptors.
@@ -82,7 +82,8 @@ enum NextStep {
     Wait(oneshot::Receiver<Vec<u8>>),
     /// The slow path answers, and later queries may overtake it.
     Defer(oneshot::Receiver<Vec<u8>>),
-    /// The primary answers this query, with any number of messages.
+    /// The query asks for the zone or its serial. The zone transfer code answers it, with any
+    /// number of messages.
     Transfer(Vec<u8>),
 }
 
@@ -165,7 +166,8 @@ impl<H: Handler> Connection<H> {
         let _ = self.stream.set_nodelay(true);
         let Err(closed) = self.serve().await;
         // A client that has only closed its sending side still expects its answers. After a failed
-        // write, though, the stream may end in the middle of a message, so nothing more is sent.
+        // write, though, the stream may end in the middle of a message, so nothing more is sent. In
+        // that case `outgoing` is not empty.
         while self.outgoing.is_empty()
             && let Some((answer, start)) = self.pending.next().await
         {

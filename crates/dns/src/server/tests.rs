@@ -63,8 +63,8 @@ impl Handler for AlwaysSlow {
     }
 }
 
-/// Defers everything to the slow path and marks its answers as stale and partial. Reports every
-/// query as SRV.
+/// Defers everything to the slow path, and marks its answers as stale and as partial (omitting
+/// instances). Reports every query as SRV.
 #[derive(Default)]
 struct Stale(QuerySummary);
 
@@ -120,7 +120,7 @@ impl Handler for Sluggish {
     }
 }
 
-/// Panics on message id 13, and on every query after that.
+/// Panics on message id 13, and on every later query that the same handler gets.
 #[derive(Default)]
 struct Panicking {
     broken: bool,
@@ -175,8 +175,9 @@ impl TestEngine {
         client(self.address())
     }
 
-    /// Waits until every received datagram is counted as answered, shed or dropped, and returns the
-    /// totals. A worker counts a batch only after it has sent the answers.
+    /// Waits until every received datagram is counted as answered, shed (discarded under overload)
+    /// or dropped, and returns the totals. A worker thread counts the answers only after it has
+    /// sent them.
     fn settled_totals(&self) -> DatagramTotals {
         let start = clock::monotonic();
         loop {
@@ -404,7 +405,8 @@ async fn queries_delayed_by_a_brief_stall_are_answered_not_shed() {
         ..config()
     });
     let client = engine.client();
-    // One query is in the handler and two are queued while the worker stalls past the deadline.
+    // One query is in the handler and two are queued while the worker stalls past `queue_deadline`,
+    // the time after which a queue that never empties counts as overload.
     client.send(&query(1)).unwrap();
     entered.recv().unwrap();
     client.send(&query(2)).unwrap();
@@ -509,7 +511,7 @@ async fn queued_queries_are_answered_on_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn port_in_use_error_names_address_and_port() {
+async fn error_for_a_used_port_contains_address_and_port() {
     let first = start_echo(&config());
     let port = first.address().port();
     let second = Config { port, ..config() };
@@ -731,7 +733,7 @@ mod slow_path {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn slow_query_and_its_stale_answer_are_counted_once() {
+    async fn slow_path_query_and_its_stale_answer_are_counted_once() {
         let engine = start_engine(&config(), StaticZones::none(), Stale::default);
         exchange_udp(&engine.client(), &query(7));
         let mut stream = engine.connect();
@@ -757,7 +759,7 @@ mod slow_path {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "multi_thread")]
-    async fn slow_answer_is_sent_from_queried_address() {
+    async fn slow_path_answer_is_sent_from_queried_address() {
         let addresses = vec!["0.0.0.0".parse().unwrap()];
         let engine = start_engine(
             &Config {
@@ -950,8 +952,8 @@ mod slow_path {
 mod initial_state {
     use super::*;
 
-    /// Starts an engine whose state is not loaded yet. Call `set_loaded` on the returned
-    /// `Freshness` to mark the state as loaded.
+    /// Starts an engine whose initial state (the catalog) is not loaded yet. Call `set_loaded` on
+    /// the returned `Freshness` to mark the state as loaded.
     fn start_unloaded(config: &Config) -> (TestEngine, Arc<Freshness>) {
         let freshness = Arc::new(Freshness::new());
         let sources = SlowPathSources {
@@ -1026,7 +1028,7 @@ mod zones {
     }
 
     #[test]
-    fn bad_file_error_names_file_and_reason() {
+    fn error_for_a_bad_file_contains_file_and_reason() {
         for (file, text, reason) in [
             (
                 "soa.zone",
@@ -1052,7 +1054,7 @@ mod zones {
     }
 
     #[test]
-    fn missing_directory_error_names_it() {
+    fn error_for_a_missing_directory_contains_its_path() {
         let error = StaticZones::load(Path::new("/nonexistent/zones")).unwrap_err();
         assert!(
             error

@@ -1,6 +1,7 @@
 //! Splits a zone file into entries (RFC 1035 §5.1), recording the line of each.
 //!
-//! This module handles lines, comments, parentheses and quotes. `records` interprets the words.
+//! This module handles lines, comments, parentheses and quotes. The module `records` interprets the
+//! words, using the hickory library.
 
 /// Maximum line length. No record needs more than a few hundred bytes.
 const MAX_LINE_BYTES: usize = 4_095;

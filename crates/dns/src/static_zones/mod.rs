@@ -102,32 +102,33 @@ impl StaticZones {
         })
     }
 
-    /// Returns the zone names, fully qualified and in lower case, like `example.`, for
-    /// `static_zones` in the answer options.
+    /// Returns the zone names, fully qualified and in lower case, like `example.`. The DNS options
+    /// need them as `static_zones`.
     pub fn origins(&self) -> &[String] {
         &self.origins
     }
 
-    /// Answers `query`, and returns the next action with its message. Returns `None` if the name is
-    /// not in a static zone, or the query is malformed.
+    /// Answers `query`. Returns the next action (send, forward to the recursors, or follow a CNAME)
+    /// with the message that it applies to. Returns `None` if the name is not in a static zone, or
+    /// the query is malformed.
     pub fn answer(
         &self,
         query: &[u8],
         received: &ReceivedQuery,
         settings: &Settings,
     ) -> Option<(Action, Vec<u8>)> {
-        // Every slow path query passes here, so skip decoding if there are no zones.
+        // Every query on the slow path passes here, so skip decoding if there are no zones.
         if self.zones.is_empty() {
             return None;
         }
         let (parsed, client) = (Message::from_vec(query).ok()?, received.source.ip());
         let question = parsed.queries.first()?;
-        // The catalog's domain may lie within a static zone.
+        // The catalog's domain may lie within a static zone, and then takes precedence.
         let ZoneMatch::Static = response::match_zone(&question.name, settings) else {
             return None;
         };
         let found = self.lookup(question)?;
-        // A stub resolver cannot follow a referral (RFC 1034 §4.3.1).
+        // A stub resolver cannot follow a referral (RFC 1034 §4.3.1), so ask the recursors instead.
         let may_recurse = parsed.recursion_desired && settings.recurses_for(client);
         if may_recurse && response::is_referral(&found) {
             return Some((Action::Forward, query.to_vec()));
@@ -137,7 +138,8 @@ impl StaticZones {
         let edns_size = parsed.edns.as_ref().map(Edns::max_payload);
         let max_bytes = received.max_answer_bytes(edns_size, settings);
         if is_alias && response::follows_aliases(question.query_type) {
-            // Encode without a size limit; the alias resolver applies it to the finished answer.
+            // Encode without a size limit. The code that follows the CNAME applies `max_bytes` to
+            // the finished answer.
             let bytes = answer.to_vec().ok()?;
             let action = Action::Alias {
                 length: bytes.len().try_into().ok()?,

@@ -1,7 +1,8 @@
-//! Builds a zone from the entries of a file.
+//! Builds a zone from the entries (directives and records) of a zone file.
 //!
-//! hickory parses names, TTLs, types and data. It is given one record at a time, because its errors
-//! have no line numbers, and because it skips some errors when it reads a whole file.
+//! The hickory library parses names, TTLs, types and data. It is given one record at a time,
+//! because its errors have no line numbers, and because it skips some errors when it reads a whole
+//! file.
 //!
 //! **Invariant**: every record of the file ends up in the zone, or the file is rejected. Records
 //! with the same name, type and data are merged (RFC 2181 §5).
@@ -43,7 +44,8 @@ pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError
         let reason = format!("an SOA record must be present at {apex}");
         return Err(ZoneFileError::whole_file(reason));
     }
-    // hickory's own lookup deviates from the RFCs for wildcards, delegations and negative answers.
+    // Move the records into herald's own `Zone`, because hickory's lookup deviates from the RFCs
+    // for wildcards, delegations and negative answers.
     let sets = builder.zone.records_get_mut().values();
     let records = sets.flat_map(|set| set.records_without_rrsigs().cloned());
     Ok(Zone::new(apex.clone(), records))
@@ -181,7 +183,7 @@ fn parse_rdata(record_type: RecordType, fields: &[&str], origin: &Name) -> Resul
     let mut line = format!("@ 0 {record_type}");
     for field in fields {
         // hickory accepts quotes only outside parentheses, and treats `@` and `$` as data only
-        // inside.
+        // inside them. So each unquoted field is wrapped in parentheses.
         if field.starts_with('"') {
             line.extend([" ", field]);
         } else if *field == "@" && has_names(record_type) {

@@ -145,7 +145,7 @@ fn overlong_or_non_utf8_line_is_reported_with_its_number() {
 }
 
 #[test]
-fn valid_file_matches_hickory_whole_file_parse() {
+fn valid_file_yields_the_same_records_as_the_hickory_parser() {
     let varied_syntax = "@ 1h soa ns host (1 2 3 4 5)\r\n NS ns\na IN 5 TXT \"x; \\\"y\" z \"\"\n\
         $ORIGIN sub.example.\n MX 1 m\n* A 192.0.2.1\n$TTL 7\n@ 9 CAA 0 issue \"ca\"\n\
         b TXT ( $x @ )\nb TXT ( $x @ )\nc HTTPS 1 . alpn=\"h2,h3\"";

@@ -1,4 +1,5 @@
-//! One static zone, and name lookup in it (RFC 1034 §4.3.2, RFC 2308, RFC 4592).
+//! One zone that was loaded from a file, and name lookup in it (RFC 1034 §4.3.2, RFC 2308,
+//! RFC 4592).
 //!
 //! A lookup stops at a CNAME. `server::aliases` follows it, wherever its target is.
 
@@ -12,7 +13,7 @@ use crate::wire::response::{has_type, shuffle_addresses};
 /// The records of one zone.
 ///
 /// **Invariant**: every name between a record and the apex is in `nodes`, even if it has no
-/// records.
+/// records. A node here is a name in the DNS tree, not a node of the catalog.
 #[derive(Debug)]
 pub(super) struct Zone {
     apex: Name,

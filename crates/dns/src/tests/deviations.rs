@@ -434,7 +434,7 @@ mod name_servers {
     #[test]
     fn have_addresses() {
         let mut fixture = single_instance();
-        // Without servers, `ns.consul` resolves to the agent's own node.
+        // If no node has the `consul` service, `ns.consul` resolves to the agent's own node, `n1`.
         let answer = fixture.send(&new_query("NS.consul", "A"));
         assert_eq!(answer.answers(), ["NS.consul. A 10.0.0.1"]);
         assert!(fixture.send(&new_query("ns.consul", "MX")).is_nodata());
@@ -609,7 +609,7 @@ mod chains {
     }
 
     #[test]
-    fn are_followed_for_at_most_four_records_on_a_worker() {
+    fn are_followed_for_at_most_four_records_by_a_worker_thread() {
         let mut fixture = chain(&[
             ("a", "b.service.consul"),
             ("b", "c.service.consul"),
@@ -662,7 +662,8 @@ mod chains {
             });
         }
         let question = new_query("a.service.consul", "A");
-        // One CNAME record, plus the three addresses that a client without EDNS always gets.
+        // One CNAME record, plus three addresses, which is the default limit for a client without
+        // EDNS.
         assert_eq!(
             fixture
                 .send(&question.clone().without_edns())
@@ -687,8 +688,9 @@ mod rfc8914 {
     use super::*;
     use crate::{Freshness, Handler, QuerySummary};
 
-    /// Builds [`single_instance`] with this state of leader contact. `Freshness::new()` is not
-    /// loaded yet.
+    /// Builds [`single_instance`] with this `freshness`, which tracks whether the catalog is loaded
+    /// and when the leader was last heard from. With `Freshness::new()` the catalog is not loaded
+    /// yet.
     fn with_freshness(freshness: Freshness) -> Fixture {
         let mut fixture = single_instance();
         fixture.sources.freshness = std::sync::Arc::new(freshness);
@@ -969,7 +971,7 @@ mod several_tags {
         );
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.answers(), ["a.c.web.service.consul. A 10.1.0.7"]);
-        // With an ineligible instance, the whole service may have to be scanned.
+        // If the service has an unhealthy instance, all its instances may have to be scanned.
         fixture.check("n1", "down", Some("web-7"), Status::Critical);
         let query = new_query("a.b.web.service.consul", "A").encode();
         assert_eq!(
@@ -1255,7 +1257,7 @@ mod hyphens {
     }
 }
 
-/// Answers that omit some instances. The log message about them is tested in `partial`.
+/// Answers that omit some instances. The log message about them is tested in `answer::partial_answer_log`.
 mod partial_answer {
     use super::*;
     use crate::Handler;
@@ -1277,7 +1279,7 @@ mod partial_answer {
         for size in 4000..4100 {
             let answer = fixture.send(&new_query(name, "SRV").with_edns_size(size));
             assert!(fixture.responder.summary().partial);
-            // The error has its text only if that fits. Otherwise it has only its code, or is
+            // The error has its text only if the text fits. Otherwise it has only its code, or is
             // omitted if even the code does not fit.
             let errors = answer.errors();
             if errors.iter().any(|(_, text)| !text.is_empty()) {

@@ -1,4 +1,5 @@
-//! The test fixture: a catalog, a responder, and an independent decoder for its replies.
+//! The test fixture: a catalog, a responder that answers DNS queries from it, and an independent
+//! decoder for the replies.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +22,7 @@ use crate::{
     UpstreamResults,
 };
 
-/// Size of the buffer that the engine passes to handlers.
+/// Size of the buffer that the DNS server passes to the responder.
 pub(crate) const BUFFER_BYTES: usize = 65_535;
 
 /// A server with its catalog.
@@ -235,7 +236,7 @@ impl Fixture {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
             unencodable: Counter::default(),
-            partial_log: None,
+            partial_answer_log: None,
         };
         Self {
             writer,
@@ -253,7 +254,7 @@ impl Fixture {
         self.sources.settings.store(Arc::new(settings));
     }
 
-    /// Applies `operations` to the catalog as the next log entry.
+    /// Applies `operations` to the catalog as the next Raft log entry.
     pub(crate) fn apply(&mut self, operations: Vec<Operation>) {
         let index = Index(self.writer.applied().0 + 1);
         let command = Command::new(0, operations);
@@ -261,7 +262,8 @@ impl Fixture {
         assert_eq!(outcomes, [Outcome::applied(index)]);
     }
 
-    /// Publishes the zone with this server's settings, as a leader does.
+    /// Publishes the zone for transfer to secondaries, with this serial and this server's settings,
+    /// as a leader does.
     pub(crate) fn publish_zone(&mut self, serial: u32) -> &mut Self {
         let version = Version {
             serial: Serial(serial),
@@ -421,8 +423,8 @@ impl Fixture {
         Answer::decode(&self.buffer[..length])
     }
 
-    /// Sends a query from `client`, and returns the responder's `Action`, which tells a worker what
-    /// to do next.
+    /// Sends a query from `client`, and returns the responder's `Action`, which tells a DNS worker
+    /// thread what to do next.
     pub(crate) fn next_step(&mut self, client: &str, query: &TestQuery) -> Action {
         let bytes = query.encode();
         self.buffer[..bytes.len()].copy_from_slice(&bytes);

@@ -1,4 +1,4 @@
-//! Properties that must hold for any packet and any catalog.
+//! Properties of DNS answers that must hold for any packet and any catalog.
 
 use std::collections::BTreeSet;
 

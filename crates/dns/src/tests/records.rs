@@ -1,4 +1,4 @@
-//! Tests records: owners, TTLs, weights, alias chains, glue, SOA and NS.
+//! Tests the records in DNS answers: owners, TTLs, weights, CNAME chains, glue, SOA and NS.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn records_use_the_configured_node_or_service_ttl() {
     fixture
         .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")]))
         .instance("n1", "web", |_| {});
-    // The address and the TXT record of the metadata.
+    // The A record, and the TXT record that holds the node's metadata.
     assert_eq!(
         ttls(&fixture.send(&new_query("n1.node.consul", "A"))),
         [7, 7]
@@ -114,7 +114,7 @@ fn srv_answer_has_node_metadata_in_the_additional_section() {
 /// If several SRV records have the same target, its address is repeated for each of them, because
 /// HAProxy assigns each address record to only one SRV record.
 #[test]
-fn additional_section_has_an_address_per_srv_record_and_metadata_once() {
+fn additional_section_repeats_addresses_but_not_metadata() {
     let mut fixture = Fixture::new();
     fixture
         .node_with("n1", "10.0.0.1", |node| {
@@ -224,6 +224,7 @@ fn soa_and_ns_answers_list_only_servers_with_valid_host_names() {
         .node("N1", "10.0.0.1")
         .node("bad_name", "10.0.0.2")
         .node("n3", "2001:db8::3");
+    // The `consul` service marks a node as a server.
     for node in ["N1", "bad_name", "n3"] {
         fixture.instance(node, "consul", |_| {});
     }
@@ -314,7 +315,7 @@ fn host_name_becomes_a_cname_that_is_followed_within_the_zone() {
 }
 
 #[test]
-fn srv_host_name_target_gets_its_addresses() {
+fn srv_target_that_is_a_host_name_gets_its_addresses() {
     let mut fixture = Fixture::new();
     fixture
         .node("n1", "10.0.0.1")
@@ -340,7 +341,7 @@ fn srv_host_name_target_gets_its_addresses() {
 }
 
 #[test]
-fn srv_target_of_node_with_host_name_is_resolved() {
+fn srv_target_is_resolved_if_the_node_address_is_a_host_name() {
     let mut fixture = Fixture::new();
     fixture
         .node("n2", "10.0.0.2")

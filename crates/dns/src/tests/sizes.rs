@@ -178,7 +178,7 @@ fn a_record_limit_does_not_set_tc() {
 
 /// An answer never exceeds the size limit, and omits a record only if that record would not fit.
 #[test]
-fn every_size_limit_is_respected_and_filled() {
+fn answer_fills_but_never_exceeds_the_size_limit() {
     for compress in [true, false] {
         let mut fixture = large_service(80);
         fixture.reload(|options| {
@@ -330,7 +330,7 @@ fn node_answers_respect_the_size_limit() {
 }
 
 #[test]
-fn answer_in_which_nothing_fits_sets_tc_instead_of_nodata() {
+fn tc_is_set_instead_of_nodata_if_no_record_fits() {
     let mut fixture = Fixture::new();
     let value = "v".repeat(512);
     fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("k", &value)]));

@@ -37,7 +37,7 @@ fn three_instances() -> Fixture {
 }
 
 #[test]
-fn unreachable_instances_are_answered_only_as_a_last_resort() {
+fn unreachable_instances_are_returned_only_as_a_last_resort() {
     let mut fixture = three_instances();
     set_unreachable(&mut fixture, "n1", true);
     assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
@@ -55,13 +55,13 @@ fn unreachable_instances_are_answered_only_as_a_last_resort() {
 }
 
 #[test]
-fn unreachable_instance_is_answered_if_no_other_has_the_address_family() {
+fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
     let mut fixture = three_instances();
     set_unreachable(&mut fixture, "n3", true);
     assert_eq!(answer_count(&mut fixture, "web", "AAAA"), 1);
     assert_eq!(answer_count(&mut fixture, "web", "A"), 2);
-    // A reachable instance with a host name is answered as a CNAME, instead of the unreachable
-    // instance, only when no reachable instance has an IP address.
+    // Add a reachable instance whose address is a host name. Its CNAME replaces the unreachable
+    // instance's AAAA record only once no reachable instance has an IP address.
     fixture.instance("n1", "web-host", |service| {
         service.address = Address::from_text("h.example");
     });
@@ -76,7 +76,7 @@ fn unreachable_instance_is_answered_if_no_other_has_the_address_family() {
 }
 
 #[test]
-fn unreachable_instances_are_answered_if_only_passing_excludes_the_others() {
+fn unreachable_instances_are_returned_if_only_passing_excludes_the_others() {
     let mut fixture = three_instances();
     set_unreachable(&mut fixture, "n1", true);
     for node in ["n2", "n3"] {
@@ -88,7 +88,7 @@ fn unreachable_instances_are_answered_if_only_passing_excludes_the_others() {
 }
 
 #[test]
-fn unreachable_host_name_gives_no_cname_beside_reachable_addresses() {
+fn unreachable_instance_yields_no_cname_if_a_reachable_one_has_an_ip_address() {
     let mut fixture = three_instances();
     fixture
         .remove("n3", "web-n3")

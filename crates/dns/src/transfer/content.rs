@@ -1,8 +1,8 @@
 //! Lists the records of a transfer: the whole zone, or its difference from an earlier serial.
 //!
-//! Records are built from the state on demand. Only a [`Summary`] is retained between transfers. It
-//! is needed because services share `addr` names: such a name is removed from the zone together
-//! with the last SRV record that targets it.
+//! Records are built from the catalog on demand. Only a [`Summary`] is retained between transfers.
+//! It is needed because services share the `<hex>.addr` names that their SRV records target: such a
+//! name is removed from the zone together with the last SRV record that targets it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::once;
@@ -16,7 +16,7 @@ use herald_types::ServiceName;
 
 use super::records::{Origin, Record, ServiceRecords};
 
-/// The zone of one published state.
+/// The zone at one serial.
 pub(super) struct Content<'a> {
     pub(super) origin: &'a Origin,
     pub(super) catalog: &'a Catalog,
@@ -31,7 +31,7 @@ pub(super) struct Difference {
     pub(super) added: Vec<Record>,
 }
 
-/// The sizes and the SRV targets of all services at one serial.
+/// The record counts and the SRV targets of all services at one serial.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     serial: Option<Serial>,
@@ -39,7 +39,8 @@ pub(super) struct Summary {
     /// The number of services that target each address.
     targets: HashMap<IpAddr, usize>,
     records: usize,
-    /// Number of instances that the record limit omits from the zone.
+    /// Number of instances that are omitted from the zone because a name may have only a limited
+    /// number of records of one type.
     pub(super) omitted: usize,
 }
 
@@ -51,8 +52,9 @@ struct ServiceSummary {
 }
 
 impl Content<'_> {
-    /// Iterates over the zone's records between its two SOA records, holding one service's records
-    /// at a time.
+    /// Iterates over the records that a full transfer has between its opening and closing SOA.
+    /// `targets` are the addresses that need an `addr` name. Only one service's records are in
+    /// memory at a time.
     pub(super) fn all_records(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
         let nodes = self.catalog.nodes().flat_map(|it| origin.node(it.view()));
@@ -66,7 +68,7 @@ impl Content<'_> {
     /// Computes the difference from `serial`. Returns `None` if that serial is unknown, or the
     /// difference is larger than the zone.
     pub(super) fn difference(&self, serial: Serial, summary: &Summary) -> Option<Difference> {
-        // `revision` holds what the journal has recorded of the changes since `serial`.
+        // The zone keeps a journal of recent changes. `revision` holds those since `serial`.
         let (revision, origin) = (self.zone.since(serial)?, self.origin);
         let mut difference = Difference::default();
         for (name, before) in revision.nodes() {
@@ -130,7 +132,8 @@ impl Difference {
 }
 
 impl Summary {
-    /// Advances to the serial of `content`, incrementally if the journal reaches back far enough.
+    /// Advances to the serial of `content`, incrementally if the zone's journal of changes reaches
+    /// back far enough.
     pub(super) fn advance(&mut self, content: &Content<'_>) {
         let revision = self.serial.and_then(|it| content.zone.since(it));
         let changed: BTreeSet<_> = if let Some(revision) = revision {
@@ -142,7 +145,7 @@ impl Summary {
         };
         for name in changed {
             let (built, before) = (content.service(&name), self.remove(&name));
-            // Warn only when a service first exceeds the limit, not on every transfer.
+            // Warn only when a service first exceeds the record limit, not on every transfer.
             if built.omitted > 0 && before.omitted == 0 {
                 tracing::warn!(
                     "zone transfers omit {} instances of {name}: a name has at most {} records of \

@@ -1,11 +1,12 @@
 //! Serves the catalog as a zone to secondary name servers: SOA, AXFR (RFC 5936) and IXFR (RFC 1995).
 //!
-//! This module authorizes requests and picks the response. `content` lists the records that
-//! `records` builds, `response` packs them into messages, `tsig` signs those, and `notify` notifies
-//! the secondaries of each change. The serial and settings are replicated in `herald_store::zone`,
-//! so every server serves the same zone for a given serial.
+//! This module authorizes requests and picks the response. The submodule `records` builds the
+//! records, `content` lists those of a transfer, `response` packs them into messages, `tsig` signs
+//! the messages, and `notify` notifies the secondaries of each change. The leader publishes the
+//! zone's serial and settings through Raft (`herald_store::zone`), so every server serves the same
+//! zone for a given serial.
 //!
-//! **Invariant**: a transfer comes from a single published state.
+//! **Invariant**: all records of a transfer come from the same snapshot of the replicated state.
 //!
 //! **Invariant**: an unauthorized client gets the SOA record and nothing else.
 
@@ -64,7 +65,7 @@ pub struct Primary(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     reader: Reader,
-    /// The sizes and SRV targets of the services, as of the last transfer.
+    /// The record counts and SRV targets of the services, as of the last transfer.
     summary: Mutex<Summary>,
     permits: Arc<Semaphore>,
     last_warning: Mutex<Option<Instant>>,
@@ -81,7 +82,7 @@ enum Plan {
 }
 
 impl Primary {
-    /// Serves the zone of `reader`, once a leader has published it.
+    /// Serves the catalog that `reader` reads, once a leader has published the zone.
     pub fn new(reader: Reader, metrics: &Metrics) -> Self {
         Self(Arc::new(Shared {
             reader,
@@ -157,7 +158,7 @@ impl Primary {
             let reason = format!("its signature failed verification with {error:?}");
             return reject(ResponseCode::NotAuth, &reason);
         }
-        // The SOA is public, since anyone can query it; only transfers are restricted.
+        // Anyone may query the SOA record; only transfers are restricted.
         if query_type != Some(RecordType::SOA) {
             if !options.allows(client) {
                 let reason =

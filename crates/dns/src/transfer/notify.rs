@@ -1,7 +1,8 @@
 //! Notifies each secondary of each new serial (NOTIFY, RFC 1996).
 //!
-//! Every server sends a NOTIFY once it has applied the change. Knot, NSD and PowerDNS transfer the
-//! zone from the server that sent the NOTIFY, so a dead server causes no delay.
+//! Every herald server sends a NOTIFY once it has applied the change from the Raft log. Knot, NSD
+//! and PowerDNS transfer the zone from the server that sent the NOTIFY, so a dead server causes no
+//! delay.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -47,8 +48,8 @@ impl Primary {
                 let secondaries = settings.transfer.notify.iter().copied();
                 let notify = |to| primary.notify_loop(source_address(&local, to), to, &settings);
                 let all = join_all(secondaries.map(notify));
-                // A reload drops all loops and restarts them. With no secondaries, `all` would
-                // finish immediately and end the task.
+                // A reload drops all loops and restarts them. The first branch is disabled if there
+                // are no secondaries, because `all` would finish immediately and end the task.
                 tokio::select! {
                     _ = all, if !settings.transfer.notify.is_empty() => return,
                     open = reloaded.changed() => if open.is_err() { return },
@@ -101,8 +102,8 @@ impl Primary {
     }
 }
 
-/// Picks the DNS address to send from, since a secondary accepts a NOTIFY only from a primary's
-/// address.
+/// Picks the source address among `local`, the addresses on which this server answers DNS, since a
+/// secondary accepts a NOTIFY only from a primary's address.
 fn source_address(local: &[IpAddr], to: SocketAddr) -> IpAddr {
     let reaches =
         |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());

@@ -1,4 +1,5 @@
-//! Builds the records of the transferred zone from nodes and instances.
+//! Builds the records of the transferred zone from nodes and instances. A setting caps the number
+//! of records per name and type; this is called the record limit below.
 //!
 //! **Invariant**: the records depend only on the replicated state, and not on the order of
 //! instances.
@@ -76,8 +77,8 @@ impl Origin {
         at_apex((rtype::SOA, rdata.into()), self.settings.negative_ttl)
     }
 
-    /// Builds the zone's only NS record. It names the same host as the SOA record's primary name
-    /// server (MNAME), which secondaries do not notify, so no secondary sends a NOTIFY to herald.
+    /// Builds the zone's only NS record. It names the same host as the SOA record's MNAME field.
+    /// Secondaries never notify that host, so none of them sends a NOTIFY to herald.
     pub(super) fn name_server(&self) -> Record {
         let rdata = [b"\x02ns", &*self.zone].concat();
         at_apex((rtype::NS, rdata.into()), self.settings.node_ttl)
@@ -152,7 +153,7 @@ impl Origin {
             None => format!("{service}.service"),
         };
         if tag.is_none() {
-            // Drivers prepend their own labels to the name, such as `_mongodb._tcp`.
+            // Database drivers prepend their own labels to the name, such as `_mongodb._tcp`.
             srv_only.push(format!("*._tcp.{plain}"));
         }
         // `_tcp` stands for all instances, whether or not one has that tag.
@@ -170,8 +171,8 @@ impl Origin {
         [format!("{name}.{}", self.datacenter), name]
     }
 
-    /// Derives what an instance contributes. `own_names` are the service's two untagged names, in
-    /// wire format.
+    /// Derives what an instance contributes. `own_names` are the service's untagged names, with and
+    /// without the datacenter, in wire format.
     fn endpoint<'a>(
         &self,
         view: &'a InstanceView,
@@ -213,8 +214,8 @@ impl Origin {
         endpoint
     }
 
-    /// Selects a group's SRV records and adds their addresses to `targets`. Also returns how many
-    /// were omitted.
+    /// Selects the SRV records of a group of instances, and adds the addresses that they target to
+    /// `targets`. Also returns how many records the record limit omitted.
     fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> (Vec<Data>, usize) {
         let all = reachable_first(group, |it| Some((it.srv.clone()?, it.target_address)));
         let (chosen, omitted) = self.limit(all, |(rdata, _)| rdata);

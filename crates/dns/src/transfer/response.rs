@@ -71,8 +71,8 @@ impl Response {
         })
     }
 
-    /// Fills one message by hand, because hickory would search all earlier names for each name that
-    /// it compresses.
+    /// Fills one message from `records`. It does not use the hickory library's encoder, which would
+    /// search all earlier names for each name that it compresses.
     fn encode_unsigned(
         &self,
         records: &mut Peekable<impl Iterator<Item = Record>>,

@@ -21,7 +21,7 @@ pub(super) fn key(options: &TransferOptions) -> Option<TSigner> {
 
 /// Appends a TSIG record to each message of one response.
 pub(super) struct Signer {
-    /// `None` for an error that must not be signed (RFC 8945 §5.3.2).
+    /// `None` if the response reports an error that must not be signed (RFC 8945 §5.3.2).
     key: Option<TSigner>,
     /// The TSIG record of the request at first, and then that of the previous message.
     previous: Record<TSIG>,
@@ -43,8 +43,8 @@ impl Signer {
         // RFC 8945 §5.2 gives the order: key, MAC, time.
         let (key, error) = match key {
             None => (None, Some(TsigError::BadKey)),
-            // hickory subtracts the fudge from the time, which would underflow here. No real clock
-            // is this early.
+            // The hickory library subtracts the fudge (the permitted clock skew) from the time,
+            // which would underflow here. No real clock is this early.
             Some(_) if tsig.time < tsig.fudge.into() => (None, Some(TsigError::BadSig)),
             // There is no previous MAC (`None`), because this is the first message (`true`).
             Some(key) if key.verify_message_byte(bytes, None, true).is_err() => {

@@ -25,8 +25,8 @@ pub struct Freshness {
 
 impl Freshness {
     /// The maximum age, used for a server that has not heard from any leader since it started. It
-    /// is below the default of `max_stale`, so that such a server does not hold queries to wait for
-    /// a leader.
+    /// is below the default of the setting `max_stale`, the age above which queries wait for a
+    /// leader. So by default such a server answers without waiting.
     pub const MAX_AGE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
     /// Creates a tracker with no state loaded. The server counts as the leader until notified

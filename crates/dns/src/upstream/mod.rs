@@ -6,8 +6,8 @@
 //! kinds of agent use the upstream to execute prepared queries and to look up names in other
 //! datacenters.
 //!
-//! **Invariant**: an answer is built from memory and these results, once every miss has been
-//! resolved.
+//! **Invariant**: an answer is built from memory and the upstream's results, once everything that
+//! memory lacks (each `LookupMiss`) has been fetched.
 
 pub(crate) mod freshness;
 pub(crate) mod remote_dc;
@@ -37,11 +37,12 @@ use crate::wire::edns::EdeCode;
 const MAX_LOOKUPS: usize = 16;
 /// Maximum number of instances taken from a prepared query. No message can hold more records.
 const MAX_INSTANCES: i64 = 4_096;
-/// Maximum number of concurrent prepared queries, so that other names still get slow path capacity.
+/// Maximum number of concurrent prepared queries, so that they cannot take up the whole slow path.
 const MAX_PREPARED_QUERIES: usize = 256;
 /// Extra time allowed for an answer that may need another datacenter.
 pub(super) const WAN_EXTRA_TIME: Duration = Duration::from_millis(900);
-/// Maximum wait per datacenter during failover.
+/// Maximum wait per datacenter during failover, in which a service without usable local instances
+/// is looked up in other datacenters, one after another.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The source of data that is missing from memory.
@@ -67,7 +68,8 @@ pub struct PreparedQueryLimiter {
     remote_permits: Arc<Semaphore>,
 }
 
-/// Why a query has no answer, with the extended error for its SERVFAIL. All are safe to retry.
+/// Why a query has no answer, with the extended DNS error (RFC 8914) for its SERVFAIL. All are safe
+/// to retry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ResolveError {
     /// The deadline passed.
@@ -124,7 +126,7 @@ pub struct PreparedQueryCall {
     client: IpAddr,
     /// The datacenter that has the query.
     datacenter: Datacenter,
-    /// This agent's node.
+    /// The name of this agent's node.
     agent: String,
     /// Whether the result must reflect the leader's state.
     fresh: bool,
@@ -221,7 +223,8 @@ impl UpstreamResults {
             deadline
         };
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
-        // Prefetch the alternative spelling, which would otherwise cost a second round trip.
+        // The next name to be tried would be the spelling with `_` in place of `-`. Prefetch it,
+        // which saves a second round trip.
         let other = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
         // The prefetch runs only as long as the main lookup, and never decides the result.
         let presence = tokio::select! {
@@ -232,14 +235,15 @@ impl UpstreamResults {
         let mut results = self.for_datacenter(&datacenter).clone();
         match presence {
             Some(presence) => results.names.push((key, presence)),
-            // Without that datacenter's leader, start over and settle for stale data.
+            // A fresh read needs that datacenter's leader. Without the leader, start over and
+            // settle for stale data.
             None if fresh => {
                 (results.leader, results.names) = (LeaderSync::Unreachable, Vec::new());
             }
             None => {
                 results.is_unreachable = true;
-                // Treat the name as missing, because its spelling with `_` in place of `-` may be
-                // in memory.
+                // Treat the name as missing, so that the next attempt tries its spelling with `_`
+                // in place of `-`, which may be in memory.
                 if with_underscores(&key).is_some() {
                     results.names.push((key, Presence::Missing));
                 }
@@ -272,8 +276,9 @@ impl Upstream {
                 Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TTL, deadline).await => {
                     results.has_datacenters = true;
                 }
-                // The list of datacenters is unavailable. A name that comes from a resolver's
-                // search list can still be answered, using the last known list of datacenters.
+                // The list of datacenters cannot be refreshed. Try once more with the last known
+                // list, which is enough for a name that a resolver built by appending a search
+                // domain.
                 Err(LookupMiss::Datacenters) => {
                     let error = if clock::now() < deadline {
                         ResolveError::Failed(EdeCode::NotReady)
@@ -302,8 +307,9 @@ impl Upstream {
                         (true, self.execute_prepared(&call, wan_deadline).await?);
                 }
                 Err(LookupMiss::Name { key, fresh }) => {
-                    // Later queries for the name skip the slow path, so the table of failover lists
-                    // must be loaded now too.
+                    // Later queries for the name are answered from memory, without the slow path.
+                    // They need to know which datacenters the service fails over to, so load the
+                    // table of failover lists now too.
                     let fetch = self.fetch_name(datacenters, key.clone(), fresh, deadline);
                     match datacenters.with_failovers(fetch, deadline).await {
                         Ok(presence) => results.names.push((key, presence)),

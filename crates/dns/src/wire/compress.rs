@@ -48,7 +48,7 @@ pub(crate) enum NameParts<'a> {
     Hostmaster,
     /// `<labels>.node.<datacenter>.<zone>`, with the labels in wire format and without the root.
     Node(&'a [u8]),
-    /// `<labels>.service.<datacenter>.<zone>`, likewise.
+    /// `<labels>.service.<datacenter>.<zone>`, with the labels in the same format as for `Node`.
     Service(&'a [u8]),
     /// A complete name in wire format, including the root. Never compressed.
     Whole(&'a [u8]),
@@ -68,7 +68,7 @@ impl NameParts<'_> {
 /// A name to write uncompressed, as the RDATA of types newer than RFC 1035 requires (RFC 3597 §4).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum UncompressedName<'a> {
-    /// `<hex>.addr.<datacenter>.<zone>`.
+    /// `<hex>.addr.<datacenter>.<zone>`, where `<hex>` is the IP address in hexadecimal.
     Address(IpAddr),
     /// `<labels>.node.<datacenter>.<zone>`, with the labels in wire format and without the root.
     Node(&'a [u8]),
@@ -129,7 +129,8 @@ impl Message<'_> {
         self.buffer.get(range).unwrap_or_default()
     }
 
-    /// Returns a compression pointer to the offset `at`, if compression is on and can reach it.
+    /// Returns a compression pointer to the offset `at`, if compression is on and a pointer can
+    /// reach that offset.
     #[inline]
     fn pointer_to(&self, at: usize) -> Option<[u8; 2]> {
         let at = u16::try_from(at).ok();

@@ -73,9 +73,10 @@ impl Edns {
     }
 }
 
-/// The client subnet option as it is echoed in the answer. Its scope is 0, which means that the
-/// answer is valid for all clients (RFC 7871 §7.2.1). Only prepared queries depend on the client's
-/// location; they use [`Edns::scoped`].
+/// The client subnet option as it is echoed in the answer. Its scope (the SCOPE PREFIX-LENGTH
+/// field) is 0, which means that the answer is valid for all clients (RFC 7871 §7.2.1). Only
+/// answers to prepared queries depend on the client's location; for those, [`Edns::scoped`] sets
+/// the scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
     /// The family (two bytes), the prefix length, the scope, and the address.

@@ -1,5 +1,5 @@
-//! Writes an answer over its query. The question is left untouched, and everything after it is
-//! overwritten.
+//! Writes an answer into the buffer that holds its query. The question is left untouched, and
+//! everything after it is overwritten.
 //!
 //! This module encodes records and the header counts, and `compress` writes the names in them.
 //! Callers decide which records to write.

@@ -24,12 +24,17 @@ pub(crate) enum Section {
     Additional,
 }
 
-/// Offsets of the suffixes of generated names that are already in the message.
+/// The offsets at which the message already has the suffixes that herald's generated names share.
+/// Compression pointers refer to these offsets.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SuffixTable {
+    /// `<zone>`.
     pub(crate) zone: Option<u16>,
+    /// `<datacenter>.<zone>`.
     pub(crate) datacenter: Option<u16>,
+    /// `node.<datacenter>.<zone>`.
     pub(crate) node: Option<u16>,
+    /// `service.<datacenter>.<zone>`.
     pub(crate) service: Option<u16>,
 }
 
@@ -46,7 +51,8 @@ pub(crate) struct Mark {
 pub(crate) struct Message<'b> {
     pub(crate) buffer: &'b mut [u8],
     pub(crate) settings: &'b Settings,
-    /// The zone that generated names are under.
+    /// The zone, such as `consul.`, that ends the names that herald generates for nodes and
+    /// services.
     pub(crate) zone: &'b Zone,
     /// Offset of the next byte to write.
     pub(crate) offset: usize,

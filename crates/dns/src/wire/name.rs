@@ -9,7 +9,8 @@ use std::ops::Range;
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 /// Maximum length of a label, excluding its length byte (RFC 1035 §2.3.4).
 pub(crate) const MAX_LABEL_BYTES: usize = 63;
-/// Maximum number of labels, excluding the root. Each takes at least two of 254 bytes.
+/// Maximum number of labels, excluding the root. The root leaves 254 bytes for them, and each label
+/// takes at least two.
 const MAX_LABELS: usize = 127;
 
 /// Why a string is not a valid domain name. Nothing was changed, and a retry fails the same way.
@@ -205,7 +206,8 @@ impl Name {
     }
 }
 
-/// A buffer for joining labels with dots, the form of the catalog's keys, without allocating.
+/// A buffer for joining labels with dots, without allocating. The catalog's keys have this dotted
+/// form.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(crate) struct DottedName {
     #[default([0; 256])]

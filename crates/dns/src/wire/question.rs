@@ -71,7 +71,7 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
         return Packet::OtherOpcode;
     }
     let [questions, answers, authority, additional] = header.counts;
-    // The limits leave space for one SOA, as in NOTIFY or IXFR, and for an OPT and a TSIG record.
+    // The limits allow for one SOA record, as in NOTIFY or IXFR, and for an OPT and a TSIG record.
     if questions != 1 || answers > 1 || authority > 1 || additional > 2 {
         salvage_edns(buffer, length, &header, edns);
         return Packet::Malformed;
@@ -260,14 +260,15 @@ impl<'a, 'e> RecordReader<'a, 'e> {
                     self.offset = end.unwrap_or(position);
                     return Some(());
                 }
-                // The two high bits mark a pointer.
             } else if byte >= 0xc0 {
+                // The two high bits mark a pointer.
                 let low = *self.packet.get(position + 1)?;
                 let target = usize::from(u16::from_be_bytes([byte & 0x3f, low]));
                 if target >= segment_start || target < HEADER_BYTES {
                     return None;
                 }
-                // The name ends in the packet at its first pointer; the rest is only validated.
+                // Within the record, the name ends after its first pointer. The labels that the
+                // pointer leads to are only validated.
                 end = end.or(Some(position + 2));
                 position = target;
                 segment_start = target;

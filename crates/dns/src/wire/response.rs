@@ -125,16 +125,17 @@ pub(crate) fn shuffle_addresses(records: &mut [Record]) {
 
 /// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record.
 ///
-/// If records are omitted and `may_truncate` is false, TC is set only if none of the requested
-/// records remain.
+/// If answer or authority records must be omitted, the TC flag is set when `may_truncate` is true.
+/// When it is false, TC is set only if the answer section is left with nothing but CNAME records,
+/// or with no records.
 pub(crate) fn encode(
     mut message: Message,
     max_bytes: u16,
     may_truncate: bool,
     settings: &Settings,
 ) -> Option<Vec<u8>> {
-    // `emit` needs TC clear to detect hickory's own truncation, so the flag is set on the bytes at
-    // the end.
+    // `emit` detects hickory's own truncation by the TC flag, so the flag must be clear in
+    // `message`. It is set in the encoded bytes as the last step.
     let mut is_truncated = mem::take(&mut message.metadata.truncation);
     let emit = |message: &Message| emit(message, max_bytes, settings);
     let mut bytes = emit(&message);

@@ -7,11 +7,11 @@ use herald_gossip::actions::{Actions, Time};
 use herald_gossip::admission::AdmissionError;
 use herald_gossip::swim::{Delegate, Event, Name, Node, PacketBudget, Reachability, SwimState};
 
-/// A dummy ack payload with the size of a real coordinate.
+/// A dummy ack payload with the size of a real network coordinate.
 const COORDINATE: [u8; 130] = [1; 130];
 
-/// Records the failed members, as targets for reconnecting. Also buffers deaths and fast probe
-/// results until the simulator collects them.
+/// Records the failed members, as targets for reconnecting. Also buffers deaths and the results of
+/// the servers' reachability checks until the simulator collects them.
 #[derive(Debug, Default)]
 pub(super) struct SimDelegate {
     pub(super) failed: BTreeMap<Name, SocketAddr>,

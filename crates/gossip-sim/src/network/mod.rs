@@ -94,7 +94,8 @@ enum SimEvent {
     StreamPing(usize, usize, u32),
     /// The ack of a TCP ping, with the member that receives it and the sequence number.
     StreamAck(usize, u32),
-    /// The leader updates its set of watched members.
+    /// The leader (member 0) updates the set of members that it keeps pinging because they are
+    /// marked unreachable.
     UpdateWatched,
 }
 
@@ -334,7 +335,7 @@ impl Network {
 
     fn tick(&mut self, index: usize) {
         let member = &mut self.members[index];
-        // Skip a tick that an earlier one has superseded.
+        // Skip a tick that an earlier one has superseded, and any tick during a pause.
         if member.next_tick != Some(self.now) || member.paused_until.is_some() {
             return;
         }
@@ -515,7 +516,7 @@ impl Network {
             length,
             SimEvent::PushPullResponse(to, from, response),
         );
-        // Merge after writing the response, as the real driver does.
+        // Merge after writing the response, as a real agent does.
         self.merge(from, to, bytes);
     }
 

@@ -16,12 +16,12 @@ const IDS_UNIQUE_SINCE: Build = Build {
 
 /// The rules of a LAN pool.
 ///
-/// All members must be in the same datacenter and the default segment, and live members must have
-/// distinct node IDs. If this agent is a server, servers of another implementation are rejected.
-/// Plain serf agents are admitted.
+/// All members must be in the same datacenter and in the default network segment, and live members
+/// must have distinct node IDs. If this agent is a server, it rejects servers that do not run
+/// herald. Plain serf agents, which are neither Consul nor herald, are admitted.
 ///
-/// Members that are dead or have left are exempt from the ID and implementation checks. This agent
-/// may be replacing them, or they may have been stopped so that this agent can join.
+/// Members that are dead or have left may have any ID, and need not run herald. This agent may be
+/// replacing them, or they may have been stopped so that this agent can join.
 #[derive(Clone, Debug)]
 pub struct LanAdmission {
     name: String,
@@ -92,7 +92,7 @@ impl Admission for LanAdmission {
                 return reject(candidate.name, &reason);
             }
             let build = Build::find(tag_value(candidate.tags, "build"));
-            // Only agents whose IDs are known to be unique can claim one.
+            // Record an ID as taken only if the agent's release is known to have unique IDs.
             if build.is_some_and(|build| build >= IDS_UNIQUE_SINCE) {
                 names_by_id.insert(id.to_ascii_lowercase(), candidate.name);
             }
@@ -140,8 +140,8 @@ impl Admission for LanAdmission {
                 indexes_by_id.entry(id).or_default().push(index);
             }
         }
-        // Any of the members that share an ID may be the one that has stopped, so all of them are
-        // pinged.
+        // Any of the members that share an ID may be the one that has stopped, so return all of
+        // them. The caller pings them to find out.
         let duplicated = indexes_by_id
             .into_values()
             .filter(|indexes| indexes.len() > 1);

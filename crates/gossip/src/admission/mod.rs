@@ -1,4 +1,6 @@
-//! Admission rules for a pool, checked before a join, on a merge, and for each individual node.
+//! Admission rules for a gossip pool. They are checked before this agent joins a pool, when a join
+//! merges the other side's member list into this agent's, and for each individual node that gossip
+//! reports.
 //!
 //! [`LanAdmission`] and [`WanAdmission`] apply the same checks as Consul, with the same messages.
 //! There is one additional rule: herald and Consul servers never share a LAN pool, because a leader

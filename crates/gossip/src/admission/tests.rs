@@ -345,7 +345,8 @@ fn rejects_other_cluster_with_same_datacenter_name() {
         consul_server("c.dc1"),
     );
     let all = [&own, &new, &consul].map(TestMember::candidate);
-    // Until the predicate is installed, no server counts as a member of another cluster.
+    // Until `set_foreign_server_predicate` is called, no server counts as a member of another
+    // cluster.
     assert_eq!(rules.check_join(&all), Ok(()));
     // From now on, every server except `own` is regarded as a member of another cluster.
     rules.set_foreign_server_predicate(|node| node != "own");

@@ -9,8 +9,8 @@ use herald_types::{Datacenter, MemberStatus};
 use super::{Admission, AdmissionError, Candidate, reject};
 use crate::tags::Server;
 
-/// Returns whether the server with the given node name is known to be outside the local cluster. A
-/// new server cannot know that yet.
+/// Returns whether the server with the given node name is known to be outside the local cluster.
+/// While the local server is new, it cannot know that of any server.
 type IsOutside = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The rules of a WAN pool: every live member must be a server, and a join must not bring in a

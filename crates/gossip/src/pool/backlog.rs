@@ -31,7 +31,7 @@ struct QueuedMessage {
 }
 
 impl Backlog {
-    /// Whether `message` can be deferred because its sender is not timing a response.
+    /// Whether `message` can be deferred. Pings and acks cannot, because they are timed.
     pub(super) fn can_defer(message: &Message<'_>) -> bool {
         matches!(
             message,

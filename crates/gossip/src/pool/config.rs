@@ -36,8 +36,8 @@ pub struct GossipPoolConfig {
     /// This node's name, advertised address and tags. If the advertised port is 0, the bound port
     /// is used.
     pub own: LocalNode,
-    /// SWIM timing and limits. The pool subtracts the codec's overhead from the maximum packet
-    /// size.
+    /// SWIM timing and limits. The pool subtracts the bytes needed for framing and encryption from
+    /// the maximum packet size.
     pub swim: swim::SwimConfig,
     /// Serf timing and limits.
     pub serf: serf::SerfConfig,

@@ -1,4 +1,5 @@
-//! Outbound TCP streams: inspections, push/pulls, and the streams that the protocol requests.
+//! Outbound TCP streams: inspections, push/pulls, and the streams that the gossip protocol asks for
+//! with a `StreamRequest`.
 //!
 //! A push/pull is an exchange of the full member state with one peer. An inspection is a push/pull
 //! before a join in which this node sends no state, so that the peer learns nothing about it.
@@ -23,7 +24,7 @@ const MAX_REMOTE_ERROR_CHARS: usize = 256;
 /// # Errors
 /// The peer is unreachable, or the pool may not be joined.
 pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
-    // An inspection is not a join, and offers no state.
+    // The arguments are `join` and `offer`: an inspection is not a join, and offers no state.
     let content = local_state(shared, false, false).await?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let mut remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
@@ -49,8 +50,9 @@ pub(super) async fn push_pull(
     let content = local_state(shared, join, true).await?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
-    // The admission rules check the remote pool as a whole only on a join. A periodic push/pull
-    // therefore need not ping the members that would block a merge.
+    // On a join, the admission rules check the remote pool as a whole, so a member that has just
+    // stopped but is still listed as alive could block the join. Pinging finds such members. A
+    // periodic push/pull has no such check, and needs no pings.
     let unresponsive = if join {
         unresponsive_blockers(shared, &remote.nodes).await
     } else {
@@ -88,8 +90,8 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
                 sequence,
                 deadline,
             } => {
-                // The deadline is in protocol time, and part of it may have passed before this task
-                // runs.
+                // The deadline counts from the start of the pool. Part of the time may have passed
+                // before this task runs.
                 let time_limit = deadline.saturating_sub(task_shared.now());
                 if let Some(input) = ping(&task_shared, to, &node, sequence, time_limit).await {
                     task_shared.feed(Input::Swim(input)).await;

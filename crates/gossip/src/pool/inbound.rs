@@ -1,4 +1,5 @@
-//! Serves inbound streams, each of which carries one request and at most one response.
+//! Serves the TCP streams that gossip peers open. Each carries one request and at most one
+//! response.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -72,7 +73,9 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
     };
     let response = match StreamMessage::decode(&content) {
         Ok(StreamMessage::PushPull(remote)) => {
-            // Ping here, in the stream's task, because the driver must never wait for the network.
+            // A member that has just stopped may still be listed as alive, and must not block the
+            // join. Ping such members here, in the stream's task, because the pool's driver task
+            // must never wait for the network.
             let unresponsive = if remote.join {
                 unresponsive_blockers(shared, &remote.nodes).await
             } else {

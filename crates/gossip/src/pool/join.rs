@@ -84,7 +84,8 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
         let reason = format!("address {} is not in the allowed networks", to.ip());
         return Err(JoinFailure::Join(reason));
     }
-    // Inspect first, so that a pool that may not be joined never learns of this node.
+    // First fetch and check the peer's members without revealing this node, so that a pool that may
+    // not be joined never learns of this node.
     inspect_pool(shared, to).await?;
     push_pull(shared, to, true, ignore_old).await
 }

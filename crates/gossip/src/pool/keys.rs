@@ -1,4 +1,5 @@
-//! Keyring queries: applies operations to the local keyring and collects the responses of all
+//! Keyring queries, which ask every member of a gossip pool to change or list its encryption keys.
+//! This module applies such operations to the local keyring, and decodes the responses of all
 //! members.
 
 use std::path::PathBuf;

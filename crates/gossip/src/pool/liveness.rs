@@ -1,4 +1,5 @@
-//! Checks whether the members that would block a merge of two pools are really alive.
+//! Checks whether the members that would block a merge of two gossip pools are really alive. A
+//! member blocks a merge if the admission rules reject it, for example for a duplicate node ID.
 //!
 //! A stopped agent is listed as alive for a while, so it is pinged before a join is rejected
 //! because of it.
@@ -16,7 +17,8 @@ use crate::serf::{Tags, meta};
 use crate::swim::{Input, SwimState};
 use crate::wire::PushPullNode;
 
-/// Maximum number of members pinged per exchange. Any others are assumed to be alive.
+/// Maximum number of members pinged per push/pull (an exchange of member lists). Any others are
+/// assumed to be alive.
 const MAX_PINGS: usize = 16;
 /// A member that does not ack within this time is considered gone.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use crate::wire::{Message, MessageType};
 pub(super) enum PoolDropReason {
     /// The sender is outside the allowed networks.
     Network,
-    /// The backlog is full.
+    /// The queue of received messages that wait to be handled is full.
     Queue,
     /// The receive call failed, or reported that an earlier packet was not delivered.
     Receive,
@@ -129,7 +129,7 @@ impl GossipMetrics {
         self.families.rejected.with([self.pool]).inc();
     }
 
-    /// Advances the counters to the protocol's running totals.
+    /// Advances the counters to the running totals that the gossip protocol keeps.
     pub(super) fn sync_totals(&self, failures: FailureCounts, coordinate_resets: u64) {
         for (family, total) in [
             (&self.families.probes_failed, failures.probes_failed),
@@ -168,7 +168,8 @@ impl GossipMetrics {
         }
     }
 
-    /// Sets the Lifeguard local health score.
+    /// Sets this node's estimate of its own gossip health (the local health score of SWIM's
+    /// Lifeguard extensions).
     pub(super) fn set_health_score(&self, score: u32) {
         set_count(&self.families.health_score.with([self.pool]), score);
     }

@@ -92,7 +92,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Binds the sockets and starts the pool. It joins only the members recorded in the snapshot.
+    /// Binds the sockets and starts the pool. On its own, the pool joins only the members that its
+    /// snapshot file recorded before the restart.
     ///
     /// # Errors
     /// [`StartError`].
@@ -148,9 +149,10 @@ impl Pool {
     }
 
     /// Joins the agents at `targets`, resolving names and trying every address. Each join first
-    /// inspects the remote pool and proceeds only if the admission rules allow it. The inspection
-    /// and the join each take at most the stream timeout. With `ignore_old`, user events from
-    /// before the join are not delivered.
+    /// inspects the remote pool, by fetching its members without revealing this node, and proceeds
+    /// only if the admission rules allow it. The inspection and the join each take at most the
+    /// configured `stream_timeout`. With `ignore_old`, user events from before the join are not
+    /// delivered.
     pub async fn join(&self, targets: &[JoinTarget], ignore_old: bool) -> JoinOutcome {
         join::join(&self.shared, targets, ignore_old).await
     }
@@ -243,7 +245,8 @@ impl Pool {
         self.shared.protocol().swim().is_isolated(self.shared.now())
     }
 
-    /// Whether `member` acks a TCP ping within a second, regardless of its status.
+    /// Whether `member` acks a TCP ping within a second. It is pinged whatever its status in the
+    /// pool.
     pub async fn responds_to_ping(&self, member: &Member) -> bool {
         let address = SocketAddr::new(member.address, member.port);
         liveness::responds_to_ping(&self.shared, &member.name, address).await
@@ -262,7 +265,8 @@ impl Pool {
         self.shared.feed(Input::Swim(input)).await;
     }
 
-    /// Whether an agent at `ip` was denied `name` because its current holder still responds.
+    /// Whether an agent at `ip` was denied the node name `name` because the member that has this
+    /// name still responds.
     pub fn rejected_name_claim(&self, name: &str, ip: std::net::IpAddr) -> bool {
         self.shared.protocol().swim().rejected_name_claim(name, ip)
     }

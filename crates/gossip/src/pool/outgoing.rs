@@ -22,7 +22,8 @@ pub enum JoinFailure {
     /// side rejected the join.
     #[error("{0}")]
     Join(String),
-    /// The target closed the stream without responding, as an agent does at its stream limit.
+    /// The target closed the stream without responding, as an agent does when it has too many open
+    /// streams.
     #[error("{0}")]
     Closed(String),
 }
@@ -43,8 +44,8 @@ pub(super) async fn ping(
     });
     let pinged = timeout(limit, async {
         let stream = match dial(to, limit).await {
-            // A refused connection shows that the host is up but the agent is gone. The fast prober
-            // uses that to reach its result early.
+            // A refused connection shows that the host is up but the agent is gone. A server that
+            // is checking whether the member has failed (the fast prober) can then decide early.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 return Some(Input::StreamRefused { sequence });
             }
@@ -87,8 +88,8 @@ async fn send_and_receive(
     let to_failure = |error: StreamError| {
         let reason = format!("stream with {to}: {error}");
         match error {
-            // An agent at its stream limit just closes the connection. `retry_join` uses a shorter
-            // delay after this kind of failure.
+            // An agent that has too many open streams just closes the connection. `retry_join` uses
+            // a shorter delay after this kind of failure.
             StreamError::Io(_) => JoinFailure::Closed(reason),
             _ => JoinFailure::Join(reason),
         }

@@ -25,8 +25,8 @@ use crate::swim::{Name, Reachability};
 use crate::transport::{StreamCodec, StreamContent};
 use crate::wire::{PushPull, StreamMessage};
 
-/// A command for the driver. A reply `Sender` dropped without a value means that the pool has
-/// stopped.
+/// A command for the driver, the only task that changes the protocol state. If a reply `Sender` is
+/// dropped without a value, the pool has stopped.
 pub(super) enum Command {
     /// Feed an input to the protocol.
     Feed(Input<'static>),
@@ -36,7 +36,8 @@ pub(super) enum Command {
     LocalState {
         /// Whether the push/pull is part of a join.
         join: bool,
-        /// Whether to include this node's state. False for a pre-join inspection.
+        /// Whether to include this node's state. False when this node only fetches a peer's members
+        /// to check whether it may join them.
         offer: bool,
         /// Receives the encoded stream content.
         reply: Sender<Vec<u8>>,

@@ -6,9 +6,10 @@ use super::LamportTime;
 /// many messages, and accepting a larger jump would only bring the clock closer to overflow.
 const MAX_AHEAD: u64 = 1 << 32;
 
-/// Maximum time that a joining node adopts from the pool. This is far above `MAX_AHEAD`, because
-/// the members already use that time, however it arose. A node whose clock stayed behind would
-/// reject their messages, and they would ignore its messages as too old.
+/// Maximum time that a joining node adopts from the gossip pool. This is far above `MAX_AHEAD`,
+/// because a joining node must accept the pool's time, however that time got so high. A node whose
+/// clock stayed behind would reject the members' messages, and they would ignore its messages as
+/// too old.
 const MAX_JOIN_TIME: u64 = 1 << 62;
 
 /// A Lamport clock. Starts at 1.

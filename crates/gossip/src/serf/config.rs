@@ -32,6 +32,6 @@ keys! {
     }
 }
 
-/// The minimum is the same as in Consul. A shorter timeout would remove members during a network
-/// partition that lasts overnight.
+/// The minimum of `reconnect_timeout`, which is the same as in Consul. A shorter timeout would
+/// remove members during a network partition that lasts overnight.
 const MIN_RECONNECT_TIMEOUT: Duration = Duration::from_secs(8 * 3_600);

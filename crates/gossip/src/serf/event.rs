@@ -44,8 +44,8 @@ impl RecentEvents {
         self.min_time = self.min_time.max(time);
     }
 
-    /// Records an event that `clock` has witnessed. Returns whether it is new and should be
-    /// delivered.
+    /// Records an event. `clock` must already have been advanced past the event's `time`. Returns
+    /// whether the event is new and should be delivered.
     pub(super) fn insert(
         &mut self,
         clock: LamportClock,
@@ -57,7 +57,8 @@ impl RecentEvents {
         while self.slots.keys().next().is_some_and(|time| *time < oldest) {
             self.drop_oldest();
         }
-        // Duplicates this old can no longer be detected, so dropping them is the only safe choice.
+        // For an event this old, a duplicate can no longer be detected, so dropping the event is
+        // the only safe choice.
         if time < self.min_time || time < oldest {
             return false;
         }

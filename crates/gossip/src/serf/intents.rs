@@ -1,5 +1,6 @@
-//! Buffers intents about nodes that are not members yet, because an intent can arrive before the
-//! node's alive message.
+//! Buffers intents about nodes that are not members yet. An intent is serf's message that a node is
+//! joining or leaving, and it can arrive before the SWIM alive message that makes the node a
+//! member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The pool's internal queries, whose names begin with `_serf_`.
+//! The internal queries of a gossip pool, whose names begin with `_serf_`.
 
 use herald_base::msgpack::{Writer, read_map};
 
@@ -8,14 +8,14 @@ use super::{KeyOperation, KeyResponse, Query, meta};
 
 /// Requests only an acknowledgement.
 pub(super) const PING: &str = "_serf_ping";
-/// Requests the address of a node whose name is in conflict.
+/// Requests the address of the node that holds a name that two nodes claim.
 pub(super) const CONFLICT: &str = "_serf_conflict";
 const INSTALL: &str = "_serf_install-key";
 const USE: &str = "_serf_use-key";
 const REMOVE: &str = "_serf_remove-key";
 const LIST: &str = "_serf_list-keys";
 
-/// The type bytes of payloads.
+/// The first byte of a payload gives its type. These are the types that internal queries use.
 const CONFLICT_RESPONSE: u8 = 6;
 const KEY_REQUEST: u8 = 7;
 const KEY_RESPONSE: u8 = 8;

@@ -24,7 +24,8 @@ use crate::admission::{Admission, AdmissionError, Candidate};
 use crate::coordinate::{self, Vivaldi};
 use crate::swim::{self, BroadcastQueue, Delegate, Event, Name, Node, PacketBudget, SwimState};
 
-/// The progress of this node's leave.
+/// The progress of this node's leave. A leave takes two broadcasts: first serf's leave intent, then
+/// the SWIM *departure*, in which the node declares itself gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaveState {
     /// The node is not leaving.
@@ -72,16 +73,16 @@ pub(super) struct SerfLayer {
     pub(super) leave: LeaveState,
     /// Whether this node has broadcast a join intent since it started.
     pub(super) join_announced: bool,
-    /// Members that serf has removed, and that must still be removed from SWIM's node table.
+    /// Members that serf has removed, and that have yet to be removed from SWIM's node table.
     pub(super) to_forget: Vec<Name>,
-    /// Members whose node ID another member now uses. SWIM must still ping them to check whether
+    /// Members whose node ID another member now uses. SWIM has yet to ping them, to check whether
     /// they are alive.
     pub(super) to_challenge: Vec<Name>,
     /// The Lamport time of the newest event seen.
     pub(super) newest_event: LamportTime,
     /// The Lamport time of the newest query seen.
     pub(super) newest_query: LamportTime,
-    /// The times of the three clocks last sent to the snapshot.
+    /// The times of the member, event and query clocks that were last sent to the snapshot file.
     persisted_clocks: [LamportTime; 3],
     /// Until this time, refuting a leave intent about this node is not logged.
     pub(super) quiet_until: Time,
@@ -104,7 +105,8 @@ impl SerfLayer {
             clock.resume(time);
             clock
         };
-        // Do not redeliver anything seen before the restart. 0 means a fresh start.
+        // Do not redeliver events or queries that were seen before the restart. A saved time of 0
+        // means that there were none.
         let min_time = |time: LamportTime| if time == 0 { 0 } else { time.saturating_add(1) };
         let mut random = StdRng::seed_from_u64(seed);
         let mut former = FormerMembers::default();
@@ -211,7 +213,7 @@ impl SerfLayer {
         self.intent_queue.prune(depth);
         self.event_queue.prune(depth);
         self.query_queue.prune(depth);
-        // The clock holds the next time to use, while the snapshot stores the last one used.
+        // The member clock holds the next time to use, while the snapshot stores the last one used.
         let times = [
             self.clock.time().saturating_sub(1),
             self.newest_event,
@@ -293,14 +295,16 @@ impl SerfLayer {
 
     /// Runs the remaining steps of the leave that are due.
     pub(super) fn advance_departure(&mut self, now: Time, actions: &mut Actions) {
-        // The departure may never use up its retransmits, so continue once it has timed out.
+        // The departure may never be sent as many times as its retransmit limit, so continue once
+        // it has timed out.
         if matches!(self.leave, LeaveState::Departing(until) if until <= now) {
             self.on_departure_sent(now);
         }
         if matches!(self.leave, LeaveState::Propagating(until) if until <= now) {
             self.leave = LeaveState::Done;
             let own = self.name.clone();
-            // `on_died` ignores this node, so record its own leave here.
+            // `on_died`, which records that other members have left, ignores this node. So record
+            // this node's leave here.
             if self.members.mark_dead(&own, now).is_some() {
                 self.notify(MemberChange::Left, &own, actions);
             }
@@ -321,7 +325,7 @@ impl SerfLayer {
 
 impl Delegate for SerfLayer {
     fn check_node(&mut self, node: &Node, state: SwimState) -> Result<(), AdmissionError> {
-        // Claims about this node must reach SWIM, which refutes them.
+        // Always admit messages about this node, so that they reach SWIM, which refutes false ones.
         if node.name == self.name {
             return Ok(());
         }
@@ -344,7 +348,7 @@ impl Delegate for SerfLayer {
     }
 
     fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError> {
-        // A node with malformed tags does not fail the merge. It is rejected individually later.
+        // A node with malformed tags does not fail the merge. `check_node` rejects that node later.
         let tags: Vec<_> = (nodes.iter())
             .map(|(node, _)| meta::decode(&node.meta).unwrap_or_default())
             .collect();

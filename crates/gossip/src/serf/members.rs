@@ -1,4 +1,5 @@
-//! The serf member table, and the status transitions caused by intents, joins and failures.
+//! The serf member table, and the status transitions caused by intents, joins and failures. An
+//! intent is serf's message that a node is joining or leaving.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -26,8 +27,9 @@ pub(super) struct MemberRecord {
     pub(super) status_time: LamportTime,
     /// When the member failed or left.
     pub(super) gone_at: Time,
-    /// For a member restored from the snapshot, how long it had already been failed when this agent
-    /// started. `gone_at` cannot express that, because protocol time begins at the start.
+    /// For a member restored from the snapshot file, how long ago it had failed when this agent
+    /// started. `gone_at` cannot express that, because a `Time` counts from the start of the gossip
+    /// pool.
     pub(super) failed_before: Duration,
 }
 
@@ -72,17 +74,18 @@ impl MemberRecord {
         self.merge_leave(time, now)
     }
 
-    /// Applies a leave reported by a push/pull. A push/pull carries the time of the member's status
-    /// rather than that of an intent, so a time equal to the known one is accepted too. Some peers
-    /// add one to the time instead, and so keep raising each other's times. Using the time
-    /// unchanged makes the result independent of the order of arrival.
+    /// Applies a leave reported by a push/pull. A push/pull carries the peer's `status_time` for
+    /// the member rather than a new intent, so a time equal to the known one is accepted too. Some
+    /// peers add one to the reported time instead, and so keep raising each other's times. This
+    /// function uses the time unchanged, which makes the result independent of the order of
+    /// arrival.
     pub(super) fn merge_leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
         if time < self.status_time {
             return LeaveEffect::Stale;
         }
         self.status_time = time;
         match self.status {
-            // The member becomes left only once SWIM reports it as gone.
+            // The status changes to `Left` only once SWIM reports the member as gone.
             MemberStatus::Alive => self.status = MemberStatus::Leaving,
             // A leave intent for a failed member is a forced leave, or arrived after the failure.
             MemberStatus::Failed => {
@@ -241,7 +244,7 @@ impl Members {
         evicted
     }
 
-    /// Adds a member that has been failed for `failed_for`, unless it is known or the table is full.
+    /// Adds a member that failed `failed_for` ago, unless it is already known or the table is full.
     pub(super) fn restore(&mut self, node: &Node, now: Time, failed_for: Duration) {
         if self.records.len() < self.limit && self.get(&node.name).is_none() {
             self.insert(node);
@@ -285,7 +288,7 @@ impl Members {
         true
     }
 
-    /// Returns the already decoded tags of `node`, if its meta is unchanged.
+    /// Returns the already decoded tags of `node`, if its encoded tags (`meta`) are unchanged.
     pub(super) fn known_tags(&self, node: &Node) -> Option<&Tags> {
         let record = self.records.get(&node.name)?;
         (record.meta == node.meta).then_some(&*record.tags)
@@ -300,7 +303,8 @@ impl Members {
         Some(record)
     }
 
-    /// Schedules a leaving member for removal at `due`, after it has had time to leave.
+    /// Schedules a leaving member for removal at `due`, after it has had time to leave. This
+    /// follows a forced leave with the `prune` option.
     pub(super) fn prune_at(&mut self, due: Time, name: &Name) {
         if self.prunes.iter().all(|(_, pruned)| pruned != name) {
             self.prunes.push_back((due, name.clone()));
@@ -346,7 +350,7 @@ impl Members {
     }
 }
 
-/// Removes the member's entry from the node ID index.
+/// Removes the member's entry from `ids`, the map from node IDs to member names.
 fn release_id(ids: &mut HashMap<String, Name>, record: &MemberRecord) {
     if let Some(id) = record.id()
         // Another member may have taken over the ID in the meantime.

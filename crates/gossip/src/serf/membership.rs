@@ -1,4 +1,6 @@
-//! Handles joins, leaves and failures of members, and their intents.
+//! Handles joins, leaves and failures of members, and intents: serf's messages that a node is
+//! joining or leaving. Each member's *status time* is the Lamport time of the latest intent about
+//! it.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::actions::{Actions, StreamRequest, Time};
 use crate::swim::{Name, Node};
 use crate::wire::is_valid_name;
 
-/// Minimum interval between log lines about peers' claims regarding this node.
+/// Minimum interval between log lines about refuting a leave intent about this node.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of former member names retained.
@@ -134,7 +136,8 @@ impl SerfLayer {
         state: &PushPullState<'_>,
         actions: &mut Actions,
     ) {
-        // A peer's clock holds the time of its next message, which is one past the last time used.
+        // The peer's clocks hold the time of its next message, so subtract one to get the last time
+        // used.
         let is_first_join = join && self.needs_join_intent();
         for (clock, next) in [
             (&mut self.clock, state.time),
@@ -168,7 +171,8 @@ impl SerfLayer {
                 self.on_join_intent(now, join);
             }
         }
-        // Raise the minimum time first, so that the events below are skipped.
+        // With `ignore_old`, events from before the join are not delivered. Set that cutoff first,
+        // so that it applies to the events below.
         if join && self.ignore_old {
             self.events.ignore_before(state.event_time);
         }
@@ -208,12 +212,13 @@ impl SerfLayer {
         self.notify_if_left(name, effect, actions);
     }
 
-    /// Broadcasts a new join intent if a peer may know of a leave of this node that is later than
-    /// this node's last join intent. `clock` is the peer's clock, and `listed` is the status time
-    /// that the peer has for this node.
+    /// Broadcasts a new join intent if a peer may remember that this node left, with a Lamport time
+    /// later than this node's last join intent. `clock` is the peer's clock, and `listed` is the
+    /// status time that the peer has for this node.
     ///
-    /// This node may first have joined another new node, or itself. Its first join intent can then
-    /// be older than a leave that the rest of the pool remembers.
+    /// That can happen if this node first joined another new node, or itself, and so did not learn
+    /// the pool's time. Its first join intent can then be older than a leave that the rest of the
+    /// pool remembers.
     fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
         // A peer does not list a member that it considers to be leaving. The peer's clock is then
         // the only upper bound on the time of that leave.
@@ -226,9 +231,9 @@ impl SerfLayer {
         }
     }
 
-    /// Advances the clock past a leave of this node that peers know about. A peer that learned of
-    /// the leave by push/pull records it at `time + 1`. A join intent with that same time would be
-    /// ignored, and the peer would list this node as `leaving` forever.
+    /// Advances the clock past a leave of this node that peers know about at `time`. A peer that
+    /// learned of the leave by push/pull may have recorded it at `time + 1`. That peer would ignore
+    /// a join intent at `time + 1`, and would list this node as `leaving` forever.
     fn witness_own_leave(&mut self, time: LamportTime) {
         self.clock.witness(time.saturating_add(1));
     }
@@ -283,7 +288,7 @@ impl SerfLayer {
         Ok(())
     }
 
-    /// Removes members that have been failed or left for longer than their timeout.
+    /// Removes members that failed or left longer ago than the timeout for their status.
     pub(super) fn reap(&mut self, now: Time, actions: &mut Actions) {
         self.intents.expire(now);
         let limit = self.config.reconnect_timeout;
@@ -292,7 +297,8 @@ impl SerfLayer {
             .filter(|record| {
                 let gone = now.saturating_sub(record.gone_at);
                 match record.status {
-                    // A node's `rc_tm` tag can shorten the timeout, but not extend it.
+                    // A node's `rc_tm` tag requests its own reconnect timeout. That can shorten the
+                    // configured timeout, but not extend it.
                     MemberStatus::Failed => {
                         let requested = meta::reconnect_timeout(&record.tags);
                         let timeout = requested.map_or(limit, |timeout| timeout.min(limit));

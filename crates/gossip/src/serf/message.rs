@@ -1,6 +1,6 @@
 //! The wire format of serf messages: a type byte, then a map with sorted keys in the old msgpack
-//! dialect. Decoding borrows from the input, accepts any key order and either dialect, and skips
-//! unknown keys.
+//! dialect, which has no separate type for binary data. Decoding borrows from the input, accepts
+//! any key order and both the old and the current dialect, and skips unknown keys.
 
 use std::net::SocketAddr;
 
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn empty_filter_is_rejected() {
         let read = |list: &[u8]| read_filters(&mut Reader::new(list)).map(|filters| filters.len());
-        // A MessagePack array with one filter, first of one byte and then empty.
+        // Two msgpack arrays with one filter each: a filter of one byte, and an empty filter.
         assert_eq!(read(b"\x91\xa1\x01"), Ok(1));
         assert_eq!(read(b"\x91\xa0"), Err(MessageError::Field("empty filter")));
     }

@@ -16,9 +16,10 @@ use super::{KeyResponse, LamportTime, Notice, Query, QueryId, SerfError, UserEve
 use crate::actions::{Actions, Time};
 use crate::swim::Name;
 
-/// The first memberlist protocol version that relays responses.
+/// The first memberlist protocol version in which a member can relay another member's query
+/// response.
 const RELAY_VERSION: u8 = 5;
-/// Maximum number of relays per response, whatever the query requests.
+/// Maximum number of members that relay one response, even if the query asks for more.
 const MAX_RELAYS: usize = 5;
 /// Upper bound on the timeout of a query.
 const MAX_TIMEOUT: Duration = Duration::from_secs(600);
@@ -107,7 +108,8 @@ impl SerfLayer {
         if packet.len() - 1 > limit {
             return Err(SerfError::EventTooLarge("after"));
         }
-        // Handling the event also advances the clock, and marks it as seen for when peers echo it.
+        // Handling the event locally also advances the event clock, and records the event so that
+        // it is not delivered again when peers echo it.
         self.on_user_event(event, actions);
         if packet.len() <= self.max_broadcast_bytes {
             self.event_queue.push(None, packet.into());
@@ -219,7 +221,8 @@ impl SerfLayer {
                 }
             }
             name => match internal::key_operation(name, query.payload) {
-                // The keyring is outside the protocol, so the response arrives later as an input.
+                // The keyring is managed outside this layer, which answers the query later in
+                // `respond_to_key_query`.
                 Ok(Some(operation)) => {
                     actions.notices.push(Notice::KeyRequest {
                         sender: origin.name.clone(),
@@ -246,8 +249,8 @@ impl SerfLayer {
         let Some(origin) = self.inbound_queries.take(query, now) else {
             return;
         };
-        // The header of a non-empty payload takes up to two bytes more than the nil that encodes an
-        // empty payload.
+        // The overhead is measured with an empty payload, which is encoded as nil. The length
+        // prefix of a real payload takes up to two bytes more than that nil.
         let overhead = self.encode_response(query, false, &[]).len() + 2;
         let max_bytes = self.config.max_query_bytes.saturating_sub(overhead);
         let payload = response.encode_within(max_bytes);
@@ -354,7 +357,7 @@ impl SerfLayer {
         payload: Option<&[u8]>,
         actions: &mut Actions,
     ) {
-        // Sender names are not verified, so bound how many are remembered.
+        // Responder names are not verified, so limit how many are remembered per query.
         let max_names = capacity(self.members.len());
         let queries = &mut self.outbound_queries;
         if queries.record_response(query, from, payload.is_none(), now, max_names) {

@@ -112,10 +112,12 @@ impl Serf {
         actions: &mut Actions,
     ) -> Result<Outcome, SerfError> {
         let outcome = self.dispatch(now, input, actions);
-        // Any input can complete a step of a leave, for example by sending the last copy of the
-        // intent.
+        // Any input can complete a step of this node's leave, for example by sending the last copy
+        // of the leave intent.
         self.advance_leave(now, actions);
-        // The layer runs as SWIM's delegate and cannot call back into it, so it queues these calls.
+        // The layer runs as SWIM's delegate and cannot call back into SWIM, so it queues its calls,
+        // which are made here. `forget` removes a node from SWIM, and a challenge checks whether a
+        // node still responds.
         while let Some(name) = self.layer.to_forget.pop() {
             self.swim.forget(&name);
         }
@@ -161,8 +163,8 @@ impl Serf {
                 self.layer
                     .respond_to_key_query(now, query, response, actions);
             }
-            // Another node now holds this name, and an announced leave would mark that node as
-            // left.
+            // "Displaced" means that another node now holds this node's name. An announced leave
+            // would mark that other node as left.
             Input::Leave if self.swim.is_displaced() => self.layer.leave_silently(actions)?,
             Input::Leave => self.layer.start_leave(now, actions)?,
             Input::ForceLeave { node, prune } => {
@@ -190,8 +192,8 @@ impl Serf {
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
         let join = remote.join;
-        // SWIM does not pass this option to its delegate, so it is set for the duration of this
-        // merge.
+        // `ignore_old` skips the user events from before a join. SWIM does not pass this option to
+        // its delegate, so set it on the layer for the duration of this merge.
         self.layer.ignore_old = ignore_old;
         let merged = self.handle_swim(now, swim::Input::PushPull { from, remote }, actions);
         self.layer.ignore_old = false;
@@ -240,7 +242,8 @@ impl Serf {
     }
 
     /// Appends the local side of a push/pull to `out`. If `offer` is false, it reveals nothing
-    /// about this node, as in a pre-join inspection.
+    /// about this node. That is used to fetch a peer's members before deciding whether to join
+    /// them.
     pub fn write_push_pull(&mut self, join: bool, offer: bool, out: &mut Vec<u8>) {
         self.swim.write_push_pull(join, offer, &mut self.layer, out);
     }

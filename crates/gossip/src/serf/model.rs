@@ -42,10 +42,11 @@ pub struct Query {
 /// An input to the serf protocol.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// A packet, the result of a TCP ping, or a fast probe input, passed straight to `swim`.
-    /// Push/pulls, ticks, updates and leaves also concern serf, so they have their own variants.
+    /// A packet, the result of a TCP ping, or an input for fast probing (the servers' quick
+    /// reachability check), passed straight to `swim`. Push/pulls, ticks, updates and leaves also
+    /// concern serf, so they have their own variants.
     Swim(swim::Input<'a>),
-    /// The remote side of a push/pull, whichever side started it.
+    /// The state that a peer sent in a push/pull, whichever node started the exchange.
     PushPull {
         /// The peer's address.
         from: SocketAddr,
@@ -101,7 +102,7 @@ pub enum Outcome {
 /// Why an input had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SerfError {
-    /// The remote side of a push/pull was rejected.
+    /// The state that a peer sent in a push/pull was rejected.
     #[error(transparent)]
     Exchange(#[from] SwimError),
     /// The encoded tags are too large.
@@ -162,10 +163,10 @@ pub struct SavedState {
     pub alive: BTreeMap<Name, SocketAddr>,
     /// The full state of the members that were alive or failed. Only the WAN pool persists this.
     pub members: BTreeMap<String, SavedMember>,
-    /// The member clock.
+    /// The Lamport clock of joins and leaves.
     pub clock: LamportTime,
-    /// The event clock. Older events are not delivered again.
+    /// The Lamport clock of user events. Older events are not delivered again.
     pub event_clock: LamportTime,
-    /// The query clock.
+    /// The Lamport clock of queries.
     pub query_clock: LamportTime,
 }

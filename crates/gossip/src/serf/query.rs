@@ -48,13 +48,14 @@ impl RecentQueries {
         Self { slots, min_time }
     }
 
-    /// Records a query that `clock` has witnessed. Returns whether it is new.
+    /// Records a query and returns whether it is new. `clock` must already have advanced past the
+    /// query's time.
     pub(super) fn insert(&mut self, clock: LamportClock, query: QueryId) -> bool {
         let oldest = clock.time().saturating_sub(SLOTS);
         while self.slots.keys().next().is_some_and(|time| *time < oldest) {
             self.slots.pop_first();
         }
-        // Duplicates this old can no longer be detected, so they are dropped.
+        // A query this old cannot be checked for being a duplicate, so it is dropped.
         if query.time < self.min_time || query.time < oldest {
             return false;
         }
@@ -123,8 +124,8 @@ pub(super) struct QueryOrigin {
     pub(super) deadline: Time,
 }
 
-/// Inbound queries that await a response from the rest of the agent. The oldest is evicted when
-/// full.
+/// Inbound queries that the rest of the agent has yet to answer. If the queue is full, a new query
+/// evicts the oldest.
 #[derive(Debug, Default)]
 pub(super) struct InboundQueries(VecDeque<(QueryId, QueryOrigin)>);
 

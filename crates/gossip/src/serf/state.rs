@@ -14,7 +14,8 @@ type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
 /// A peer's serf state, borrowed from the push/pull.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PushPullState<'a> {
-    /// The peer's member clock. Its event and query clocks follow.
+    /// The peer's Lamport clock for joins and leaves. The next two fields are its clocks for user
+    /// events and queries.
     pub(super) time: LamportTime,
     pub(super) event_time: LamportTime,
     pub(super) query_time: LamportTime,
@@ -57,8 +58,8 @@ fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTim
 fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
     let mut events = Vec::new();
     for _ in 0..reader.array()? {
-        // Peers send all 512 slots of their event buffer. Most are nil, which decodes as an empty
-        // map.
+        // Consul agents send all 512 slots of their event buffer. Most are nil, which decodes as an
+        // empty map.
         let first = events.len();
         let mut time = 0;
         for _ in 0..reader.map()? {
@@ -84,10 +85,12 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
     Ok(events)
 }
 
-/// Appends this node's state. `times` are those of the member, event and query clocks.
+/// Appends this node's state. `times` holds the Lamport clocks for joins and leaves, for user
+/// events and for queries.
 ///
-/// Leaving members are omitted. Their status time is the time of the leave, and a peer would record
-/// it as a join time and then ignore the leave intent when it arrives.
+/// Members that are still leaving are omitted. Their status time is the time of the leave. A peer
+/// would record it as the time of a join, and then ignore the broadcast that announces the leave
+/// (the leave intent).
 pub(super) fn write(
     times: [LamportTime; 3],
     members: &Members,
@@ -116,7 +119,7 @@ pub(super) fn write(
     }
 }
 
-/// Writes only the non-empty slots. Peers accept that as well as all 512.
+/// Writes only the non-empty slots of the event buffer. Peers do not require all 512.
 fn write_events(events: &RecentEvents, writer: &mut Writer<'_>) {
     writer.array_or_nil(events.slots().len());
     for (time, slot) in events.slots() {

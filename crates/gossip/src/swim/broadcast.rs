@@ -19,7 +19,8 @@ struct Broadcast {
 
 /// A queue of broadcasts.
 ///
-/// **Invariant**: each key has at most one broadcast, the newest.
+/// **Invariant**: each key has at most one broadcast, the newest. A key is the name of the node
+/// that the broadcast is about.
 #[derive(Clone, Debug, Default)]
 pub struct BroadcastQueue {
     by_priority: BTreeMap<Priority, Broadcast>,

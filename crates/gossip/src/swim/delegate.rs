@@ -1,4 +1,4 @@
-//! The interface between the membership protocol and the layer above.
+//! The interface between the SWIM membership protocol and the layer above it, serf.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,13 +7,14 @@ use super::{Node, PacketBudget, Reachability, SwimState};
 use crate::actions::{Actions, Time};
 use crate::admission::AdmissionError;
 
-/// An event about another node, for the layer above. Events are delivered in order. Changes that
-/// this node makes to itself raise none.
+/// An event for the layer above. Events are delivered in order. This node's changes to its own
+/// state are not reported.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
     /// A node that was unknown, dead or left is now alive.
     Joined(&'a Node),
-    /// The fast prober has determined whether a node is reachable.
+    /// The fast prober, a server's quick check that runs ahead of SWIM's failure detection, has
+    /// determined whether a node is reachable.
     Reachability(&'a Reachability),
     /// A node died or left.
     Left(&'a Node),
@@ -42,7 +43,7 @@ pub enum Event<'a> {
         /// The message.
         bytes: &'a [u8],
     },
-    /// Admission rejected a node.
+    /// [`Delegate::check_node`] rejected a node.
     Rejected {
         /// The node's name.
         node: &'a str,
@@ -51,7 +52,8 @@ pub enum Event<'a> {
         /// Why it was rejected.
         reason: &'a AdmissionError,
     },
-    /// This node's leave has used up its retransmits, or there is no live peer to notify.
+    /// The broadcast of this node's leave has been sent the maximum number of times, or there is no
+    /// live peer to notify.
     LeaveBroadcastDone,
 }
 

@@ -1,11 +1,14 @@
 //! Fast probing: determines within about half a second whether a node is reachable, long before
 //! SWIM declares it dead.
 //!
-//! The servers of the pool act as *probers*. A node whose direct ping times out also requests an
-//! indirect ping from a prober. That request, a suspicion or a closed connection starts a *probe
-//! round*. The prober then pings the target every 50 ms (one *beat*), both directly and through the
-//! other probers (its *helpers*), and twice per round over TCP. The first ack ends the round. The
-//! target is unreachable if no ack arrives and a majority of the probers has failed to reach it.
+//! The servers of the pool act as *probers*. When any node's direct ping times out, that node also
+//! requests an indirect ping from a prober. The prober starts a *probe round* for the target on
+//! such a request, when the target becomes suspect, or when a connection to the target closes.
+//!
+//! During a round, the prober pings the target every 50 ms (one *beat*), both directly and through
+//! the other probers (its *helpers*), and twice per round over TCP. The first ack ends the round. A
+//! helper that gets no ack sends a nack. The target is unreachable if no ack arrives and a majority
+//! of the probers has failed to reach it.
 //!
 //! A prober also pings *watched* nodes, which were unreachable before, and reports their first ack.
 //!
@@ -33,14 +36,15 @@ use super::{Event, Name, Reachability, Swim, SwimState};
 use crate::actions::{StreamRequest, Time};
 use crate::wire::{IndirectPing, Message, Ping};
 
-/// Number of beats in one `probe_timeout`, after which a helper sends its nack.
+/// Number of beats in one `probe_timeout`, which is how long a helper waits before it sends its
+/// nack.
 const BEATS_PER_TIMEOUT: u32 = 10;
 /// Minimum beat interval, regardless of `probe_timeout`.
 const MIN_BEAT_INTERVAL: Duration = Duration::from_millis(50);
-/// Beats that send indirect pings. Most rounds end with the direct ping of beat 0.
+/// The beats at which a round sends indirect pings. Most rounds end with the direct ping of beat 0.
 const HELPER_BEATS: RangeInclusive<u32> = 1..=6;
-/// Beats that try a TCP ping. There are two because TCP retransmits a lost SYN only after the round
-/// is over.
+/// The beats at which a round tries a TCP ping. There are two because TCP retransmits a lost SYN
+/// only after the round is over.
 const STREAM_BEATS: [u32; 2] = [1, 6];
 /// The first beat that can report a node unreachable. With 20 % packet loss and three probers, all
 /// pings before this beat are lost in about one of ten million rounds.
@@ -66,8 +70,8 @@ const FALLBACK_HELPERS: usize = 2;
 pub enum FastProbeInput {
     /// Replace the set of probers.
     SetProbers(Vec<Name>),
-    /// A connection to the named node has closed. If its host also refuses a TCP ping, it is
-    /// immediately unreachable.
+    /// A connection to the named node has closed. If the node's host also refuses a TCP ping, the
+    /// node is reported unreachable at once.
     Disconnected(Name),
     /// Replace the set of watched nodes. Each is pinged until it acks.
     Watch(Vec<Name>),
@@ -141,8 +145,8 @@ impl FastProber {
         }
     }
 
-    /// Handles a refused TCP ping. Without a closed connection it proves nothing, because a local
-    /// packet filter may refuse all streams.
+    /// Handles a refused TCP ping. The refusal counts only if a connection to the target has also
+    /// closed, because a local packet filter may refuse all new connections.
     pub(super) fn on_stream_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         let is_conclusive = |it: &ProbeRound| it.disconnected && it.target.sequence == sequence;
         if let Some(index) = self.running.iter().position(is_conclusive) {
@@ -182,8 +186,9 @@ impl Swim {
         }
     }
 
-    /// Chooses the prober to notify that `target` has missed a ping. Returns `None` if this node or
-    /// one of the helpers already chosen is a prober.
+    /// Chooses the prober to notify that `target` has missed a regular SWIM ping. `helpers` are the
+    /// nodes that SWIM already asks for an indirect ping. Returns `None` if this node or one of
+    /// those is a prober.
     pub(super) fn prober_to_notify(&self, target: Slot, helpers: &[Slot]) -> Option<SocketAddr> {
         let others = self.other_probers(target);
         if self.is_prober() || others.iter().any(|slot| helpers.contains(slot)) {
@@ -245,7 +250,7 @@ impl Swim {
             beat: 0,
             helpers: Vec::new(),
         };
-        // Closed connections go first, because their rounds usually take a single beat.
+        // Rounds caused by a closed connection go first, because they usually take a single beat.
         let index = if disconnected { 0 } else { prober.queued.len() };
         prober.queued.insert(index, round);
         prober.queued.truncate(MAX_QUEUED_ROUNDS);
@@ -267,7 +272,8 @@ impl Swim {
         self.ping_directly(step, &round.target, address);
         if beat == 0 && round.disconnected {
             // Try TCP right away, because a refused connection gives an immediate result. A dying
-            // process may still accept this connection, in which case the next beat's is refused.
+            // process may still accept this connection, but then the TCP ping of the next beat is
+            // refused.
             self.ping_by_stream(step, &round.target, 1);
         }
         if STREAM_BEATS.contains(&beat) {

@@ -76,11 +76,11 @@ impl Swim {
             self.finish_leave_if(step, true);
         }
         // Recently dead nodes are included, so that they learn that they were declared dead and can
-        // refute it.
+        // refute it. `choose` stores the recipients in `buffers.chosen`.
         self.choose(step.now, self.config.gossip_nodes, |_, _| true);
         for index in 0..self.buffers.chosen.len() {
-            // Each packet counts as a transmit, so the broadcasts are selected again for every
-            // recipient.
+            // Each packet counts towards the retransmit limit of the broadcasts in it, so they are
+            // selected again for every recipient.
             self.collect_broadcasts(step, 0);
             if self.buffers.lengths.is_empty() {
                 return;
@@ -102,7 +102,7 @@ impl Swim {
         });
     }
 
-    /// Selects up to `count` random nodes that satisfy the predicate into `buffers.chosen`.
+    /// Fills `buffers.chosen` with up to `count` random nodes that satisfy the predicate.
     fn choose(&mut self, now: Time, count: usize, predicate: impl Fn(Slot, &NodeRecord) -> bool) {
         let selection = (count, now, self.config.gossip_to_the_dead);
         let chosen = &mut self.buffers.chosen;
@@ -140,7 +140,8 @@ impl Swim {
             own_finished |= key == Some(own);
         });
         step.delegate.piggyback(&mut budget, max_transmits);
-        // While leaving, the broadcast under this node's name is its departure.
+        // While this node is leaving, the broadcast under its name announces the leave. The leave
+        // is complete once that broadcast has reached its retransmit limit.
         self.finish_leave_if(step, own_finished);
     }
 

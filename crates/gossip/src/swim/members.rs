@@ -82,9 +82,10 @@ pub(super) struct NodeTable {
     /// Slots indexed by name hash. The names themselves are stored only in the records.
     by_name: HashTable<Slot>,
     hasher: RandomState,
-    /// Candidates for gossip, in no particular order.
+    /// The nodes that may be chosen to receive gossip, in no particular order.
     targets: Vec<Slot>,
-    /// The probe order, starting at `cursor`. Includes dead nodes.
+    /// The order in which nodes are probed. `cursor` is the position of the next one. Includes dead
+    /// nodes.
     ring: Vec<Slot>,
     cursor: usize,
     /// The dead and left nodes, ordered by when they entered that state.
@@ -247,8 +248,8 @@ impl NodeTable {
         }
     }
 
-    /// Records an accusation by `from`. Returns whether it confirms the suspicion, or `None` if the
-    /// node is not suspect.
+    /// Records that the node `from` also suspects the node in `slot`. Returns whether that counts
+    /// as a new confirmation, or `None` if the node in `slot` is not suspect.
     pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Option<bool> {
         let suspicion = self.get_mut(slot)?.suspicion.as_deref_mut()?;
         let before = suspicion.deadline();
@@ -278,7 +279,7 @@ impl NodeTable {
         }
     }
 
-    /// Selects up to `count` distinct random nodes that satisfy the predicate into `chosen`. Skips
+    /// Fills `chosen` with up to `count` distinct random nodes that satisfy the predicate. Skips
     /// nodes that have been dead for longer than `dead_for`.
     pub(super) fn choose(
         &mut self,
@@ -355,7 +356,7 @@ impl NodeTable {
         for last in (1..self.ring.len()).rev() {
             self.swap_in_ring(random.random_range(0..=last), last);
         }
-        // A ring of one needs no shuffle, but its record still needs its index.
+        // A ring of one needs no shuffle, but this swap sets the `ring_index` of its record.
         if self.ring.len() == 1 {
             self.swap_in_ring(0, 0);
         }

@@ -130,8 +130,8 @@ impl Swim {
         }
         let interval = self.config.scaled_push_pull_interval(nodes);
         let delay = interval.unwrap_or_default() / EARLY_INTERVAL_DIVISOR;
-        // The threshold exceeds any jittered delay, so that a push/pull that is already early is
-        // not rescheduled.
+        // Twice the delay is more than the random factor below can produce, so a push/pull that has
+        // already been brought forward is not rescheduled.
         if let Some(due) = &mut schedule.push_pull
             && *due > now + delay * 2
         {
@@ -192,7 +192,7 @@ impl Swim {
         Ok(())
     }
 
-    /// Converts a remote node for the admission check.
+    /// Converts a remote node to the form that `Delegate::check_merge` takes.
     fn candidate(&self, node: &PushPullNode<'_>) -> Option<(Node, SwimState)> {
         let candidate = Node {
             name: node.name.into(),

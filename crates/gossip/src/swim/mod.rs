@@ -2,7 +2,7 @@
 //! with the Lifeguard extensions, as in memberlist).
 //!
 //! The protocol is pure: time arrives with each input, randomness derives from a seed, and side
-//! effects are returned in [`Actions`]. The layer above hooks in through [`Delegate`].
+//! effects are returned in [`Actions`]. The layer above, serf, hooks in through [`Delegate`].
 //!
 //! `state_updates` handles alive, suspect and dead messages, and `merge` handles push/pulls.
 //! `probe` detects failures, `name_conflicts` resolves name conflicts, `fast_probe` reports
@@ -118,7 +118,7 @@ pub enum Input<'a> {
         /// The sequence number of the ping.
         sequence: u32,
     },
-    /// The remote side of a push/pull, whichever side started it.
+    /// The state that a peer sent in a push/pull, whichever node started the exchange.
     PushPull {
         /// The peer's address.
         from: SocketAddr,
@@ -132,21 +132,23 @@ pub enum Input<'a> {
         /// The new meta, at most [`MAX_META_BYTES`] bytes.
         meta: Arc<[u8]>,
     },
-    /// Another node now uses the ID of `node`, so check whether `node` is still alive.
+    /// Another node now uses the node ID of `node` (which serf reads from the tags), so check
+    /// whether `node` is still alive.
     Challenge {
         /// The name of the node to check.
         node: &'a str,
     },
-    /// An input for the fast prober.
+    /// An input for the fast prober, with which servers find unreachable nodes before SWIM declares
+    /// them dead.
     FastProbe(FastProbeInput),
-    /// Announce this node's departure and stop refuting.
+    /// Announce this node's departure, and stop refuting reports that it is suspect or dead.
     Leave,
 }
 
 /// Why a push/pull or an update was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SwimError {
-    /// Admission rejected the other side of a join.
+    /// The delegate's admission check rejected the nodes on the other side of a join.
     #[error("{0}")]
     Rejected(#[from] AdmissionError),
     /// A node has no protocol version in common with the pool.
@@ -272,8 +274,8 @@ impl Swim {
             config,
         };
         // Announce this node. The peer that it joins gossips about it too, but only a few times,
-        // and those packets may go to dead nodes.
-        // This sets the incarnation to one above 0.
+        // and those packets may go to dead nodes. The argument is the previous incarnation, so the
+        // announcement has incarnation 1.
         swim.broadcast_alive(0);
         swim
     }
@@ -380,8 +382,8 @@ impl Swim {
         }
     }
 
-    /// Whether no peer has been heard for several probe intervals. That is long enough to hear from
-    /// any reachable peer, and too short for a peer to have been declared failed.
+    /// Whether nothing has arrived from any peer for several probe intervals. That is long enough
+    /// to hear from any reachable peer, but ends before this node would declare a silent peer dead.
     pub fn is_isolated(&self, now: Time) -> bool {
         now.saturating_sub(self.last_heard) > self.config.probe_interval * ISOLATION_PROBES
     }

@@ -23,7 +23,7 @@ const MAX_CLAIMS: usize = 256;
 const MIN_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between pings of the holder for one claim.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
-/// A claim renewed within this time succeeds as soon as the holder is gone.
+/// When the holder is gone, an earlier claim succeeds only if it was last made within this time.
 const FRESH_CLAIM_AGE: Duration = Duration::from_secs(60);
 /// How long a rejected claim is retained.
 const CLAIM_TTL: Duration = Duration::from_secs(10 * 60);
@@ -62,7 +62,8 @@ struct PendingPing {
 #[derive(Debug, Default)]
 pub(super) struct NameClaims {
     all: BTreeMap<(Name, SocketAddr), Claim>,
-    /// A challenge is the ping of a node whose ID, rather than its name, another node now uses.
+    /// A challenge is a ping that checks whether a node is still alive, after another node has
+    /// appeared with the same node ID under a different name.
     challenges: Vec<PendingPing>,
 }
 
@@ -212,8 +213,9 @@ impl Swim {
         })
     }
 
-    /// Handles an ack that belongs to no probe. If it is from the holder of a claimed name, rejects
-    /// the claim and notifies each side of the other, so that both log the conflict.
+    /// Handles an ack that belongs to no regular probe. If it is from the holder of a claimed name,
+    /// rejects the claim and tells the holder and the claimant about each other, so that both log
+    /// the conflict.
     pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         // For a challenge, an ack needs no further action: the node is alive.
         self.name_claims.take_challenge(sequence);
@@ -327,8 +329,8 @@ impl Swim {
         }
     }
 
-    /// Transfers a name to its claimant, unless the holder acked earlier and has not been declared
-    /// dead yet.
+    /// Transfers a name to its claimant. The holder keeps the name if it acked an earlier ping for
+    /// this claim and has not been declared dead since.
     fn grant_claim(&mut self, step: &mut StepContext<'_>, key: &(Name, SocketAddr)) {
         let holder_is_live =
             (self.members.by_name(&key.0)).is_some_and(|(_, record)| record.is_live());
@@ -374,8 +376,8 @@ impl Swim {
         if incarnation > old_incarnation {
             return;
         }
-        // Stale gossip about the old node must not count against the new one. Suspect it at the old
-        // incarnation, so that it refutes with a higher one.
+        // Stale gossip about the old holder must not count against the new one. Send the new holder
+        // a suspicion at the old incarnation, so that it refutes with a higher one.
         let own = self.own().name.clone();
         let suspect = Message::Suspect(Accusation {
             incarnation: old_incarnation,

@@ -1,6 +1,9 @@
 //! Failure detection. Nodes are pinged in round-robin order. If one does not ack, indirect pings
 //! and a TCP ping are tried before it is suspected. This module also acks pings and relays indirect
 //! pings for other nodes.
+//!
+//! Servers additionally act as *fast probers* (see `fast_probe`): when told that a node has missed
+//! a ping, they run a quick *probe round* of their own to find out whether it is reachable.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -153,7 +156,7 @@ impl Swim {
             && relayed.expires <= step.now
         {
             self.probes.relayed.pop_front();
-            // The nack confirms to the requester that its path to this node works (Lifeguard).
+            // The nack confirms to the requester that its path to this node works.
             if relayed.nack && !relayed.acked {
                 let sequence = relayed.requester_sequence;
                 self.send(step, relayed.reply_to, &Message::Nack { sequence });
@@ -175,8 +178,8 @@ impl Swim {
 
     /// Pings the next node in the probe order.
     fn start_probe(&mut self, step: &mut StepContext<'_>) {
-        // Lifeguard: a node with a worse health score probes less often, which gives its peers more
-        // time to ack.
+        // The health score (from SWIM's Lifeguard extensions) rises when this node itself seems
+        // slow. It then probes less often, which gives its peers more time to ack.
         let interval = self.config.probe_interval * (self.health_score + 1);
         self.probes.next = step.now + interval;
         let dead_for = self.config.gossip_to_the_dead;
@@ -235,8 +238,8 @@ impl Swim {
         let chosen = &self.buffers.chosen;
         let peers = chosen.iter().filter_map(|&slot| self.members.get(slot));
         let peers = peers.map(|peer| (peer.node.address, max_protocol_version(peer) >= NACK_SINCE));
-        // Do not request a nack from the fast prober: a busy server must not worsen every node's
-        // health score.
+        // Also send the request to a fast prober, but without asking for a nack. Missing nacks
+        // worsen the health score, and a busy server must not do that to every node.
         let prober = self.prober_to_notify(slot, chosen).map(|it| (it, false));
         let peers: Vec<_> = peers.chain(prober).collect();
         let mut expected = 0;
@@ -283,7 +286,8 @@ impl Swim {
         self.on_suspect(step, &accusation);
     }
 
-    /// Handles an ack for the current probe, a relayed ping, a name claim or the fast prober.
+    /// Handles an ack. It may answer the current probe, a relayed ping, a ping that checks the
+    /// holder of a disputed name, or a ping of the fast prober.
     pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, ack: &Ack<'_>) {
         let running = self.probes.finish(ack.sequence);
         // A UDP ack that arrives after the TCP ack still shows that UDP works.
@@ -308,8 +312,8 @@ impl Swim {
                 });
             }
         } else if let Some((sequence, reply_to)) = self.probes.complete_relay(ack.sequence) {
-            // Do not forward the payload: it holds the target's coordinate, which is useless
-            // without a direct round trip.
+            // Do not forward the payload: it holds the target's network coordinate, which is
+            // useless without a direct round trip.
             let payload = &[];
             self.send(step, reply_to, &Message::Ack(Ack { sequence, payload }));
         } else {
@@ -412,9 +416,9 @@ impl Swim {
         });
         let own = self.own().clone();
         let ping = own.ping(request.node, sequence);
-        // Only a regular probe names its source, so `reply_to.is_member` is false for a fast
-        // prober's requests. Those get no broadcasts and start no probe round, or the probers would
-        // trigger each other forever.
+        // Only a regular probe names its source, so `reply_to.is_member` is false if the request
+        // comes from a fast prober. The ping then carries no broadcasts. Such a request also starts
+        // no probe round, or the probers would trigger each other forever.
         let is_member = reply_to.is_member && self.is_member_at(request.node, address);
         self.send(step, Recipient { address, is_member }, &ping);
         if is_member {

@@ -11,19 +11,20 @@ use crate::actions::Time;
 use crate::wire::{Accusation, Alive, Message, Versions, is_valid_name};
 
 /// Number of incarnations reserved above `MAX_CLAIMED_INCARNATION`, so that a node can refute even
-/// the highest claim.
+/// a message with that incarnation.
 const INCARNATION_HEADROOM: u32 = 1 << 20;
 
-/// The highest incarnation that is accepted in a message about any node. A node refutes every claim
-/// up to this value, however far ahead it is, because other nodes may believe the claim and
-/// consider the node dead.
+/// The highest incarnation that a message may claim for a node whatever its known incarnation is. A
+/// node refutes every false message up to this value, however far ahead it is, because other nodes
+/// may believe the message and consider the node dead.
 const MAX_CLAIMED_INCARNATION: u32 = u32::MAX - INCARNATION_HEADROOM;
 
 /// How far a claim above `MAX_CLAIMED_INCARNATION` may exceed the known incarnation. Only an attack
 /// pushes an incarnation that high, and the node itself advances in steps of one.
 const MAX_INCARNATION_STEP: u32 = 1_024;
 
-/// The worst Lifeguard local health score.
+/// The worst local health score. In SWIM's Lifeguard extensions, this score rises when this node
+/// itself seems slow.
 const MAX_HEALTH_SCORE: u32 = 7;
 
 impl Swim {
@@ -76,7 +77,8 @@ impl Swim {
             });
             return;
         }
-        // Incarnations of two different nodes are not comparable, so the holder is pinged instead.
+        // Another address may mean another node with the same name. Incarnations of different nodes
+        // are not comparable, so `on_name_claim` decides by pinging the known address.
         if let Some(slot) = known
             && moved
         {
@@ -111,7 +113,8 @@ impl Swim {
             });
             return;
         }
-        // Peers are gossiping this node's own address under its name.
+        // Peers are gossiping this node's own address under its name, so no other node has taken
+        // the name from it.
         self.displaced = false;
         let same = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
         // At the same incarnation, different meta comes from an earlier run and must be superseded.
@@ -183,8 +186,9 @@ impl Swim {
             None => {}
         }
         self.failures.suspicions += 1;
-        // Request a fast probe round before the node becomes suspect, because requests for suspect
-        // nodes may be dropped.
+        // Ask for a fast probe round (the servers' quick reachability check) before the node
+        // becomes suspect, because such a request may be dropped for a node that is already
+        // suspect.
         self.request_probe_round(step.now, accusation.node);
         self.broadcast(slot, &Message::Suspect(*accusation));
         self.members.set_incarnation(slot, accusation.incarnation);
@@ -228,7 +232,8 @@ impl Swim {
         }
     }
 
-    /// Broadcasts that a node is dead, or that this node is leaving. A live node will refute it.
+    /// Broadcasts that the node in `slot` is dead, which it will refute if it is alive. For the
+    /// local slot, this announces that this node is leaving.
     pub(super) fn declare_dead(&mut self, step: &mut StepContext<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -283,7 +288,8 @@ impl Swim {
         true
     }
 
-    /// Broadcasts an alive message with an incarnation above the accused one.
+    /// Broadcasts an alive message with an incarnation above both `accused` and this node's current
+    /// one.
     fn refute(&mut self, accused: u32) {
         // Lifeguard: being accused suggests that this node is slow to respond.
         self.degrade_health(1);

@@ -23,8 +23,8 @@ pub struct SuspicionBounds {
 impl SuspicionBounds {
     /// Computes the bounds for a pool of `nodes`, including known dead ones.
     pub fn new(config: &SwimConfig, nodes: usize) -> Self {
-        // As in memberlist. Neither this node nor the suspect can confirm, so two nodes are
-        // subtracted.
+        // The number of confirmations is chosen as in memberlist. `others` excludes this node and
+        // the suspect, which cannot confirm.
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };

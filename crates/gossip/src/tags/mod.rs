@@ -1,9 +1,9 @@
 //! Builds this agent's gossip tags, and parses the tags of other members to recognise servers.
 //!
 //! Consul agents read these tags too, so their names and formats follow Consul. Three tags are
-//! specific to herald. `impl` (`herald/VERSION`) identifies herald agents. `cmd` is the newest kind
-//! of Raft operation that a server can apply. [`RAFT_STOPPED`] marks a server that no longer
-//! applies the Raft log. Other agents ignore unknown tags.
+//! specific to herald, and Consul agents ignore them. `impl` (`herald/VERSION`) identifies herald
+//! agents. `cmd` is the number of the newest kind of Raft command that a server can apply.
+//! [`RAFT_STOPPED`] marks a server that no longer applies the Raft log.
 //!
 //! **Invariant**: peers' tags are untrusted strings until parsed here. A member whose tags do not
 //! parse as a server's is not a server.
@@ -16,8 +16,8 @@ use super::node::Tags;
 
 pub use server::{Build, Server};
 
-/// The Consul release whose features peers may rely on. The part after the colon identifies the
-/// build.
+/// The value of the `build` tag. It starts with the Consul release whose features peers may rely
+/// on. The part after the colon identifies the build.
 pub const BUILD: &str = "1.8.7:herald";
 
 /// The tag of a server whose Raft has stopped after an error. A restart clears it.
@@ -70,7 +70,7 @@ pub struct ServerTags {
     /// Whether to advertise that the RPC port accepts TLS, which agents with a configured CA then
     /// use. Default false.
     pub tls: bool,
-    /// The newest command kind that the server can apply.
+    /// The number of the newest kind of Raft command that the server can apply.
     pub max_command_kind: u16,
 }
 
@@ -175,7 +175,7 @@ pub fn node_id(member: &Member) -> Option<NodeId> {
     tag_value(&member.tags, "id").parse().ok()
 }
 
-/// Returns the value of a tag. A missing tag is equivalent to an empty one everywhere.
+/// Returns the value of a tag, or an empty string if the tag is missing.
 pub(super) fn tag_value<'t>(tags: &'t Tags, name: &str) -> &'t str {
     tags.get(name).map(String::as_str).unwrap_or_default()
 }

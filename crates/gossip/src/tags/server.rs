@@ -25,7 +25,7 @@ pub struct Server {
     pub bootstrap: bool,
     /// Number of servers to wait for before the first election; 0 for none.
     pub expect: u32,
-    /// The release that determines which features the server has.
+    /// The Consul release whose features the server claims to have.
     pub build: Build,
     /// The version of the protocol between agents and servers. Versions below 2 are obsolete.
     pub protocol: u32,
@@ -37,7 +37,7 @@ pub struct Server {
     pub tls: bool,
     /// The implementation, such as `herald/0.1.0`; empty if not advertised.
     pub implementation: String,
-    /// The newest command kind that the server can apply, if advertised.
+    /// The number of the newest kind of Raft command that the server can apply, if advertised.
     pub max_command_kind: Option<u16>,
     /// The member's status in the pool.
     pub status: MemberStatus,
@@ -124,8 +124,8 @@ impl Server {
         })
     }
 
-    /// Whether the server runs herald. Other servers are not peers: they receive no replication,
-    /// get no catalog entry, and are never called by a herald server.
+    /// Whether the server runs herald. A herald server does not treat a server of another
+    /// implementation as a peer: it does not replicate to it, add it to the catalog or call it.
     pub fn is_herald(&self) -> bool {
         self.implementation.starts_with(HERALD_IMPL_PREFIX)
     }

@@ -147,8 +147,8 @@ fn largest_tags_fit_the_meta_limit() {
             ..server()
         }))
     };
-    // In msgpack, a string has a one-byte header up to length 31 and a three-byte header beyond.
-    // The prefix before the map's entries takes four bytes.
+    // In msgpack, a string has a one-byte header up to length 31 and a three-byte header beyond. A
+    // magic byte and the map header take another four bytes.
     let bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
     let sum: usize = tags

@@ -12,10 +12,10 @@ use tokio::time::timeout;
 /// Maximum number of addresses tried for one name.
 const MAX_ADDRESSES: usize = 64;
 
-/// Maximum length of a target in bytes, including its port.
+/// Maximum length in bytes of a `host:port` string to resolve.
 const MAX_TARGET_BYTES: usize = 512;
 
-/// Connects to `address` within `limit`.
+/// Connects to `address`, giving up after the time `limit`.
 ///
 /// # Errors
 /// The connection failed. The message has Go's format.

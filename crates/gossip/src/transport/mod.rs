@@ -1,5 +1,5 @@
-//! The sockets of a pool: a UDP socket and a TCP listener on the same port, and the reading and
-//! writing of a stream's single message.
+//! The sockets of a gossip pool: a UDP socket and a TCP listener on the same port. A TCP connection
+//! (a stream) carries one message in each direction, which this module reads and writes.
 //!
 //! The protocol layers interpret the messages, and [`super::wire`] handles their framing.
 

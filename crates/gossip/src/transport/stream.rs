@@ -1,5 +1,5 @@
-//! Reads or writes the single message of a stream. Senders do not half-close, so the end of a
-//! message is determined from its content.
+//! Reads or writes a message on a stream, a TCP connection that carries one message in each
+//! direction. Senders do not half-close, so the end of a message is determined from its content.
 //!
 //! The caller enforces the timeout. [`Assembler`] bounds the memory of one stream, and this module
 //! bounds the total across a pool's streams.
@@ -20,8 +20,8 @@ use crate::wire::{Assembler, DropReason, StreamMessage, WireSettings, seal_strea
 const READ_BUFFER_BYTES: usize = 8 * 1_024;
 
 /// Maximum bytes buffered across all streams of a pool, counting both received and decoded data.
-/// This lets a few members send the largest possible message at once, but keeps 128 untrusted peers
-/// from exhausting the machine's memory.
+/// This lets a few members send the largest possible message at once, but keeps many untrusted
+/// peers together from exhausting the machine's memory.
 const MAX_BUFFERED_BYTES: usize = 128 * 1_024 * 1_024;
 
 /// Why no message could be read from a stream.

@@ -1,4 +1,5 @@
-//! The framing of streams around their plaintext content: label, encryption and compression.
+//! The framing around the plaintext content of a stream (a TCP connection): the pool's label,
+//! encryption and compression.
 //!
 //! A peer does not close its side after sending, so the end is known only from the content.
 //! [`Assembler`] finds it, and rejects oversized input before buffering it.
@@ -40,7 +41,8 @@ pub fn seal_stream(
         append_stream(plain, &mut content);
     }
     let content = if settings.compress { &content } else { plain };
-    // While encryption is being rolled out, a node has keys but still sends plaintext.
+    // While encryption is being rolled out, `verify_outgoing` is off: a node has keys but still
+    // sends plaintext.
     let ciphers = Ciphers::new(keyring.filter(|_| settings.verify_outgoing));
     let mut out =
         Vec::with_capacity(content.len() + 2 * ENCRYPTION_OVERHEAD + settings.label.len());
@@ -253,7 +255,7 @@ impl Assembler {
 }
 
 /// Chooses the next stage from the first byte of `content`, if it has arrived.
-/// `Scanner::new(count, limit)` finds the end of `count` `MessagePack` values within `limit` bytes.
+/// `Scanner::new(count, limit)` finds the end of `count` msgpack values within `limit` bytes.
 fn stage_for_content(content: &[u8], allow_compression: bool) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);
@@ -328,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_inner_layer_is_truncated() {
+    fn empty_decrypted_or_decompressed_content_is_reported_as_truncated() {
         let settings = WireSettings {
             label: Arc::default(),
             compress: false,

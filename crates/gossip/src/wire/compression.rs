@@ -17,9 +17,10 @@ const LZW: u64 = 0;
 const MIN_BUFFER_BYTES: usize = 4 << 10;
 
 /// Packets smaller than this are sent uncompressed, because compression would enlarge them. The
-/// compression header takes 15 bytes, a single message repeats no field name, and the coordinate in
-/// an ack is effectively random. Compression helps with several messages or with tags. The shortest
-/// packet from a real agent that was seen to shrink had 150 bytes.
+/// compression header takes 15 bytes, a single message repeats no field name, and the network
+/// coordinate in an ack is effectively random. Compression helps only if a packet holds several
+/// messages or a node's tags. Of the packets captured from real agents, the shortest that shrank
+/// had 150 bytes.
 pub(super) const MIN_COMPRESSED_PACKET_BYTES: usize = 100;
 
 /// The bytes between the type byte and the length of the compressed data: the start of a msgpack

@@ -131,7 +131,7 @@ impl Ciphers {
         text.extend_from_slice(encrypted);
         let tag = Tag::<U16>::from(*tag);
         let mut ciphers = self.ciphers.iter();
-        // A message does not name its key. The primary comes first, and usually matches.
+        // A message does not name its key. The primary key is tried first, and usually matches.
         if !ciphers.any(|cipher| cipher.open(*nonce, associated_data, text, &tag)) {
             return Err(DropReason::Key);
         }
@@ -153,8 +153,8 @@ impl Ciphers {
             return write(out);
         };
         let mut nonce = [0; NONCE_BYTES];
-        // GCM must never reuse a nonce. All members share the key, so it is random rather than a
-        // counter.
+        // GCM must never reuse a nonce. All members share the key, so the nonce is random rather
+        // than a counter.
         rand::rng().fill_bytes(&mut nonce);
         out.push(VERSION);
         out.extend_from_slice(&nonce);

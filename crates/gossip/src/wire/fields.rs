@@ -9,7 +9,7 @@ use super::{MessageError, PingSource, Versions};
 /// Maximum length of a node name in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
 
-/// Maximum size of a node's meta in bytes.
+/// Maximum size in bytes of a node's metadata (`meta`), which holds its encoded tags.
 pub const MAX_META_BYTES: usize = 512;
 
 /// Whether `name` is a valid node name.
@@ -51,8 +51,8 @@ pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
     Ok(bytes)
 }
 
-/// Reads the versions as six bytes or an array of six numbers, since releases of Go's encoder
-/// differ. Returns `None` if the field is empty.
+/// Reads a node's protocol versions. They come as a six-byte string or as an array of six numbers,
+/// depending on the release of Go's msgpack encoder. Returns `None` if the field is empty.
 pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
     const LENGTH: MessageError = MessageError("versions must have 6 bytes");
     let first = reader.remaining().first().copied().unwrap_or_default();
@@ -100,8 +100,8 @@ impl<'a> SourceFields<'a> {
         Ok(true)
     }
 
-    /// Returns the source if it has both an address and a port. Without one, the reply goes to the
-    /// packet's origin.
+    /// Returns the source if it has both an address and a port. If there is no source, the reply
+    /// goes to the address that the packet came from.
     pub(super) fn source(self) -> Result<Option<PingSource<'a>>, MessageError> {
         if self.address.is_empty() {
             return Ok(None);

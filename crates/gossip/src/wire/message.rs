@@ -1,7 +1,8 @@
 //! The memberlist messages carried in packets: a type byte followed by a msgpack map.
 //!
 //! Decoding accepts any key order, skips unknown fields and treats missing ones as zero. Encoding
-//! sorts the keys and uses the old msgpack dialect, so equal messages produce equal bytes.
+//! sorts the keys, so equal messages produce equal bytes. Like memberlist, it uses the old msgpack
+//! dialect, which has one type for both strings and bytes.
 
 use std::net::SocketAddr;
 
@@ -44,7 +45,7 @@ pub enum Message<'a> {
     Alive(Alive<'a>),
     /// Reports that a node is dead, or that it has left if it is the sender.
     Dead(Accusation<'a>),
-    /// An opaque message for the layer above.
+    /// An opaque message for serf, the layer above memberlist.
     User(&'a [u8]),
 }
 
@@ -88,7 +89,7 @@ pub struct IndirectPing<'a> {
 pub struct Ack<'a> {
     /// The sequence number of the ping.
     pub sequence: u32,
-    /// Optional data from the layer above (a coordinate).
+    /// Optional data from serf: the sender's network coordinate.
     pub payload: &'a [u8],
 }
 
@@ -112,7 +113,7 @@ pub struct Alive<'a> {
     pub node: &'a str,
     /// The node's address. Port 0 means the receiver's own port.
     pub address: SocketAddr,
-    /// Metadata from the layer above (tags), at most 512 bytes.
+    /// Metadata from serf (the encoded tags), at most 512 bytes.
     pub meta: &'a [u8],
     /// The protocol versions that the node supports.
     pub versions: Versions,

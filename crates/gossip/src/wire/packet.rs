@@ -1,5 +1,6 @@
 //! The framing layers of a packet, outermost first: label, encryption, CRC, compression, and the
-//! compound, which bundles several messages. Each layer is optional and may occur at most once.
+//! compound, which bundles several messages. Each layer is optional, and none may be nested in
+//! itself. The parts of an uncompressed compound may be compressed individually.
 
 use std::sync::Arc;
 
@@ -13,9 +14,11 @@ use crate::keyring::Keyring;
 /// The framing settings for a pool's packets and streams.
 #[derive(Clone, Debug)]
 pub struct WireSettings {
-    /// Label of the pool; empty for none. At most 255 bytes.
+    /// The pool's label, which precedes all its packets and streams and must match on receipt;
+    /// empty for none. At most 255 bytes.
     pub label: Arc<[u8]>,
-    /// Whether to compress outgoing data where that makes it shorter. Default true.
+    /// Whether to compress outgoing data: every stream, and the packets that become shorter.
+    /// Default true.
     pub compress: bool,
     /// Whether to drop incoming data that cannot be decrypted. Applies only with keys. Default
     /// true.
@@ -107,8 +110,8 @@ impl PacketCodec {
                 Err(dropped) => return Err(dropped),
             }
         }
-        // The budget covers the whole packet, or each part of a compound could inflate to the
-        // limit.
+        // All parts of a compound share one budget of decompressed bytes. Otherwise each part could
+        // inflate to the limit.
         self.decompression.bytes_left = MAX_DECOMPRESSED_BYTES;
         let content = strip_checksum(content)?;
         // `true` allows a compound at the top level.
@@ -187,8 +190,8 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     Ok(content)
 }
 
-/// Decodes a message or an enclosing layer. Each layer may occur only once, so the recursion passes
-/// no decompressor inside compressed data and allows no compound inside a compound.
+/// Decodes a message or an enclosing layer. No layer may be nested in itself, so the recursion
+/// passes no decompressor inside compressed data and allows no compound inside a compound.
 fn open_layer(
     content: &[u8],
     decompression: Option<&mut Decompression>,

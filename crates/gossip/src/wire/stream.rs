@@ -1,4 +1,5 @@
-//! The memberlist messages carried over streams: one message each way, then both sides close.
+//! The memberlist messages carried over streams (TCP connections): one message each way, then both
+//! sides close. As in memberlist, "user" state and messages are those of the layer above, serf.
 
 use std::net::SocketAddr;
 

@@ -1,9 +1,9 @@
 //! Decides which addresses checks may reach.
 //!
-//! Cloud metadata services give credentials to any request from the host, and a check shows the
-//! response that it gets in its output. The addresses of those services are therefore blocked, and
-//! so are link-local addresses that do not belong to this host. The configuration can allow
-//! individual networks.
+//! Cloud metadata services give credentials to any request from the host, and a check would expose
+//! that response in its output. The addresses of those services are therefore blocked, and so are
+//! link-local addresses that do not belong to this host. The configuration can allow individual
+//! networks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -12,7 +12,8 @@ use nix::sys::socket::SockaddrStorage;
 
 use herald_types::Network;
 
-/// The configuration key that allows blocked networks.
+/// The configuration key that lists networks which checks may reach although they are blocked by
+/// default.
 const ALLOW_KEY: &str = "check_allowed_networks";
 
 /// Link-local networks. They are blocked except for the host's own addresses, where a DNS cache may

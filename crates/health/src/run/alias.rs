@@ -59,8 +59,9 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the result of the worst check, or of the first one if several are equally bad. Aliases
-/// that form a cycle quote each other's output, which `max_bytes` keeps from growing forever.
+/// Returns the result of the worst check, or of the first one if several are equally bad. The
+/// output is truncated to `max_bytes`. Aliases that form a cycle quote each other's output, which
+/// would otherwise grow forever.
 fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
     let failing = checks
         .iter()
@@ -118,7 +119,8 @@ mod tests {
     #[test]
     fn alias_cycle_output_is_bounded() {
         let mut output = Box::<str>::default();
-        // Feed the output back in until it stops changing, as a cycle of aliases would.
+        // Feed the output back in, as a cycle of aliases would, often enough that it stops
+        // changing.
         for _ in 0..1_000 {
             let quoted = AliasedCheck {
                 output: output.clone(),

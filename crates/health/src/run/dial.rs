@@ -1,6 +1,7 @@
 //! Connects to check targets: parses `host:port`, resolves names and dials.
 //!
-//! **Invariant**: every address that a check connects to has passed the [`AddressFilter`].
+//! **Invariant**: every address that a check connects to has passed the [`AddressFilter`], which
+//! blocks link-local addresses and cloud metadata services.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -70,7 +71,8 @@ impl Dialer {
         let resolved = tokio::task::spawn_blocking(lookup).await;
         match resolved.map_err(|error| failed(error.to_string()))? {
             Ok(resolved) if !resolved.is_empty() => Ok(resolved),
-            // An OS error is a local failure, not a missing name, so report it as such.
+            // An OS error is a local failure and does not mean that the name is unknown, so report
+            // the error itself.
             Err(error) if error.raw_os_error().is_some() => Err(failed(format_io_error(&error))),
             _ => Err(failed("no such host".to_owned())),
         }

@@ -1,8 +1,8 @@
-//! Docker checks: run a program in a container through the engine's API socket.
+//! Docker checks: run a program in a container through the container engine's API socket.
 //!
-//! A run makes three requests: create the exec, start it and read all its output, then fetch its
-//! exit code. The engine cannot kill an exec, so after a timeout the program keeps running and its
-//! result is ignored.
+//! The engine calls such an execution an exec. A run of the check makes three requests: create the
+//! exec, start it and read all its output, then fetch its exit code. The engine cannot kill an
+//! exec, so after a timeout the program keeps running and its result is ignored.
 
 use std::path::Path;
 

@@ -36,7 +36,7 @@ pub(super) async fn run(
     let (sender, connection) = opened.map_err(failed)?;
     let scheme = tls_options.map_or("http", |_| "https");
     let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
-    // An h2 request makes progress only while its connection is polled too.
+    // An h2 request makes progress only while its connection is polled too, so `drive` polls both.
     let response = run.await_response(drive(call, connection)).await;
     let status = match response.map_err(failed)? {
         SERVING => return Ok(passing(format!("gRPC check {target}: success"))),

@@ -1,4 +1,5 @@
-//! HTTP and HTTPS checks: the status of one request, following redirects to the same host and port.
+//! HTTP and HTTPS checks. The status code of the response determines the result. Redirects are
+//! followed only to the same host and port.
 
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -165,9 +166,8 @@ impl CheckRequest {
         })
     }
 
-    /// Returns the request for a redirect, which must keep the host and port. Otherwise a client
-    /// that can register a check could use its own service to make this agent send requests to
-    /// other hosts.
+    /// Returns the request for a redirect, which must keep the host and port. Otherwise anyone who
+    /// can register a check could have their own service redirect this agent to other hosts.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
         let rejected = |why: &str| format!("redirect to {location:?} is not followed: {why}");
         let url = self.url.join(location);
@@ -182,7 +182,8 @@ impl CheckRequest {
             // The check's headers may hold secrets, which must not be sent unencrypted.
             return Err(rejected("it leaves TLS"));
         }
-        // A method that may have side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).
+        // Except after 307 and 308, the next request is a GET without a body, so that a method with
+        // side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).
         if !matches!(status.as_u16(), 307 | 308) && self.method != Method::HEAD {
             self.method = Method::GET;
             self.body = Bytes::new();
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn only_some_redirects_repeat_the_method() {
+    fn redirect_keeps_method_and_body_for_307_but_not_302_or_303() {
         for (status, method, body) in [(302, "GET", ""), (303, "GET", ""), (307, "POST", "body")] {
             let status = StatusCode::from_u16(status).unwrap();
             let next = check_request("http://web/a")

@@ -16,8 +16,8 @@ const WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum size of a response's headers.
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
 
-/// Connects, optionally over TLS, and performs the HTTP/2 handshake. The caller must drive the
-/// connection during requests.
+/// Connects, optionally over TLS, and performs the HTTP/2 handshake. The caller must keep polling
+/// the returned connection during requests, as `drive` does.
 pub(super) async fn open(
     run: RunContext<'_>,
     target: &Target,
@@ -43,7 +43,7 @@ pub(super) async fn ping(
 ) -> RunResult {
     let dial_error = |error| format!("Failed to dial to {target}: {error}");
     let parsed = parse_target(target).map_err(dial_error)?;
-    // The connection closes when its last sender is dropped.
+    // The connection closes when its last sender is dropped, so keep `_sender` until the end.
     let (_sender, mut connection) = open(run, &parsed, tls_options).await.map_err(dial_error)?;
     let pinger = connection.ping_pong();
     let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection cannot send a ping")?;

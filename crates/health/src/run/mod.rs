@@ -1,10 +1,10 @@
 //! Check runners, one per check type. Each executes one run and returns its result.
 //!
 //! A run never panics, uses bounded memory whatever the peer sends, and finishes within the check's
-//! timeout. Dropping it cancels it immediately and kills any process it spawned. Errors are
-//! strings, since they only become the check's output.
+//! timeout. Dropping a run's future cancels the run immediately and kills any process that it
+//! spawned. Errors are strings, since they only become the check's output.
 //!
-//! Messages follow Consul's wording where operators match on it.
+//! Messages follow Consul's wording where operators' tools may match the text.
 
 mod address_filter;
 mod alias;
@@ -50,8 +50,8 @@ pub struct RunnerConfig {
     pub roots: TrustRoots,
 }
 
-/// Executes check runs, and holds what they share: trusted certificates and the limit on name
-/// lookups.
+/// Executes runs of checks, and holds what the runs share: the trusted certificates and the limit
+/// on concurrent host name lookups.
 #[derive(Debug)]
 pub struct CheckRunner {
     dialer: Dialer,
@@ -159,7 +159,8 @@ impl CheckRunner {
             deadline: Deadline::after(timeout),
             max_output_bytes: MAX_FAILURE_BYTES,
         };
-        // Using the check runner also applies the address filter and the redirect rules.
+        // Reusing the HTTP check's code also blocks link-local and cloud metadata addresses, and
+        // restricts redirects to the same host and port.
         let report = http::run(run, http).await?;
         match report.status {
             Status::Passing => Ok(report.output),

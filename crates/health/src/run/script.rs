@@ -1,4 +1,5 @@
-//! Script and OS service checks. Exit code 0 is passing, 1 is warning, anything else is critical.
+//! Script and OS service checks. For a script, exit code 0 is passing, 1 is warning, and anything
+//! else is critical.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -15,7 +16,8 @@ const SERVICE_MANAGER: &str = "systemctl";
 pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
     let exited = execute(run, args).await?;
     let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
-    // Without this, a script that was killed silently would be critical with no explanation.
+    // If a signal killed a script that printed nothing, name the signal. The check would otherwise
+    // be critical with no explanation.
     let output = match status.signal() {
         Some(signal) if output.is_empty() => format!("ended by signal {signal}"),
         _ => output,

@@ -53,7 +53,7 @@ impl<'a> TlsOptions<'a> {
 #[derive(Debug)]
 pub(super) struct CheckTls {
     roots: TrustRoots,
-    /// Indexed by protocol, then by `skip_verify`.
+    /// Cached client configurations, indexed by protocol and then by `skip_verify`.
     configs: [[OnceLock<Arc<ClientConfig>>; 2]; 3],
 }
 
@@ -101,6 +101,8 @@ impl CheckTls {
     }
 
     fn build(&self, options: TlsOptions<'_>) -> Result<ClientConfig, String> {
+        // Unless verification is skipped, the certificate must come from a trusted CA and must
+        // match the server name.
         let trust = if options.skip_verify {
             Trust::AnyCertificate
         } else {

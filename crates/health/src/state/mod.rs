@@ -1,4 +1,7 @@
-//! The state machine of one check.
+//! The state machine of one health check.
+//!
+//! A TTL check gets its status from reports, which the service sends itself. Other checks get it
+//! from runs (executions of the check), which the machine requests at each interval.
 
 use std::time::Duration;
 
@@ -13,7 +16,8 @@ use super::output;
 pub struct CheckLimits {
     /// A TTL check turns critical after this long without a report. `None` for all other types.
     pub ttl: Option<Duration>,
-    /// The check's service is deregistered after this long in critical state. `None` means never.
+    /// The check's service is reaped (deregistered) after the check has been critical for this
+    /// long. `None` means never.
     pub reap_after: Option<Duration>,
     /// Maximum bytes of output retained. Default 4,096 (`check_output_max_size`).
     pub max_output_bytes: usize,
@@ -66,7 +70,7 @@ pub enum CheckInput {
     Timer,
 }
 
-/// The actions that a [`CheckMachine`] requests from its driver.
+/// The actions that a [`CheckMachine`] requests from its driver, the code that owns the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckActions {
     /// Publish this as the check's status and output.

@@ -102,7 +102,7 @@ fn redefinition_preserves_time_in_critical() {
 }
 
 #[test]
-fn check_without_result_does_not_reap() {
+fn service_is_not_reaped_before_its_check_has_a_result() {
     let start = clock::now();
     let no_ttl = CheckLimits {
         ttl: None,
@@ -116,7 +116,7 @@ fn check_without_result_does_not_reap() {
 }
 
 #[test]
-fn overflowing_limits_never_fire() {
+fn durations_that_overflow_set_no_deadline() {
     let endless = CheckLimits {
         ttl: Some(Duration::MAX),
         reap_after: Some(Duration::MAX),
@@ -284,7 +284,7 @@ fn a_check_may_warn_before_it_turns_critical() {
 }
 
 #[test]
-fn time_in_critical_counts_from_published_status() {
+fn time_in_critical_starts_when_the_failure_threshold_is_reached() {
     let start = clock::now();
     let limits = CheckLimits {
         reap_after: Some(seconds(5)),
@@ -301,7 +301,7 @@ fn time_in_critical_counts_from_published_status() {
 }
 
 #[test]
-fn run_output_is_not_truncated_again() {
+fn output_of_a_run_is_not_truncated_by_the_state_machine() {
     let start = clock::now();
     let mut check = CheckMachine::new(
         start,

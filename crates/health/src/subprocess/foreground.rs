@@ -1,4 +1,5 @@
-//! Runs the child process of `lock`, `watch` or `container` in the foreground.
+//! Runs the child process of the CLI commands `lock`, `watch` and `container` in the foreground.
+//! Below, "the command" means that CLI command, which is this process.
 //!
 //! The child shares the command's output, and its process group receives the command's signals. If
 //! the child's stdin is the terminal, the child gets the terminal immediately. Otherwise it gets
@@ -62,7 +63,8 @@ pub enum WaitOutcome {
     Exited(ExitStatus),
     /// The command must exit. The caller must [`ForegroundProcess::terminate`] the child.
     Interrupted,
-    /// The child needs the terminal, which another job has. The caller must terminate it.
+    /// The child needs the terminal, but another job of the shell has it. The caller must terminate
+    /// the child.
     NeedsTerminal,
 }
 
@@ -87,7 +89,8 @@ pub struct ForegroundProcess {
     status: Option<ExitStatus>,
     /// Whether this process has sent the group a potentially fatal signal.
     was_signalled: bool,
-    /// The pipe to the watchdog process; see `spawn_watchdog`.
+    /// The pipe to the watchdog, a process that kills the child's group if this process is killed;
+    /// see `spawn_watchdog`.
     watchdog: Option<ChildStdin>,
 }
 
@@ -152,8 +155,9 @@ impl ForegroundProcess {
             if stop_signal.is_some_and(|signal| !self.resume(signal)) {
                 return WaitOutcome::NeedsTerminal;
             }
-            // The terminal stops the whole group, but a group leader such as `timeout` ignores that
-            // signal. No SIGCHLD arrives in that case, so poll for stopped processes.
+            // When a background process uses the terminal, the kernel sends its whole group a stop
+            // signal. A group leader such as the program `timeout` ignores that signal. No SIGCHLD
+            // arrives in that case, so poll for stopped processes.
             let may_need_terminal = self.loan.is_none() && terminal::open().is_some();
             let signal = tokio::select! {
                 biased;
@@ -175,8 +179,8 @@ impl ForegroundProcess {
                     suspend();
                     self.group.signal(SIGCONT);
                 }
-                // SIGTTIN and SIGTTOU were caused by another process in this command's own group,
-                // such as a pager.
+                // Ignore these. SIGCHLD only restarts the loop. SIGTTIN and SIGTTOU were caused by
+                // another process in this command's own group, such as a pager.
                 SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
                 signal => {
                     // Remember this, so that `finish` also terminates the rest of the group.

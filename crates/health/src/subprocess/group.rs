@@ -33,9 +33,9 @@ impl ProcessGroup {
         let _ = killpg(self.0, signal);
     }
 
-    /// Returns whether the terminal has stopped a process of the group. Only the parent of a
-    /// process is notified of a stop, so this reads `/proc`. Returns `false` if `/proc` is
-    /// unavailable.
+    /// Returns whether a process of the group is stopped because it tried to use the terminal. Only
+    /// the parent of a process is notified of a stop, so this reads `/proc`. Returns `false` if
+    /// `/proc` is unavailable.
     pub(super) fn waits_for_terminal(self) -> bool {
         let processes = procfs::process::all_processes().into_iter().flatten();
         let mut stats = processes.flat_map(|process| process?.stat());

@@ -1,11 +1,13 @@
-//! Runs child processes. Each leads a process `group`, so that it can be killed with all its
-//! descendants.
+//! Runs child processes. Each child leads its own process group, so that it can be killed with all
+//! its descendants.
 //!
-//! A [`ForegroundProcess`] is the child of a CLI command. It receives the command's `signals` and
-//! can use its `terminal`. A [`Subprocess`] runs in the background of an agent, for a check, a
-//! watch or `herald exec`. Its stdout and stderr share one pipe, which preserves the order of the
-//! output. Daemons that a subprocess leaves behind may hold the pipe open. Nothing waits for them,
-//! and `drain` discards their output.
+//! A [`ForegroundProcess`] is the child of a CLI command. It receives the command's signals and can
+//! use the command's terminal.
+//!
+//! A [`Subprocess`] runs in the background of an agent, for a check, a watch or `herald exec`. Its
+//! stdout and stderr share one pipe, which preserves the order of the output. Daemons that a
+//! subprocess leaves behind may hold the pipe open. Nothing waits for them, and the submodule
+//! `drain` discards their output.
 //!
 //! **Invariant**: a process that is dropped before it exits is killed with its whole group.
 
@@ -65,7 +67,8 @@ pub struct Subprocess {
     child: Child,
     /// The read end of the output pipe. `None` only while the process is being dropped.
     pipe: Option<Receiver>,
-    /// A listener for SIGCHLD, if the agent has a terminal that could stop the process.
+    /// A listener for SIGCHLD, to notice that the process was stopped for trying to use the
+    /// terminal. `None` if the agent has no terminal.
     sigchld: Option<unix::Signal>,
     /// Whether anything still holds the pipe open for writing.
     is_open: bool,
@@ -93,7 +96,8 @@ impl Subprocess {
     /// Spawns the command `args`, with `variables` added to its environment.
     ///
     /// # Errors
-    /// The reason, in Go's wording, which operators match on.
+    /// The process cannot be started. The message uses Go's wording, because operators' tools may
+    /// match the text.
     pub fn spawn(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
         let [name, ..] = args else {
             return Err("no program specified".to_owned());
@@ -162,6 +166,7 @@ impl Subprocess {
             }
         };
         // Write and read concurrently: a child that fills its output pipe stops reading its input.
+        // `drive` polls both futures, and returns the result of `collect_output`.
         drive(collect_output, feed).await
     }
 

@@ -1,4 +1,4 @@
-//! Signal handling for commands that run a child in the foreground.
+//! Signal handling for CLI commands that run a child process in the foreground.
 //!
 //! Real-time signals keep their default action, since safe code cannot forward them.
 
@@ -21,7 +21,7 @@ use tokio::signal::unix::{self, SignalKind};
 const UNCAUGHT: [Signal; 9] = [
     SIGKILL, SIGSTOP, SIGBUS, SIGFPE, SIGILL, SIGPIPE, SIGSEGV, SIGSYS, SIGTRAP,
 ];
-/// Signals that are caught even if the parent process had them ignored.
+/// Signals that are caught even if this process was started with them set to be ignored.
 const ALWAYS_CAUGHT: [Signal; 3] = [SIGCHLD, SIGINT, SIGTERM];
 
 /// A stream of all signals that this process receives. Must stay on the thread that created it.
@@ -29,9 +29,9 @@ const ALWAYS_CAUGHT: [Signal; 3] = [SIGCHLD, SIGINT, SIGTERM];
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Installs signal handlers for the rest of the process's life, and makes it adopt orphaned
-    /// descendants. Signals that were ignored at startup, as under `nohup`, stay ignored here and
-    /// in children.
+    /// Installs signal handlers for the rest of this process's life, and makes this process adopt
+    /// its orphaned descendants. Signals that were ignored at startup, as under `nohup`, stay
+    /// ignored here and in children, except for those in `ALWAYS_CAUGHT`.
     ///
     /// # Errors
     /// A signal handler cannot be installed.
@@ -47,8 +47,9 @@ impl Signals {
         // With SIGTTOU blocked, this thread can write to the terminal, and take it back, while a
         // child is in the foreground.
         SigSet::from(SIGTTOU).thread_block()?;
-        // A group exists until its orphans are reaped, which a container's init process may never
-        // do. If this call fails, the end of a group is merely noticed later.
+        // A child's process group exists until its orphans are reaped, which a container's init
+        // process may never do. So adopt the orphans, to reap them here. If this call fails, the
+        // end of a group is merely noticed later.
         let _ = set_child_subreaper(true);
         Ok(Self(listeners))
     }

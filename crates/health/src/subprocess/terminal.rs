@@ -38,8 +38,8 @@ impl TerminalLoan {
         })
     }
 
-    /// Returns whether the borrower is still in the foreground, or the foreground group is gone.
-    /// Otherwise a shell has taken the terminal back.
+    /// Returns whether the loan still holds: the borrower is in the foreground, or the foreground
+    /// group is gone. If it does not hold, a shell has taken the terminal back.
     pub(super) fn is_current(&self) -> bool {
         let foreground = tcgetpgrp(&self.terminal).map(ProcessGroup);
         foreground.is_ok_and(|group| group == self.borrower || !group.exists())

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn misspelt_field_is_reported_but_consul_field_is_not() {
+    fn misspelt_field_is_reported_as_unknown_but_unused_consul_fields_are_not() {
         // Returns the unknown field that decoding ignored, if any.
         let skipped = |body: &str| {
             let decoded = decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes());

@@ -111,8 +111,9 @@ async fn overview(get: Get) -> ApiResult<Response> {
     }
     let request = DatacenterRequest::default();
     let result = get.read::<GetOverview>(&request).await?;
-    // The row borrows from the state, which must not be held during calls to other servers.
-    // Encoding and decoding the row makes an independent copy.
+    // The result has a single row, the overview. That row borrows from the replicated state, which
+    // must not be held during the calls to other servers below. Encoding and decoding the row makes
+    // an independent copy.
     let meta = result.meta;
     let row = result.encode(&app.encode_limiter, |mut rows| {
         encode(&rows.next().unwrap_or_default())

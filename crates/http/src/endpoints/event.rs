@@ -21,7 +21,8 @@ use crate::json::Json;
 use crate::reply;
 use crate::routes::Routes;
 
-/// The index of an empty event list. Clients treat 0 as "no index" and would never block.
+/// The `X-Consul-Index` of an empty event list. Clients treat 0 as "no index" and would never
+/// block.
 const EMPTY_LIST_INDEX: u64 = 1;
 
 /// Adds this group's routes.

@@ -45,7 +45,8 @@ async fn explain(call: Call) -> ApiResult<Response> {
     let no_dns = "this agent does not answer DNS (ports.dns), so there is nothing to explain";
     let explainer = app.explainer.clone();
     let explainer = explainer.ok_or_else(|| ApiError::not_found(no_dns))?;
-    // This examines every instance of the service, which can be expensive.
+    // Explaining examines every instance of the service, which can be expensive. So it runs on
+    // another thread, under the limit on how many large responses are encoded at once.
     let job = app.encode_limiter.run(move || {
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(explainer.explain(&question))

@@ -20,9 +20,9 @@ use herald_api::Resource;
 
 use crate::routes::RouteGroup;
 
-/// The endpoint groups. A group that calls API methods has `None`, because those methods authorize
-/// their callers themselves. Any other group names the resource on which its callers need
-/// permission.
+/// The endpoint groups: the function that adds each group's routes, and the resource on which its
+/// callers need permission. The resource is `None` for a group that calls API methods, because
+/// those methods authorize their callers themselves.
 pub(crate) const GROUPS: &[RouteGroup] = &[
     (catalog::routes, None),
     (console::routes, None),

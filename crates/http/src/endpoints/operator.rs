@@ -79,7 +79,8 @@ async fn digest(Call { app, context, .. }: Call) -> ApiResult<Response> {
     // Called only to reject the request on a client agent.
     cluster_servers(&app)?;
     let state = app.api.local_state(&context)?;
-    // Hashing the whole catalog is slow, so it runs off the runtime and under the encode limit.
+    // Hashing the whole catalog is slow. So it runs on another thread, under the limit on how many
+    // large responses are encoded at once.
     let work = move || DigestResponse {
         index: state.applied().0,
         digest: format!("{:016x}", state.digest()),

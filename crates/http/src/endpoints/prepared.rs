@@ -140,8 +140,8 @@ async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
         ..ExecuteRequest::default()
     };
     let consistency = get.reported_consistency();
-    // The local datacenter is `Some` only if WAN addresses are translated. It is cloned because the
-    // encoder may run on another thread and cannot borrow `app`.
+    // `local_dc` is `Some` only if WAN addresses are translated. It is cloned because the closure
+    // that encodes the result may run on another thread and cannot borrow `app`.
     let translates = app.api.translates_wan_addresses();
     let local_dc = translates.then(|| app.api.datacenter().clone());
     let outcome = app.api.execute_query(
@@ -188,7 +188,8 @@ async fn explain(get: Get) -> ApiResult<Response> {
     response.await
 }
 
-/// Encodes the fields of `body`, followed by the query metadata that a read's headers also carry.
+/// Encodes the fields of `body`, followed by the read's metadata (index, freshness and
+/// consistency), which the response headers also carry.
 fn with_meta(
     body: impl Serialize,
     meta: ReadMeta,

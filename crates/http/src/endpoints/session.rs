@@ -97,7 +97,8 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
 fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
-    // The reader treats `null` as a missing field, which would bring back the default check.
+    // `SessionBody::READER` treats `null` as a missing field, which would bring back the default
+    // `serfHealth` check.
     if let Value::Object(entries) = &mut body.value {
         for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
             // Matches `Checks`, `NodeChecks` and `ServiceChecks`.
@@ -143,7 +144,7 @@ async fn healthy_server(app: &SharedApp, context: &RequestContext) -> ApiResult<
         health_filter: HealthFilter::Passing as i64,
         ..ServiceRequest::default()
     };
-    // Clear the index so that this read does not block.
+    // Clear the caller's `?index`, so that this read does not block.
     let context = RequestContext {
         index: None,
         ..context.clone()

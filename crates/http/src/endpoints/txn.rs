@@ -78,7 +78,8 @@ async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
         operations,
         ..TxnRequest::default()
     };
-    // A read-only transaction is sent like a write, but its consistency travels in the request.
+    // A read-only transaction is also sent with `call.write`, so its consistency level has to be
+    // set in the request's options.
     let reply = if writes {
         call.write(Apply::new(request)?).await?
     } else {
@@ -88,8 +89,9 @@ async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
     };
     // The reply is still encoded, so estimate its row count from its size.
     let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
-    // The transaction has already run. If the encode limiter rejects the response, the error must
-    // say so, or the client might repeat the transaction.
+    // The transaction has already run. The encode limiter may reject the response if too many large
+    // responses are being encoded. The error must then say that the transaction ran, or the client
+    // might repeat it.
     let encode = move || respond(&reply, writes);
     let responded = app.encode_limiter.run_sized(rows, encode).await;
     responded.map_err(|error| results_unavailable(writes, &error.to_string()))?

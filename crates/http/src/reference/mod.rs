@@ -1,8 +1,8 @@
 //! Generates `docs/openapi.json` and the tables of `docs/http.md`.
 //!
-//! The router lists the operations, and each handler's doc comment describes its operation; the
-//! `operation` module parses these comments. The `schemas` module derives schemas from the record
-//! types and from the code that decodes request bodies.
+//! An operation is an HTTP method with a path. The router lists the operations, and each handler's
+//! doc comment describes its operation; the `operation` module parses these comments. The `schemas`
+//! module derives schemas from the response types and from the code that decodes request bodies.
 
 mod operation;
 mod schemas;
@@ -60,7 +60,8 @@ fn documented_operations_match_routes() {
         .iter()
         .flat_map(|(add, _)| add(Routes::default()).listed);
     let mut served = BTreeSet::new();
-    // A path that ends in a variable has a second route without the variable. Skip that route.
+    // A path that ends in a variable, such as `/v1/kv/{*tail}`, has a second route without the
+    // variable (`/v1/kv/`). Skip that second route.
     for (path, allowed) in routes.filter(|(path, _)| !path.ends_with('/')) {
         let methods = allowed.split(',').filter(|method| *method != "OPTIONS");
         let path = path.replace("{*", "{");

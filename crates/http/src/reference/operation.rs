@@ -80,7 +80,7 @@ impl Operation {
     /// Returns `None` if the comment does not describe an operation.
     fn parse(comment: &str, signature: &str) -> Option<Self> {
         let (head, text) = comment.strip_prefix('`')?.split_once("`:")?;
-        // Any comment that does not start with a method and a `/v1` path is not an operation.
+        // Only a comment that starts with a method and a `/v1` path describes an operation.
         let (method, target) = head.split_once(' ').filter(|it| it.1.starts_with("/v1"))?;
         let mut names = target.split(['?', '&']).map(str::to_owned);
         let path = names.next()?;

@@ -47,7 +47,8 @@ impl BodyBudget {
 pub(crate) struct BodyPermit(Arc<OnceLock<OwnedSemaphorePermit>>);
 
 impl BodyPermit {
-    /// Adds an empty permit to `request` and returns a clone, or `None` if there is no body.
+    /// Adds an empty permit to `request` and returns a clone of it, which keeps the body's share
+    /// reserved for as long as the caller holds it. Returns `None` if there is no body.
     pub(crate) fn attach(request: &mut Request) -> Option<Self> {
         if request.body().is_end_stream() {
             return None;
@@ -169,7 +170,8 @@ fn reserve(
     Some(())
 }
 
-/// Builds the 413 error in Consul's wording. Terraform splits its state when it sees `too large`.
+/// Builds the 413 error in Consul's wording. Terraform depends on it: when it sees `too large`, it
+/// splits its state into smaller values.
 fn too_large(actual_size: &str, max_bytes: usize) -> ApiError {
     let text = format!("Request body({actual_size} bytes) too large, max size: {max_bytes} bytes.");
     ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).with_connection_close()

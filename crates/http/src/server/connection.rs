@@ -238,7 +238,7 @@ impl<S> TimeoutStream<S> {
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Starts or polls the current phase's timer while a read is pending.
+    /// Starts or polls the current phase's timer. Called while a read is pending.
     fn check_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let phase = self.phase.get();
         let (duration, limit) = match phase {
@@ -259,8 +259,8 @@ impl<S> TimeoutStream<S> {
         self.expire(limit)
     }
 
-    /// Reports the client's EOF once no request is being served or the half-close timeout has
-    /// expired.
+    /// Reports the client's EOF as soon as either no request is being served or the half-close
+    /// timeout has expired.
     fn check_half_closed(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.half_closed {
             Some(timer) if self.phase.get() == SERVING => timer.as_mut().poll(context).map(Ok),

@@ -25,7 +25,7 @@ pub(crate) enum Limit {
     BodyTime,
     /// Total memory of request bodies: 503.
     BodyMemory,
-    /// Total memory of unread responses: 503.
+    /// Total memory of responses that clients have not read yet: 503.
     ResponseMemory,
     /// Header size or number of header fields: 431.
     Header,

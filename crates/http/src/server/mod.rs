@@ -65,7 +65,8 @@ pub(crate) async fn listen(
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
         let error = |source| StartError::Listen { address, source };
-        // An inherited socket has kept its queue across the restart, so no connection is refused.
+        // A socket inherited from systemd has kept its accept queue while the agent restarted, so
+        // no connection is refused.
         let listener = match sockets.take_tcp(address) {
             Some(listener) => listener
                 .set_nonblocking(true)
@@ -94,7 +95,8 @@ pub(crate) fn serve(
 ) -> Arc<ConnectionLimiter> {
     let clients = ConnectionLimiter::new(config.max_connections, Arc::default());
     clients.set_limit(config.max_connections_per_client);
-    // Rejected connections hold file descriptors too, so keep them to a fraction of the limit.
+    // Rejected connections hold file descriptors too, so the number that stay open to receive their
+    // error is kept to a fraction of the connection limit.
     let max_rejections = (config.max_connections / 4).clamp(1, MAX_PENDING_REJECTIONS);
     let server = Arc::new(Server {
         clients: Arc::clone(&clients),
@@ -292,8 +294,9 @@ async fn handle_request(
         let Ok(response) = server.router.clone().oneshot(request).await;
         response
     };
-    // The response to a write is not charged to the budget unless it has an `OverBudget` extension.
-    // The write has already been applied and must not appear to have failed.
+    // A response to a read is charged to the memory budget for unsent responses. A response to a
+    // write normally is not, because the write has already been applied and must not appear to have
+    // failed. A handler can opt in with an `OverBudget` extension.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
         let reserved = server.response_budget.reserve(response, client.ip()).await;
         response = reserved.unwrap_or_else(|error| {
@@ -361,7 +364,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn listen_error_names_address_in_use() {
+    async fn listen_error_includes_the_address_that_is_in_use() {
         let free = SocketAddr::from(([127, 0, 0, 1], 0));
         let taken = listen(&[free], &InheritedSockets::default()).await.unwrap();
         let address = taken.first().unwrap().0;

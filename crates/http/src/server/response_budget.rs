@@ -21,9 +21,11 @@ pub(crate) struct ResponseBudget {
     max_client_bytes: usize,
 }
 
-/// Response extension that makes the response to a write count against the budget. If the budget is
-/// exhausted, the function builds the error from a reason. That error must say whether anything was
-/// written.
+/// Responses to writes are normally not charged to the budget, because an applied write must not
+/// appear to have failed. A response with this extension is charged anyway.
+///
+/// The wrapped function builds the error for an exhausted budget from the reason that it is given.
+/// That error must say whether anything was written.
 #[derive(Clone)]
 pub(crate) struct OverBudget(pub(crate) fn(&str) -> ApiError);
 
@@ -49,8 +51,8 @@ impl ResponseBudget {
         }
     }
 
-    /// Charges `response` to the budget until it is sent. A response larger than an address's quota
-    /// takes the whole quota.
+    /// Charges `response` to the budget until it is sent. A response that is larger than the quota
+    /// of one client address (half of the budget) is charged exactly that quota.
     ///
     /// # Errors
     /// 503: the budget is exhausted; safe to retry. If the response has an [`OverBudget`]

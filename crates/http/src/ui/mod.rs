@@ -1,5 +1,5 @@
-//! Serves the web console: embedded static files, and a `plain` page for browsers without
-//! JavaScript.
+//! Serves the web console: embedded static files, and a page at the path `plain` for browsers
+//! without JavaScript.
 //!
 //! The files in `files/` are served as written, without a build step; start reading at `main.js`.
 //! They contain no data, so they need no token. A new file needs an entry in `FILES`, and a test
@@ -50,8 +50,8 @@ const FILES: &[(&str, &str)] = embed!(
     "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js"
 );
 
-/// The pages that Consul's UI also has. There, their paths start with a datacenter name, as in
-/// `dc1/services`.
+/// The pages that Consul's UI also has. In Consul's UI, their paths start with a datacenter name,
+/// as in `dc1/services`.
 const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
 /// Adds the route for `/`, and the console's routes if it is `enabled`.
@@ -170,8 +170,8 @@ impl Asset {
     }
 }
 
-/// Translates a path of Consul's UI, such as `dc1/services/web/instances`, into a route of this
-/// console.
+/// Translates a path of Consul's UI, such as `dc1/services/web/instances`, into this console's
+/// client-side route (the URL fragment) for the same page.
 fn translate_consul_path(path: &str, local_datacenter: &str) -> Option<String> {
     let segments: Vec<_> = path.split('/').collect();
     // The number of leading segments to retain. The rest name tabs of Consul's UI.

@@ -44,6 +44,7 @@ pub(super) async fn page(LocalCall(call): LocalCall, uri: Uri) -> ApiResult<Resp
     let node = &app.control.description().node;
     let page = Page {
         state: app.api.fetch_catalog(&context, CatalogSubset::All).await?,
+        // Each `/` after the first puts this page one level further below the agent's root URL.
         root: "../".repeat(uri.path().matches('/').count() - 1),
         name_filter: query.get("name").unwrap_or_default().to_ascii_lowercase(),
         title: format!("{node} in {}", app.api.datacenter()),
@@ -191,7 +192,8 @@ fn worst_status(node: Option<&NodeEntry>, instance: &Instance) -> Status {
     statuses.max().unwrap_or(Status::Passing)
 }
 
-/// Renders a link from a name to the API endpoint that lists its checks.
+/// Renders `name` as a link to the API endpoint below `path` that lists its checks. `root` is the
+/// relative URL of the agent's root.
 fn link(path: &str, name: &str, root: &str) -> String {
     let (target, name) = (encode(name), escape_html(name));
     format!("<a href=\"{root}v1/{path}/{target}?pretty&amp;stale\">{name}</a>")

@@ -1,5 +1,5 @@
-//! Cluster bootstrap: a server without a log creates a cluster, alone or with the servers it sees
-//! in gossip.
+//! Cluster bootstrap: a server without a Raft log creates a cluster, alone or with the servers that
+//! it sees in gossip.
 //!
 //! `decide` chooses the next step without I/O. `run` queries the peers that `decide` asks for, and
 //! executes the decision. When several servers wait for each other, exactly one of them bootstraps,
@@ -26,8 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the set of servers must be unchanged before one of them bootstraps. Within this time,
 /// gossip reveals all servers that were started together.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// How long a server with both `bootstrap` and join addresses first looks for an existing cluster:
-/// its host may have been rebuilt while the others kept running.
+/// How long a server that has both the setting `bootstrap` and join addresses looks for an existing
+/// cluster before it bootstraps. Its host may have been rebuilt while the other servers kept
+/// running.
 const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 /// Timeout of a query to another server.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -136,7 +137,7 @@ fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<
 }
 
 /// Returns the next server to query, or a reason to wait: no cluster is bootstrapped while a peer
-/// is in one or unreachable.
+/// is already in a cluster or is unreachable. Returns `None` if no peer is in a cluster.
 fn check_peers(
     others: &[GossipServer],
     responses: &BTreeMap<ServerId, PeerState>,
@@ -192,10 +193,12 @@ impl<M: MemberSource> Driver<M> {
     async fn run(mut self) {
         let mut changes = self.members.members_changed();
         let mut status = self.raft.subscribe_status();
-        // The servers of the last `Bootstrap` decision, and since when they have been the same.
+        // The servers of the last `Bootstrap` decision, and the time since which that set has been
+        // unchanged.
         let mut seen = None;
         loop {
-            // Mark both as seen first, so that a change during the evaluation triggers another one.
+            // Mark both watch channels as seen first, so that a change during the evaluation
+            // triggers another evaluation.
             changes.borrow_and_update();
             status.borrow_and_update();
             let delay = match self.evaluate().await {

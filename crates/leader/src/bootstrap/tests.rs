@@ -35,7 +35,7 @@ fn assert_waits_for(decision: &Decision, text: &str) {
 }
 
 #[test]
-fn bootstrap_server_starts_cluster_immediately() {
+fn server_with_bootstrap_setting_starts_a_cluster_immediately() {
     let local = LocalServer {
         bootstrap: true,
         ..local_server(2, 0)
@@ -47,7 +47,7 @@ fn bootstrap_server_starts_cluster_immediately() {
 }
 
 #[test]
-fn bootstrap_server_first_looks_for_join_targets() {
+fn server_with_bootstrap_setting_first_looks_for_an_existing_cluster() {
     let local = LocalServer {
         bootstrap: true,
         has_join_addresses: true,
@@ -147,7 +147,7 @@ fn extra_servers_join_the_bootstrap() {
 }
 
 #[test]
-fn fewer_servers_than_expected_wait() {
+fn bootstrap_waits_while_fewer_servers_than_expected_are_alive() {
     let gone = with_status(server(3, 3), MemberStatus::Failed);
     let members = [server(1, 3), server(2, 3), gone];
     assert_waits_for(
@@ -157,7 +157,7 @@ fn fewer_servers_than_expected_wait() {
 }
 
 #[test]
-fn non_voters_do_not_count() {
+fn members_that_cannot_vote_do_not_count_towards_bootstrap_expect() {
     // A Consul server, a server of another datacenter, a read replica, a client agent, and a server
     // without a valid ID.
     for other in [
@@ -213,7 +213,7 @@ fn unreachable_peer_delays_bootstrap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn server_set_must_settle_before_bootstrap() {
+async fn set_of_servers_must_settle_before_bootstrap() {
     let mut seen = None;
     let start = clock::now();
     let two = BTreeMap::from([(id(1), peer(1)), (id(2), peer(2))]);

@@ -1,8 +1,11 @@
-//! Reconciles the catalog with the LAN pool: one node for each member.
+//! Reconciles the catalog with the LAN gossip pool, so that each member has one catalog node.
 //!
-//! An alive member has the check `serfHealth`, and a server also has the service `consul`. A failed
-//! member turns critical, and one that has left is removed. `plan` decides without I/O, whenever
-//! the members change and periodically otherwise. A node's metadata is maintained by its own agent.
+//! The node of an alive member has the check `serfHealth`, and that of a server also has the
+//! service `consul`. The check turns critical when the member fails, and the node is removed when
+//! the member leaves. A node's metadata is maintained by its own agent.
+//!
+//! A round of reconciliation runs whenever the members change, and periodically otherwise. In each
+//! round, the module `plan` computes the changes without I/O.
 //!
 //! # Invariants
 //!
@@ -40,8 +43,8 @@ use super::plan;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between rounds, so that a churning pool does not consume a whole core.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
-/// Delay of the follow-up round after a node was removed. A Consul agent may re-register while it
-/// leaves, which takes it about three seconds.
+/// Delay of the follow-up round after a node was removed. A Consul agent takes about three seconds
+/// to leave, and may register its node again during that time.
 const RECHECK_AFTER_REMOVAL: Duration = Duration::from_secs(5);
 /// Interval between rounds while this server is, or just was, partitioned from the pool.
 const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,7 +78,8 @@ pub(super) struct Reconciler<M> {
     invalid_names: Vec<String>,
     isolation: Isolation,
     verifier: Verifier,
-    /// Members that gossip reports as absent, but this leader has not confirmed.
+    /// Members that gossip reports as failed or left, but whose absence this leader has not
+    /// confirmed.
     unconfirmed: HashSet<String>,
 }
 
@@ -83,7 +87,7 @@ pub(super) struct Reconciler<M> {
 /// members have failed is unreliable.
 #[derive(Debug, Default)]
 struct Isolation {
-    /// Whether no member was being heard at the last observation.
+    /// Whether the pool was silent (no member was being heard) at the last observation.
     is_silent: bool,
     /// The end of the grace period after the partition, if it is still running.
     until: Option<Instant>,
@@ -108,15 +112,17 @@ impl Isolation {
 impl<M: MemberSource> Duty for Reconciler<M> {
     async fn lead(&mut self) {
         let mut changes = self.members.members_changed();
-        // Do not remove unknown nodes right away: this server may have just started, and may not
-        // know all members yet.
+        // Do not reap (remove) the nodes of former members right away: this server may have just
+        // started, and may not know all members yet.
         let reap_from = clock::now() + self.config.interval;
         let mut backoff = MIN_BACKOFF;
         self.verifier = Verifier::default();
-        // Gossip from before this leadership may stem from a partition, so verify it more strictly.
+        // Failures and leaves that were gossiped before this leadership may stem from a partition,
+        // so verify them more strictly.
         self.verifier.distrust(&self.members.members());
         loop {
-            // Mark as seen first, so that a change during the round triggers another one.
+            // Mark the current members as seen first, so that a change during the round triggers
+            // another round.
             changes.borrow_and_update();
             let (min_delay, max_delay) = match self.reconcile(clock::now() >= reap_from).await {
                 Ok(removed) => {
@@ -169,7 +175,7 @@ impl<M: MemberSource> Reconciler<M> {
         let mut members = self.members.members();
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
         if self.verifier.ping(&self.members, &unconfirmed).await {
-            // The pings took up to a second.
+            // The pings took up to a second, so read the members again.
             members = self.members.members();
         }
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
@@ -195,7 +201,7 @@ impl<M: MemberSource> Reconciler<M> {
         let voters = status.servers.iter().filter(|server| server.voter);
         let is_silent = voters.count() > 1 && self.members.is_isolated();
         let just_isolated = self.isolation.observe(is_silent);
-        // Without the failed members in the list, their nodes stay as they are.
+        // Drop the failed members from the list, so that their nodes stay as they are.
         if self.isolation.is_active() {
             let others = members.iter();
             let others = others.filter(|member| member.status != MemberStatus::Failed);
@@ -207,7 +213,8 @@ impl<M: MemberSource> Reconciler<M> {
                  as failed (is the gossip port open for TCP and UDP?)"
             );
         }
-        // While isolated, the list is incomplete, so a missing member proves nothing.
+        // While this server is isolated, its member list is incomplete, so a missing member proves
+        // nothing.
         let reap = reap && !self.isolation.is_active();
         let was_member = |name: &NodeName| reap && self.members.was_member(name.as_str());
         let plan = plan::plan(&self.config, &members, &state, &was_member);
@@ -257,7 +264,7 @@ impl<M: MemberSource> Reconciler<M> {
     /// Proposes one command. Returns the catalog's reason if it was rejected.
     async fn write(&self, operations: &[Operation]) -> Result<Option<StoreError>, ProposeError> {
         let command = Command::new(rand::random(), operations.to_vec());
-        // This leader's observations must not reach the log through its successor.
+        // What this leader has observed must not be forwarded to a later leader.
         let context = RequestContext {
             leader_only: true,
             ..RequestContext::default()

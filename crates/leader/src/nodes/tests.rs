@@ -18,8 +18,8 @@ use crate::start;
 /// Longer than any test, so timers set to it never fire.
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// A gossip pool whose members the test sets. Only members named `living…` answer pings, and every
-/// name except `copied…` counts as a former member.
+/// A gossip pool whose members the test sets. Only members whose names start with `living` answer
+/// pings. Every name counts as that of a former member, unless it starts with `copied`.
 #[derive(Clone)]
 struct FakePool(Arc<Mutex<Arc<[Member]>>>, watch::Sender<u64>);
 
@@ -184,7 +184,7 @@ async fn gossiped_failure_is_ignored_while_member_responds() {
 }
 
 #[tokio::test]
-async fn new_leader_verifies_failures_and_leaves_gossiped_before_its_term() {
+async fn new_leader_verifies_absences_that_were_gossiped_before_its_term() {
     use MemberStatus::{Failed, Left};
     let members = ["living1", "living2", "dead", "gone"].map(client);
     let leader = start_leader(NEVER, &FakePool::new(&members)).await;
@@ -338,7 +338,8 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
     leader
         .eventually(|leader| leader.node("c1").is_some())
         .await;
-    // A second reconciler sees an empty pool, so `c1` is unknown to it.
+    // A second reconciler sees an empty pool, so `c1` is unknown to it. It reaps (removes) such
+    // nodes only after a grace period of one interval.
     let (members, config) = (FakePool::new(&[]), config(Duration::from_millis(20)));
     let (reader, proposer) = (leader.reader.clone(), leader.raft.clone());
     let mut reconciler = Reconciler::new(
@@ -350,7 +351,7 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
     // `false` disables reaping, as during the grace period.
     reconciler.reconcile(false).await.unwrap();
     assert!(leader.node("c1").is_some());
-    // The running duty reaps once its interval of 20 ms has passed.
+    // A reconciler that runs in the background reaps `c1` once its interval of 20 ms has passed.
     start(config, members, reader, &proposer, &leader.tasks);
     leader
         .eventually(|leader| leader.node("c1").is_none())
@@ -385,6 +386,8 @@ async fn only_former_members_are_reaped() {
     leader.stop().await;
 }
 
+/// `replace_and_diff` returns the invalid member names to log: those that were not in the previous
+/// list.
 #[test]
 fn invalid_name_is_logged_once_while_present() {
     let mut known = Vec::new();
@@ -418,7 +421,7 @@ fn batches_are_bounded_but_keep_operations_on_one_node_together() {
 #[tokio::test(start_paused = true)]
 /// A leader that hears no gossip considers itself isolated, and still does for a grace period after
 /// gossip resumes. `observe(is_silent)` returns whether the silence has just started.
-async fn isolation_ends_a_grace_period_after_gossip_resumes() {
+async fn isolation_lasts_for_a_grace_period_after_gossip_resumes() {
     let mut isolation = Isolation::default();
     assert!(!isolation.observe(false) && !isolation.is_active());
     assert!(isolation.observe(true) && !isolation.observe(true));

@@ -1,5 +1,5 @@
-//! Confirms with the leader's own pings that members which gossip reports as failed or left are
-//! really gone.
+//! Confirms with the leader's own pings that absent members (those that gossip reports as failed or
+//! left) are really gone.
 //!
 //! Either status invalidates the node's sessions and releases their locks, and gossip can be wrong.
 //! After a partition, a server considers all members dead for up to 30 s, does not know which of
@@ -20,8 +20,8 @@ use crate::members::MemberSource;
 
 /// Minimum interval between two pings to one member.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive pings that a member must miss if its gossip status is distrusted. A network that has
-/// just healed loses the first ones.
+/// Consecutive pings that a member must miss if its gossip status is distrusted; see
+/// `Verifier::distrusted`. A network that has just healed loses the first few pings.
 const DISTRUSTED_MISSES: u32 = 5;
 /// Maximum pings in flight. Each uses a socket.
 const MAX_PINGS: usize = 64;
@@ -93,16 +93,16 @@ impl Verifier {
             return 0;
         };
         let has_left = member.status == MemberStatus::Left;
-        // Already critical, so there is nothing to confirm.
+        // The node's `serfHealth` check is already critical, so there is nothing to confirm.
         if !has_left && entry.has_failed() {
             0
         } else if self.distrusted.contains(&member.name) {
             DISTRUSTED_MISSES
         } else {
-            // A leave needs no ping, because it comes from the member itself. Neither does a node
-            // that is marked unreachable: it has already missed the pings of a majority of the
-            // servers, and all the leader's pings since then. Any other failure needs one missed
-            // ping.
+            // A leave needs no ping, because it is announced by the member itself. A node that the
+            // catalog already marks as unreachable needs none either: it has missed the pings of a
+            // majority of the servers, and all the leader's pings since then. Any other failure
+            // needs one missed ping.
             u32::from(!has_left && !entry.unreachable)
         }
     }

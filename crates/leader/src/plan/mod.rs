@@ -1,7 +1,7 @@
-//! Computes the catalog changes that make it match the pool.
+//! Computes the changes that make the catalog's nodes match the members of the LAN gossip pool.
 //!
-//! The pool is authoritative: a name belongs to the member with that name, whatever ID it had
-//! before, and an ID belongs to the member that advertises it.
+//! The pool is authoritative. A node name belongs to the member with that name, whatever node ID
+//! the catalog has for it. A node ID belongs to the member that advertises it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -76,7 +76,7 @@ pub(super) fn plan(
         }
     }
     let own = config.node.name.clone();
-    // An entry for the leader's own name protects its node from being reaped as unknown.
+    // An entry for the leader's own name keeps its node from being removed for having no member.
     presences.entry(own).or_insert(Presence::Untouched);
     let planner = Planner {
         config,
@@ -91,8 +91,9 @@ pub(super) fn plan(
     plan
 }
 
-/// Classifies a member. Returns `None` for a member that gets no entry in the catalog at all: a
-/// server that does not run herald, or a member whose name differs from this node's only by case.
+/// Classifies a member. Returns `None` for a member that is treated as if it were not in the pool:
+/// a server that does not run herald, or a member whose name differs from the leader's own only by
+/// case.
 fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presence<'a>> {
     let own_name = config.node.name.as_str();
     let is_self = member.name == own_name;
@@ -117,8 +118,8 @@ fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presenc
     })
 }
 
-/// Maps each ID of an alive member to one name. If several advertise the same ID, the one whose
-/// node already has it wins.
+/// Maps each node ID that an alive member advertises to one name. If several members advertise the
+/// same ID, the member whose catalog node already has that ID wins.
 fn id_owners(
     presences: &BTreeMap<NodeName, Presence<'_>>,
     catalog: &Catalog,
@@ -171,7 +172,8 @@ impl Planner<'_> {
         }
         let unknown = |entry: &&Arc<NodeEntry>| {
             let name = &entry.node.name;
-            // A node without `serfHealth` is an external one, and is never reaped.
+            // A node without `serfHealth` is an external one (it has no agent), and is never
+            // removed here.
             let has_serf_health = entry.check(&self.alive.id).is_some();
             has_serf_health
                 && !self.presences.contains_key(name)
@@ -195,7 +197,8 @@ impl Planner<'_> {
             let id = id.filter(|id| self.owners.get(id) == Some(name));
             match self.catalog.node(name) {
                 None => operations.push(self.add(name, member, id)),
-                // Remove the placeholder, so that the rename can take its name.
+                // The node was created without an ID while another node still had this ID. Remove
+                // it, so that the other node can be renamed to this name.
                 Some(entry) if self.is_placeholder(entry, id) => {
                     operations.push(deregister(entry));
                     operations.push(self.add(name, member, id));
@@ -315,8 +318,8 @@ fn is_taken_over(entry: &NodeEntry, id: Option<NodeId>) -> bool {
     entry.node.id.is_some() && id.is_some() && entry.node.id != id
 }
 
-/// Returns whether the leader created this node. An agent adds addresses and metadata to its own
-/// node, and external nodes have no ID.
+/// Returns whether the node is still as the leader created it: with an ID, but without tagged
+/// addresses or metadata. An agent adds those to its own node, and external nodes have no ID.
 fn is_leader_created(entry: &NodeEntry) -> bool {
     let node = &entry.node;
     node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()

@@ -40,6 +40,7 @@ fn member(name: &str, number: u8, server: bool) -> Member {
         port: 8301,
         tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
+        // The minimum, maximum and current protocol versions of memberlist, then of Serf.
         versions: [1, 5, 2, 2, 5, 4],
     }
 }
@@ -74,7 +75,7 @@ struct Leader {
     config: ReconcilerConfig,
     writer: Writer,
     reader: Reader,
-    /// The index of the last applied command.
+    /// The Raft index of the last applied command.
     last: Index,
 }
 
@@ -214,7 +215,7 @@ fn only_servers_get_the_consul_service() {
 }
 
 #[test]
-fn server_service_follows_tag_changes() {
+fn consul_service_follows_changes_of_gossip_tags() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), server("s2", 2)]);
     leader.reconcile(&[server("s1", 1), with_tag(server("s2", 2), "port", "8400")]);
@@ -237,7 +238,7 @@ fn consul_service_registered_by_a_client_is_not_removed() {
 }
 
 #[test]
-fn node_fields_registered_by_the_agent_are_preserved() {
+fn node_fields_that_the_agent_registered_are_preserved() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
     leader.reconcile(&members);
@@ -397,7 +398,7 @@ fn only_agents_of_this_datacenter_have_nodes() {
 }
 
 #[test]
-fn node_is_untouched_when_plain_serf_agent_has_its_name() {
+fn node_is_untouched_when_a_member_with_an_unknown_role_has_its_name() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     leader.reconcile(&[server("s1", 1), with_tag(client("c1", 2), "role", "web")]);
@@ -513,7 +514,7 @@ fn alive_member_wins_if_names_differ_only_in_case() {
 }
 
 #[test]
-fn member_with_leader_name_in_other_case_cannot_change_its_node() {
+fn leader_node_is_unaffected_by_a_member_whose_name_differs_only_in_case() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1)]);
     leader.reconcile(&[client("S1", 2), server("s1", 1)]);

@@ -11,7 +11,7 @@ use herald_types::NodeName;
 
 /// Number of times a node can be marked unreachable within [`FLAP_WINDOW`] before it is held down.
 const FREE_FLAPS: usize = 2;
-/// How long being marked unreachable counts against a node.
+/// How long each unreachable mark counts towards a node's hold-down time.
 pub(super) const FLAP_WINDOW: Duration = Duration::from_secs(60);
 /// The first hold-down time. Each further one doubles.
 const MIN_HOLD: Duration = Duration::from_secs(1);

@@ -1,10 +1,12 @@
-//! Marks nodes as unreachable long before gossip declares their agents dead.
+//! Marks catalog nodes as unreachable long before gossip declares their agents dead.
 //!
-//! An unreachable node's instances are omitted from answers only while the service has other
-//! healthy instances, so a false mark never leaves a client without an answer. The gossip pool's
-//! fast probe, which pings agents to detect failures early, gives a verdict on whether an agent is
-//! reachable. This module reports closed connections to the pool and writes the pool's verdicts to
-//! the Raft log. On the leader, it also has the pool keep probing the marked nodes.
+//! An unreachable node's instances are omitted from DNS answers only while the service has other
+//! healthy instances, so a false mark never leaves a client without an answer.
+//!
+//! The gossip pool's fast probe pings agents to detect failures early, and gives a verdict on
+//! whether an agent is reachable. When an agent's connection to this server closes, this module
+//! reports that to the pool, which starts a probe. The module writes the pool's verdicts to the
+//! Raft log. On the leader, it also has the pool keep probing the marked nodes.
 //!
 //! **Invariant**: an unreachable mark is cleared only when the agent responds, `serfHealth` is
 //! critical, or the node is no longer a member.
@@ -83,7 +85,7 @@ pub fn start_reachability(
         reader,
         raft,
     };
-    // Every server writes its verdicts; only the review is a leader's duty.
+    // Every server writes its verdicts. Only the leader also reviews the marked nodes.
     tasks.spawn(tracker.clone().write_verdicts(verdicts));
     tracker.clone().start(&tracker.raft, tasks);
 }
@@ -123,7 +125,7 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
         let mut damping = FlapDamping::default();
         loop {
             // Review once more after the last unreachable mark is cleared, so that `damping` and
-            // the pool's list of watched nodes are updated.
+            // the pool's list of nodes to keep probing are updated.
             if self.reader.catalog().unreachable_count() > 0 || damping.has_unreachable() {
                 self.review(&mut damping).await;
             }
@@ -165,14 +167,16 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
             let should_clear = match statuses.get(name.as_str()) {
                 // The leader cannot ping itself, and is reachable since it leads.
                 Some(MemberStatus::Alive) => *name == self.config.node.name,
-                // Until the check is critical, only the mark keeps the instances out of answers.
+                // The member is not alive. Until its `serfHealth` check is critical, only the mark
+                // keeps its instances out of answers.
                 Some(_) => entry.has_failed(),
                 None => true,
             };
             if should_clear {
                 to_clear.insert(name.clone(), false);
             } else if damping.hold_down_elapsed(name, now) {
-                // A node is probed only after its hold-down time, so that no ack clears its mark
+                // A node that is marked repeatedly must keep its mark for a minimum time, the
+                // hold-down time. It is probed only after that time, so that no ack clears its mark
                 // earlier.
                 watched.push(name.as_str().into());
             }
@@ -206,8 +210,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     async fn propose(&self, marks: &[(NodeName, bool)]) -> Result<(), ProposeError> {
         let operation = |(node, unreachable)| Operation::SetUnreachable(node, unreachable);
         let operations: Vec<_> = marks.iter().cloned().map(operation).collect();
-        // Write nothing while any server is too old for this operation, because a server halts at a
-        // command that it cannot decode.
+        // Write nothing while any server runs a release that is too old for this operation, because
+        // a server halts at a command that it cannot decode. `is_omitted_for` is true in that case.
         let newest = newest_kind(&self.config.datacenter, &self.pool.members());
         if operations.iter().any(|it| it.is_omitted_for(newest)) {
             return Ok(());
@@ -233,7 +237,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
 }
 
 /// Waits for a value, then takes all that are queued. Returns `None` once the sender is gone.
-/// Values lost to lag are skipped: gossip detects those nodes a little later.
+/// Values that are lost because the receiver lags are skipped: ordinary gossip detects those
+/// failures a little later.
 async fn next_batch<T: Clone>(receiver: &mut broadcast::Receiver<T>) -> Option<Vec<T>> {
     let first = loop {
         match receiver.recv().await {

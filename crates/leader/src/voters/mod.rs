@@ -1,12 +1,14 @@
 //! Autopilot: on the leader, keeps the Raft membership in line with the servers in gossip.
 //!
-//! `plan` decides without I/O, and `observations` tracks what the leader itself has seen of each
-//! server. Changes are made one at a time. A new server starts as a learner, and is promoted once
-//! it has kept up and its vote raises the cluster's fault tolerance. A server that has left is
-//! removed. A dead server is removed only if that lowers the quorum. In a cluster of three or five
-//! servers with no spare server, a restart therefore never removes a voter.
+//! The submodule `plan` decides without I/O, and `observations` tracks what the leader itself has
+//! seen of each server. Changes are made one at a time. A new server starts as a learner (a
+//! non-voter), and is promoted once it has kept up with the log and its vote raises the cluster's
+//! fault tolerance. A server that has left is removed. A dead server is removed only if that lowers
+//! the quorum. In a cluster of three or five servers with no spare server, a restart therefore
+//! never removes a voter.
 //!
-//! **Invariant**: servers that are not herald, or belong to another datacenter, are never touched.
+//! **Invariant**: servers that do not run herald, or belong to another datacenter, are never
+//! touched.
 
 mod observations;
 mod plan;
@@ -36,7 +38,8 @@ const MIN_CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout for committing a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum rejections logged per minute, since any member can invent many names.
+/// Maximum number of rejected membership changes that are logged per minute. The limit is needed
+/// because any gossip member can announce many servers with invented names.
 const MAX_REJECTIONS_PER_MINUTE: usize = 10;
 /// Interval at which a rejection that still applies is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
@@ -58,7 +61,8 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             changes.borrow_and_update();
             let status = raft.status();
             let servers = &status.servers;
-            // No other change is allowed until the joint configuration has been left.
+            // Raft allows no other change while it is in joint consensus (between two
+            // configurations).
             if status.joint_consensus {
                 let reason = "completing the membership change of a previous leader";
                 apply_change(raft, MembershipChange::LeaveJoint, reason).await;
@@ -83,6 +87,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
                 // Plan again from the new membership, so that only one change is in flight.
                 continue;
             }
+            // The plan needs to know which servers respond at these addresses.
             if !plan.probes.is_empty() {
                 probes.probe(raft, plan.probes).await;
                 tokio::time::sleep(MIN_CHANGE_INTERVAL).await;

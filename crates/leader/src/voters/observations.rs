@@ -1,5 +1,6 @@
-//! The leader's observations of other servers: how long each has been silent or caught up, and
-//! which server responds at an address from gossip.
+//! The leader's observations of other servers: how long each has been silent or caught up with the
+//! Raft log, and which server responds at an endpoint. An endpoint is a server ID and an address,
+//! from gossip or the Raft log. A probe asks the server at that address for its identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use herald_types::Index;
 
 use super::plan::{Endpoint, Observation, ProbeResult, ProbeResults};
 
-/// Maximum log entries that a learner may lag behind to count as caught up.
+/// Maximum number of log entries by which a learner may lag behind and still count as caught up.
 const MAX_LAG: u64 = 1_000;
 /// Timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,7 +58,8 @@ impl ContactHistory {
                 let since = *self.caught_up_since.entry(id).or_insert(now);
                 observation.caught_up_for = now.saturating_duration_since(since);
             } else {
-                // The stabilization time must be unbroken, so any lag or silence restarts it.
+                // A server must be caught up without a break before it is promoted, so any lag or
+                // silence restarts the time.
                 self.caught_up_since.remove(&id);
             }
             if responsive.is_none() {

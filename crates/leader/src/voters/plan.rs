@@ -1,14 +1,15 @@
-//! Decides the next membership change, without I/O, from the pool's members, the cluster's servers
-//! and the leader's own observations.
+//! Decides the next change to the Raft configuration, without I/O. The inputs are the members of
+//! the gossip pool, the servers in the Raft configuration (the cluster), and the leader's own
+//! observations. A probe asks the server at an address for its identity.
 //!
 //! **Invariant**: gossip alone neither changes a voter's address nor removes the voter. A new
 //! address requires proof of identity from the server at that address. A removal requires that the
 //! leader itself has lost contact with the server, or that the server confirms its leave.
 //!
 //! **Invariant**: no removal leaves the alive voters without a majority. Removing dead voters never
-//! reduces the voters below `min_quorum`, which is at least 3. The one exception is when a server
-//! leaves whose vote the others need for a majority: the dead voters are then removed together with
-//! it.
+//! reduces the number of voters below `min_voters` (the setting `autopilot.min_quorum`), which is
+//! at least 3. There is one exception to this minimum. If a server leaves, and the remaining voters
+//! would have no majority without its vote, the dead voters are removed together with that server.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +42,7 @@ pub(super) struct Observation {
     pub(super) caught_up_for: Duration,
 }
 
-/// A server ID and an address, from gossip or the log.
+/// A server ID and an address, from gossip or from the Raft configuration.
 pub(super) type Endpoint = (ServerId, SocketAddr);
 
 /// The result of probing an endpoint.
@@ -85,7 +86,8 @@ fn gossip_servers(own: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
     others.chain([own]).collect()
 }
 
-/// Compares the servers of the cluster with those of the pool.
+/// Compares `servers`, the Raft configuration, with the servers among the gossip `members`, and
+/// returns the leader's next steps.
 pub(super) fn plan(
     local: &LocalServer,
     members: &[Member],
@@ -112,7 +114,8 @@ pub(super) fn plan(
     Plan { change, ..plan }
 }
 
-/// A membership change and its reason, or `None` if a rule calls for no change.
+/// A membership change and its reason, or `None` if one of the planner's steps finds nothing to
+/// change.
 type Decision = Option<(MembershipChange, String)>;
 
 struct Planner<'a> {
@@ -152,7 +155,8 @@ impl Planner<'_> {
         self.servers.iter().filter(|server| server.voter)
     }
 
-    /// Returns the identity of the server at an endpoint, or schedules a probe of it.
+    /// Returns the identity that a probe found at an endpoint, if any. If the endpoint has no probe
+    /// result yet, adds a probe to `plan`.
     fn identity_at(&self, endpoint: Endpoint, plan: &mut Plan) -> Option<&Identity> {
         let result = self.probe_results.get(&endpoint);
         if result.is_none() {
@@ -170,7 +174,8 @@ impl Planner<'_> {
         for server in self.servers {
             let id = server.id;
             let entries = || self.alive().filter(move |member| member.id == id);
-            // Gossip may list an ID twice. While one entry matches the log, nothing has moved.
+            // Gossip may list an ID twice. As long as one of the entries matches the Raft
+            // configuration, the server has not moved.
             if entries().any(|member| member.peer == server.peer) {
                 continue;
             }
@@ -247,7 +252,7 @@ impl Planner<'_> {
         None
     }
 
-    /// Returns whether most of the voters that remain without `removed` are alive.
+    /// Returns whether a majority of the voters that remain without `removed` are alive in gossip.
     fn has_majority_without(&self, removed: &BTreeSet<ServerId>) -> bool {
         let remaining = self.voters().filter(|voter| !removed.contains(&voter.id));
         let is_alive = |voter: &&Server| self.has_status(voter.id, MemberStatus::Alive);
@@ -377,8 +382,8 @@ impl Planner<'_> {
         };
         let learners: Vec<_> = self.servers.iter().filter(may_vote).collect();
         let alive = self.voters().filter(|server| !self.is_dead(server)).count();
-        // An even number of voters tolerates no more failures than one fewer, but needs a larger
-        // quorum.
+        // An even number of voters tolerates no more failures than the odd number below it, but
+        // needs a larger quorum.
         let wanted = if alive.is_multiple_of(2) { 1 } else { 2 };
         if learners.len() < wanted {
             return None;

@@ -83,7 +83,8 @@ impl FileEntries {
 struct Plan {
     services: BTreeMap<ServiceId, (Arc<Service>, Checks)>,
     checks: Checks,
-    /// Existing checks that move to another ID.
+    /// Existing checks that must move to another ID, because two services request the same check
+    /// ID.
     moves: Vec<CheckMove>,
 }
 
@@ -112,7 +113,8 @@ impl Core {
             self.limit_outputs(now);
         }
         self.apply_plan(now, plan);
-        // Persisted checks that belong to services from the files could not be restored until now.
+        // After a restart, checks that were added over HTTP to a service from the files are
+        // restored from the journal only now that their service exists.
         self.finish_restore(now);
         Ok(())
     }
@@ -181,7 +183,8 @@ impl Core {
             }
             plan.checks.insert(id, check);
         }
-        // A check from the files only moves if the move gives it back the ID that it requested.
+        // An existing check that came from the files moves only if the move gives it back the ID
+        // that it requested.
         let should_move = |check_move: &CheckMove| {
             let local = self.state.check(&check_move.from);
             let regains_id =
@@ -281,9 +284,10 @@ impl Core {
             self.move_check(now, check_move);
         }
         let defined: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
-        // If a check did not get the ID that it requested, the result saved under that ID may
-        // belong to another service's check. Discard that result, unless a persisted check with
-        // the ID is still waiting for its service.
+        // `check.id` is set only if the check did not get the ID that it requested. The result that
+        // was saved under the requested ID before a restart may belong to another service's check,
+        // so discard it. Keep it only if the files define no check with that ID, and a check with
+        // that ID from the journal is still waiting for its service to be loaded.
         for id in plan.all_checks().filter_map(|(_, check)| check.id.as_ref()) {
             if defined.contains(id) || !self.unsaved.is_waiting(id) {
                 drop(self.unsaved.take_saved_report(id));

@@ -1,4 +1,4 @@
-//! Maintenance mode: a critical check that keeps a node or a service out of answers.
+//! Maintenance mode: a critical check that keeps a node or a service out of DNS answers.
 
 use std::sync::Arc;
 
@@ -15,19 +15,19 @@ use crate::definition::{CheckDefinition, Checks};
 use crate::error::{MaintenanceError, RegisterError, UnknownService};
 use crate::journal::Record;
 
-/// The two ways to take a service out of answers. Each has its own check, so ending one does not
-/// end the other.
+/// The two ways to take a service out of DNS answers. Each has its own check, so ending one does
+/// not end the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceMaintenance {
     /// Lasts until an operator ends it.
     Manual,
-    /// Also ends when the service is registered again over HTTP. If the address and port stay the
-    /// same, it ends no sooner than `drain_hold_time` after it began.
+    /// Like `Manual`, but also ends when the service is registered again over HTTP. If the address
+    /// and port stay the same, it lasts at least for its hold time (`drain_hold_time`).
     Drain,
 }
 
 impl ServiceMaintenance {
-    /// Returns the ID of the check that represents it.
+    /// Returns the ID of the check that represents this kind of maintenance for `service`.
     ///
     /// # Errors
     /// Fails if the service ID is so long that the prefixed check ID would be invalid.
@@ -147,7 +147,9 @@ impl Core {
             return;
         }
         if self.expiring_drains.remove(id) {
-            // The journal still records it as expiring.
+            // An expiring drain is one that ends with its hold time, because the service has
+            // registered again. This drain no longer is one, so its record in the journal on disk
+            // must be rewritten.
             self.unsaved.mark_check(id);
         }
         self.timers

@@ -33,13 +33,14 @@ use runs::FirstRunLimiter;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    /// The check's state machine is due.
+    /// The check's state machine has reached a deadline: a run is due, the TTL expires, or the
+    /// service has been critical for too long.
     Machine(CheckId),
     /// A changed output is due to be synced to the catalog.
     Output(CheckId),
-    /// The `drain_hold_time` of the drain with this check ID is over. A drain is a service
-    /// maintenance that ends when the service registers again, but not within this time if its
-    /// address and port are unchanged.
+    /// The hold time of the drain with this check ID is over. A drain is a service maintenance that
+    /// ends when the service registers again. If the address and port are unchanged, the drain
+    /// lasts at least for its hold time (`drain_hold_time`).
     DrainHold(CheckId),
 }
 
@@ -62,10 +63,10 @@ pub(super) struct Core {
     generation: u64,
     /// The entries that come from configuration files.
     files: FileEntries,
-    /// The entries that have yet to be written to the journal.
+    /// The entries that have yet to be written to the journal on disk.
     unsaved: UnsavedChanges,
     /// Drains that end when their hold time is over, because the instance was registered again
-    /// during it.
+    /// during the hold time.
     expiring_drains: BTreeSet<CheckId>,
 }
 
@@ -123,7 +124,8 @@ impl Core {
         for check_move in self.plan_moves(&checks)? {
             self.move_check(now, &check_move);
         }
-        // From now on it is an HTTP registration, which a reload leaves alone.
+        // From now on the service counts as an HTTP registration, which a reload of the
+        // configuration files leaves alone.
         self.files.forget(&service.id, &checks);
         definition::add_tagged_addresses(&mut service);
         let (id, service) = (service.id.clone(), Arc::new(service));
@@ -132,9 +134,11 @@ impl Core {
         log::service_registered(before.as_deref(), &service);
         for existing in self.state.checks_of(&id) {
             if self.drain_survives(&existing, before.as_deref(), &service) {
-                // This may be a registration tool that resyncs, which must not end the drain yet,
-                // or a restarted service, which will not register again. The two cannot be told
-                // apart, so end the drain when its hold time is over.
+                // The service was registered again, with the same address and port, during the hold
+                // time of its drain. The caller may be a tool that periodically repeats its
+                // registrations, which must not end the drain yet. It may also be the restarted
+                // service, which will not register another time. The two cannot be told apart, so
+                // end the drain when its hold time is over.
                 self.expiring_drains.insert(existing.clone());
                 self.unsaved.mark_check(&existing);
             } else if is_removed_by_registration(&existing, &checks, replace_checks) {
@@ -436,7 +440,8 @@ impl Core {
     }
 
     fn remove_check(&mut self, now: Instant, id: &CheckId) {
-        // This needs the check, so it comes first. The aliases run only after the removal.
+        // `wake_aliases_of_check` looks up the check, so it must precede the removal. It only
+        // schedules the alias checks, which run after the removal.
         self.wake_aliases_of_check(now, id);
         if let Some(local) = self.state.check(id) {
             self.aliases.remove(id, &local.definition.kind);

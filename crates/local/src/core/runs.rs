@@ -1,4 +1,4 @@
-//! Schedules check runs and handles their results.
+//! Schedules check runs and handles their results. A run is one execution of a check.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +23,8 @@ pub(super) struct FirstRunLimiter {
 }
 
 impl FirstRunLimiter {
-    /// Reserves a start time for a new check, or returns `None` if that would not precede its first
-    /// scheduled run.
+    /// Reserves a time for the early run of a new check. Returns `None` if that time would not
+    /// precede `scheduled`, the check's first regular run.
     fn reserve(&mut self, now: Instant, scheduled: Instant) -> Option<Instant> {
         let at = self.next.map_or(now, |next| next.max(now));
         (at < scheduled).then(|| {
@@ -83,7 +83,8 @@ impl Core {
         } else {
             RunClass::Light
         };
-        // If the queue is full, skip this run so that the check is scheduled again.
+        // If the queue is full, report the run as abandoned, so that the check's state machine
+        // schedules the next one.
         if !self.run_queue.push(id, class, due)
             && let Some(machine) = self.machines.get_mut(id)
         {
@@ -91,9 +92,9 @@ impl Core {
         }
     }
 
-    /// Schedules a check at a random offset within its interval. A critical check, whose service is
-    /// not discoverable, also runs as soon as [`FirstRunLimiter`] allows. An alias only reads state, so
-    /// it starts immediately.
+    /// Schedules a check at a random offset within its interval. A critical check keeps its service
+    /// from being discovered, so it also runs as soon as [`FirstRunLimiter`] allows. An alias check
+    /// only reads state, so it starts immediately.
     pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, kind: &CheckKind) {
         // A run in flight belongs to the previous definition.
         self.run_queue.cancel(id);
@@ -122,13 +123,15 @@ impl Core {
         };
         let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
         match local.check.service_id.clone() {
-            // Alias checks ignore the node's other alias checks, so none needs to be woken.
+            // This is an alias check without a service. Alias checks ignore such checks, so none
+            // needs to be woken.
             None if is_alias => {}
             owner => self.wake_aliases(now, owner.as_ref()),
         }
     }
 
-    /// Wakes the aliases that watch `service`, or the node.
+    /// Wakes the alias checks that watch `service`. `None` stands for a change of a node check,
+    /// which wakes all alias checks that have a local target.
     pub(super) fn wake_aliases(&mut self, now: Instant, service: Option<&ServiceId>) {
         for id in self.aliases.watching(service) {
             if let Some(machine) = self.machines.get_mut(&id) {

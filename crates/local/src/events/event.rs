@@ -1,4 +1,4 @@
-//! One event: its content, its filters and its encoding.
+//! One user event, as sent by `consul event`: its content, its filters and its encoding.
 
 use uuid::Uuid;
 
@@ -13,8 +13,8 @@ use super::filters::{FilterError, Filters};
 pub const MAX_EVENT_BYTES: usize = 512;
 /// The format version of the events that this agent sends.
 const VERSION: u64 = 1;
-/// The length of a hyphenated UUID. Clients derive the index of an event list from the characters
-/// of an ID, so no other notation is accepted.
+/// The length of a hyphenated UUID. Clients derive the blocking-query index of the event list from
+/// the characters of an ID, so no other notation is accepted.
 const ID_CHARACTERS: usize = 36;
 
 /// An event. Empty filters match every agent.
@@ -157,8 +157,8 @@ impl Event {
         Filters::new(&self.node_filter, &self.service_filter, &self.tag_filter)
     }
 
-    /// Returns the index of an event list that ends with this event. It is derived from the ID,
-    /// never 0, and not monotonic.
+    /// Returns the blocking-query index of an event list that ends with this event. The index is
+    /// derived from the event's ID, so it is not monotonic. It is never 0.
     pub fn index(&self) -> u64 {
         let (high, low) = self.id.as_u64_pair();
         (high ^ low).max(1)
@@ -200,8 +200,8 @@ impl Event {
 mod tests {
     use super::*;
 
-    /// An event captured from a Consul agent, as `MessagePack` in hex. Its name is `sec` and its
-    /// payload is `top`.
+    /// An event captured from a Consul agent, as msgpack in hex. Its name is `sec` and its payload
+    /// is `top`.
     const CAPTURED: &str = "84a24944d92465303336646566322d323731302d333137622d303363652d653532353\
                             732376335626531a16ea3736563a170c403746f70a17601";
 

@@ -3,7 +3,8 @@
 //!
 //! An event is a serf user event in the LAN pool whose name starts with `consul:event:`; its
 //! payload holds the user's data and filters. This module retains the latest events whose filters
-//! match this agent. `gossip` is responsible for spreading and deduplicating them.
+//! match this agent. The crate `herald_gossip` is responsible for spreading and deduplicating
+//! events.
 //!
 //! **Invariant**: at most [`MAX_RECENT_EVENTS`] events are retained, and events from the network are
 //! validated first.

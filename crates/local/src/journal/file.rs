@@ -20,7 +20,8 @@ use super::{FileError, OpenError};
 const VERSION: u32 = 1;
 /// A file is never compacted below this size, in bytes.
 const MIN_REWRITE_BYTES: u64 = 1 << 20;
-/// A file is compacted once it has grown by this factor since the last compaction.
+/// A file is compacted once it has grown by this factor since the last compaction. The first
+/// compaction after opening comes earlier, at twice the file's initial size.
 const REWRITE_FACTOR: u64 = 4;
 
 /// The first line.
@@ -82,7 +83,8 @@ impl Journal {
         let path = directory.join(kind.name);
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
-            // A missing file is treated as empty, which counts as torn and is rewritten below.
+            // A missing file is treated as empty. An empty file counts as torn, so the rewrite
+            // below creates it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(FileError::new("read", &path, source).into()),
         };

@@ -1,8 +1,8 @@
 //! The JSON encoding of services and checks in the journal.
 //!
-//! Decoding reuses the parser for files and request bodies, and this module handles the fields that
-//! the journal names differently. Fields are only ever added, and a missing one takes its type's
-//! default.
+//! Decoding reuses the parser for configuration files and request bodies. This module handles the
+//! fields that the journal names differently. Fields are only ever added to the format, and a
+//! missing field takes its type's default.
 
 use data_encoding::BASE64;
 use serde::Serialize;
@@ -62,7 +62,8 @@ pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
     out.required("weights", (weights.passing, weights.warning));
     out.optional("enable_tag_override", &service.enable_tag_override);
     out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
-    // `rest` is the on-disk name of the passthrough fields.
+    // `rest` is the on-disk name of the passthrough fields, which herald stores without
+    // interpreting them.
     let passthrough = passthrough.map(|fields| BASE64.encode(fields.as_bytes()));
     out.optional("rest", &passthrough);
 }
@@ -87,7 +88,8 @@ pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Objec
     let service_id = check.service_id.as_ref();
     out.required("id", id.as_str());
     out.required("name", &check.name);
-    // The ID that the check requested, if it was moved to another.
+    // The ID that the check requested. It is set only if the check had to take a different ID,
+    // because another service's check requested the same one.
     out.optional("asked_id", &check.id.as_ref().map(CheckId::as_str));
     out.optional("notes", &check.notes);
     out.optional("status", &check.status.map(Status::as_str));

@@ -90,6 +90,7 @@ pub enum OpenError {
 pub(super) struct JournalContent {
     pub(super) services: BTreeMap<ServiceId, Arc<Service>>,
     pub(super) checks: BTreeMap<CheckId, Arc<CheckDefinition>>,
+    /// The last result of each check.
     pub(super) states: BTreeMap<CheckId, SavedHealth>,
 }
 
@@ -228,8 +229,8 @@ impl JournalFiles {
         // Compact before appending: the snapshot does not contain the new registrations yet.
         if journal.needs_rewrite() {
             let rewritten = journal.rewrite(snapshot());
-            // The old file is still usable unless it is poisoned, in which case the append below
-            // fails.
+            // After a failed rewrite the old file is still usable, unless a failed write has left
+            // it in an unknown state. In that case the append below fails.
             if let Err(error) = rewritten {
                 tracing::warn!("cannot compact the journal, will retry: {error}");
             }

@@ -26,8 +26,8 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
     for local in state.checks() {
         let id = &local.check.id;
         let stored = entry.and_then(|entry| entry.check(id));
-        // A deferred output is expected to differ; syncing it here would defeat
-        // `check_update_interval`.
+        // If only a check's output changes, its sync is deferred for `check_update_interval`. Such
+        // an output is expected to differ, and syncing it here would defeat that setting.
         let ignore_output = core.is_output_deferred(id);
         if stored.is_none_or(|stored| !is_same_check(&stored.check, &local.check, ignore_output)) {
             differences.add_check(id.clone());
@@ -64,8 +64,8 @@ fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
     }
 }
 
-/// Returns whether the catalog's service matches the agent's. Passthrough fields that a server
-/// added are ignored if the agent has none.
+/// Returns whether the catalog's service matches the agent's. Passthrough fields, which herald
+/// stores without interpreting them, are ignored if only the catalog's service has any.
 fn is_same_service(stored: &Service, local_entry: &Service) -> bool {
     if local_entry.passthrough.is_none() && stored.passthrough.is_some() {
         let mut stored = stored.clone();

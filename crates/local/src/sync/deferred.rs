@@ -1,5 +1,5 @@
-//! Entries that the catalog rejected because it is full. They are retried with backoff while other
-//! entries keep syncing.
+//! Entries (this node, its services and its checks) that the catalog rejected because it is full.
+//! They are retried with backoff while other entries keep syncing.
 
 use std::time::Duration;
 
@@ -73,8 +73,8 @@ impl DeferredEntries {
         self.entries.take()
     }
 
-    /// Schedules the next retry at the end of a round. Returns an event if there is something to
-    /// log.
+    /// Schedules the next retry. Called at the end of each sync round, whether or not that round
+    /// retried any deferred entries. Returns an event if there is something to log.
     pub(super) fn finish_round(&mut self, config: &SyncConfig) -> Option<CapacityEvent> {
         let count = self.entries.len() + usize::from(self.entries.node);
         if count == 0 {

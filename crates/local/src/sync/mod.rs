@@ -1,9 +1,12 @@
 //! Syncs this agent's registrations to the catalog.
 //!
-//! One task sends the changed entries. Entries that change while a write is in flight are batched
-//! into the next command. Periodically the task does a full sync (anti-entropy), comparing
-//! everything that the catalog has for this node. Full syncs are less frequent in larger clusters.
-//! One also follows soon after a server joins, since that server may know nothing of this node.
+//! One task sends the entries (the node, its services and its checks) that have changed. Each pass
+//! of that task is called a round. Entries that change while a write is in flight are batched into
+//! the next Raft command.
+//!
+//! Periodically the task does a full sync (anti-entropy), comparing everything that the catalog has
+//! for this node. Full syncs are less frequent in larger clusters. A full sync also follows soon
+//! after a server joins, since that server may know nothing of this node.
 //!
 //! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
 //! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
@@ -32,7 +35,7 @@ use super::state::LocalState;
 use super::{Shared, SyncConfig, sleep_until};
 pub use schedule::NodeCount;
 
-/// Maximum number of operations per command, which bounds its size in the log.
+/// Maximum number of operations per command, which bounds the command's size in the Raft log.
 const MAX_OPERATIONS: usize = 128;
 
 /// How long an agent may take to find a server before a warning is logged.
@@ -185,8 +188,8 @@ impl Syncer {
         }
     }
 
-    /// Returns the entries to send, the state to read them from, and the generation that is synced
-    /// once they have been sent.
+    /// Returns the entries to send, the state to read them from, and the generation (the sequence
+    /// number of the latest local change) that is synced once they have been sent.
     async fn collect_work(
         &self,
         full_sync: bool,

@@ -1,4 +1,5 @@
-//! Turns pending entries into catalog operations.
+//! Turns pending entries (the node, services and checks whose changes are not yet synced) into
+//! catalog operations.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +9,10 @@ use herald_types::{Check, Node, Service, ServiceId};
 use crate::pending::DirtyEntries;
 use crate::state::LocalState;
 
-/// Returns the operations that sync the pending entries with `state`. A service and its checks form
-/// one registration, since the service must never be discoverable without them. Checks of existing
-/// services come before new services, whose checks may have taken over their former IDs.
+/// Returns the operations that bring the catalog's copies of the pending entries up to date with
+/// `state`. A service and its checks form one registration, since the service must never be
+/// discoverable without them. Checks of existing services come before new services, because a new
+/// service's check may have taken over the former ID of an existing check.
 ///
 /// Checks are removed last, because a client agent sends the operations one by one. If a critical
 /// check were removed first, its instance would briefly appear in answers with its old address.

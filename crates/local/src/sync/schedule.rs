@@ -1,5 +1,6 @@
-//! Schedules full syncs. They are less frequent in larger clusters, so that servers do not spend
-//! all their time on agents without changes.
+//! Schedules full syncs, in which an agent compares all its registrations with the catalog. They
+//! are less frequent in larger clusters, so that servers do not spend all their time on agents
+//! without changes.
 
 use std::fmt;
 use std::sync::Arc;

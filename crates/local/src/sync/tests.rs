@@ -80,7 +80,8 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         tasks,
         raft_tasks,
     };
-    // Wait until the first full sync is done and the member is registered.
+    // Register a service named `first`, which returns once the first full sync is done. Then wait
+    // until the leader has registered the gossip member, which adds `serfHealth`.
     agent.register("first", &[]).await;
     eventually(|| agent.check("serfHealth").is_some()).await;
     agent
@@ -288,6 +289,7 @@ async fn entries_changed_by_others_are_corrected() {
             checks: Vec::new(),
         })))
         .await;
+    // The agent restores its own port, which is 80 in all test services.
     eventually(|| agent.instance("web").unwrap().service.port == 80).await;
     eventually(|| {
         let state = agent.reader.state();
@@ -317,6 +319,7 @@ async fn full_sync_does_not_send_deferred_output() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[ttl("", 60)]).await;
     agent.report("service:web", Status::Passing, "one").await;
+    // Only the output changes, so its sync is deferred.
     agent.report("service:web", Status::Passing, "two").await;
     // Only a full sync removes this stray instance, so its removal shows that one has run.
     agent.apply(registration("n1", "stray")).await;
@@ -468,7 +471,8 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
         checks: vec![ttl("", 10)],
     };
     local.register_service(definition, false).await.unwrap();
-    // The registration waited for the default `ack_timeout`.
+    // The registration waited for the sync until the default `ack_timeout` expired, and then
+    // succeeded anyway.
     assert_eq!(started_at.elapsed(), Duration::from_millis(250));
     let check = "service:web".parse().unwrap();
     let passing = CheckResult {
@@ -530,7 +534,7 @@ async fn client_agent_without_servers_keeps_its_services() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn joining_server_triggers_immediate_retry() {
+async fn sync_is_retried_soon_after_a_server_joins() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
     let api = api_without_servers(herald_api::Config {
         datacenter: "dc1".parse().unwrap(),

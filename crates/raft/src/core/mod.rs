@@ -31,8 +31,8 @@ use super::types::{LogId, Proposal, ServerId, Types};
 /// openraft's node, with herald's state machine.
 pub(super) type OpenRaft = openraft::Raft<Types, StateMachine>;
 
-/// A rule that says whether commands may carry a timestamp, which requires that all servers can
-/// decode one.
+/// A predicate that says whether commands may carry a timestamp, which requires that all servers
+/// can decode one.
 type TimestampRule = Box<dyn Fn(&Status) -> bool + Send + Sync>;
 
 /// Why a submitted command has no outcome.
@@ -55,8 +55,10 @@ pub(super) struct Core {
     pub(super) openraft: OpenRaft,
     pub(super) peer_client: Arc<dyn PeerClient>,
     pub(super) status: watch::Sender<Arc<Status>>,
+    /// The index of the last log entry that has been applied locally.
     pub(super) applied: watch::Sender<Index>,
     pub(super) timers: Timers,
+    /// How long a request may wait for a leader.
     pub(super) hold_timeout: Duration,
     pub(super) write_timeout: Duration,
     /// Whether this server is about to leave the cluster permanently.
@@ -123,7 +125,8 @@ impl Core {
         if self.is_disk_full() {
             return vec![Err(SubmitError::DiskFull); count];
         }
-        // The leader puts the time into the command, since applying one may not read a clock.
+        // The leader puts the time into the command, because every server must get the same result
+        // from applying it, and so must not read its own clock.
         let time = self.timestamps_enabled().then(clock::timestamp);
         let commands = commands.into_iter().map(move |command| match time {
             Some(time) => Proposal(stored::stamp(command, time)),
@@ -161,7 +164,7 @@ impl Core {
 
     /// Returns whether this server adds timestamps to commands.
     pub(super) fn timestamps_enabled(&self) -> bool {
-        // Clone the status, so that the rule does not run under the channel's lock.
+        // Clone the status, so that `timestamp_rule` does not run under the channel's lock.
         let status = Arc::clone(&self.status.borrow());
         self.timestamp_rule.get().is_some_and(|rule| rule(&status))
     }

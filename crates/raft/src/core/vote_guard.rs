@@ -73,9 +73,9 @@ impl VoteGuard {
         *self.state.lock() == State::Complete
     }
 
-    /// Returns whether this server may vote for the candidate. Until it has heard from a leader, an
-    /// incomplete server may vote only in a bootstrap election, when there is nothing yet to have
-    /// lost.
+    /// Returns whether this server may vote for the candidate. A server whose log may be incomplete
+    /// votes only in a bootstrap election, when there are no entries yet that it could have lost,
+    /// and only until it has heard from a leader.
     pub(crate) fn may_vote(&self, request: &VoteRequest) -> bool {
         match *self.state.lock() {
             State::Complete => true,
@@ -109,7 +109,8 @@ impl VoteGuard {
         };
         // A new leader's commit index is reliable only once it has committed an entry of its own.
         let reliable = committed.filter(|committed| committed.leader_id == vote.leader_id);
-        // Keep the first target. This server cannot have lost anything committed after it.
+        // Keep the first commit index that a leader reported as the target to reach. This server
+        // cannot have lost anything that was committed later.
         *target = target.or(reliable);
         // Without a target, it is not yet known how much may be missing.
         let complete = target.is_some() && local_committed >= *target;

@@ -1,10 +1,10 @@
 //! Stores the commit index in a file next to the log.
 //!
-//! The log file records the commit index only a few times a second. This file is written
-//! immediately but never synced, so it survives a crash of the process. The restarted server then
-//! applies everything that it had acknowledged, and its applied index never decreases. After a
-//! power failure the file may be outdated or torn, so it is only a hint that is verified against
-//! the log.
+//! The log file records the commit index only a few times a second, whereas the commit file is
+//! written immediately. The commit file is never synced, but it survives a crash of the process.
+//! The restarted server then applies everything that it had acknowledged, and its applied index
+//! never decreases. After a power failure the commit file may be outdated or torn, so it is only a
+//! hint that is verified against the log.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +15,7 @@ use crate::types::LogId;
 
 use super::record::{add_checksum, decode, encode, verify_checksum};
 
-/// The name of the file, which is also the key of its checksum.
+/// The name of the file. The checksum covers this name as well as the content.
 const FILE_NAME: &str = "decided";
 /// Maximum size of the content.
 const MAX_BYTES: usize = 256;
@@ -37,7 +37,8 @@ impl CommitFile {
         let mut content = [0; MAX_BYTES];
         let bytes = file.read_at(&mut content, 0)?;
         let content = content.get(..bytes).unwrap_or_default();
-        // The file is never synced, so a torn write is expected and means no hint.
+        // The file is never synced, so a torn write is expected. It counts as no stored commit
+        // index.
         let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();
         let position = body.and_then(|body| decode(body).ok());
         Ok((Self(file), position))
@@ -53,8 +54,9 @@ impl CommitFile {
     }
 }
 
-/// Returns how much of a stored commit index the log confirms. `last` is the log's last entry, and
-/// `found` is its entry at the stored index, if any.
+/// Returns the last entry that can safely be treated as committed, given `stored` from the commit
+/// file. `last` is the log's last entry, and `found` is the log's entry at the index of `stored`,
+/// if any.
 ///
 /// The stored index may be beyond the end of the log, if the last entries were committed but not
 /// yet durable on this server. In that case the whole log is committed if the same leader wrote the

@@ -35,8 +35,8 @@ use super::window::Window;
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const FORMAT_KEY: &str = "format";
 
-/// Size of redb's page cache. Entries that followers still need are in [`Window`], and old ones are
-/// rarely read.
+/// Size of redb's page cache. It can be small, because the recent entries that followers still need
+/// are cached in [`Window`], and old ones are rarely read.
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// One change to the file. Changes must be applied in order.
@@ -55,7 +55,8 @@ pub(super) enum LogChange {
 pub(super) struct Disk {
     pub(super) path: PathBuf,
     open: RwLock<Option<OpenDatabase>>,
-    /// Holds the commit index until a transaction records it. A power failure may lose it.
+    /// A separate file that holds the commit index until a transaction records it in the log file.
+    /// A power failure may lose its content.
     pub(super) commit_file: CommitFile,
 }
 
@@ -107,9 +108,9 @@ impl Disk {
         Ok((disk, window))
     }
 
-    /// Applies `changes` in order and removes a limited number of the entries before `keep_from`,
-    /// in one transaction that is durable on return. Returns whether more entries remain to be
-    /// removed.
+    /// Applies `changes` in order and removes up to `max_removals` purged entries (those before
+    /// index `keep_from`), in one transaction that is durable on return. Returns whether more
+    /// purged entries remain to be removed.
     ///
     /// # Errors
     /// The disk is full or failed. Whether the changes are durable is unknown until the file is
@@ -264,8 +265,8 @@ fn scan(
         }
         let appended = window.append(entry);
         appended.map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
-        // Everything read from disk is durable, so the window may evict it to stay within its
-        // limit.
+        // Everything read from disk is durable, so the window may evict it from memory to stay
+        // within `max_recent_bytes`.
         window.set_durable(u64::MAX);
     }
     // The commit file is only a hint, so use it only as far as the log confirms it.
@@ -358,7 +359,8 @@ fn remove_purged(
     }
     let purged = entries.range(..keep_from)?;
     let purged = purged.map(|row| row.map(|(index, _)| index.value()));
-    // The first index that this round leaves in place, if the limit is reached.
+    // The index of the first purged entry that stays for now, if there are more than
+    // `max_removals`.
     let boundary = { purged }.nth(max_removals).transpose()?;
     entries.retain_in(..boundary.unwrap_or(keep_from), |_, _| false)?;
     Ok(boundary.is_some())

@@ -1,9 +1,10 @@
 //! Stores the Raft log and the vote, on disk or in memory.
 //!
-//! `window` is the in-memory state of the log, `disk` is the file, and `writer` moves changes from
-//! memory to the file. `record` and `metadata` define the on-disk format. Entries are readable as
-//! soon as they are accepted, and acknowledged once they are durable. The log file records the
-//! commit index with a delay, so `committed` also writes it to a separate file.
+//! The submodule `window` holds the in-memory state of the log, `disk` handles the file, and
+//! `writer` moves changes from memory to the file. `record` and `metadata` define the on-disk
+//! format. Entries are readable as soon as they are accepted, and acknowledged once they are
+//! durable. The log file records the commit index with a delay, so the submodule `committed` also
+//! writes it to a separate file.
 //!
 //! **Invariant**: everything acknowledged survives a power failure.
 //! **Invariant**: a read returns what was written, or an error.
@@ -56,7 +57,8 @@ const MAX_RECENT_BYTES: usize = 16 << 20;
 /// Maximum bytes of the log in one read, and so in one message to another server.
 const MAX_READ_BYTES: usize = 1 << 20;
 
-/// After a failed read, how long to wait for the writer to report the cause.
+/// After a failed read, how long to wait for the writer thread to report the cause, such as a full
+/// disk.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server's Raft log. Clones share it, and the file is closed after the last one is dropped.
@@ -86,8 +88,8 @@ impl LogStore {
         Self::open_locked(directory.map(DirLock::acquire).transpose()?, tasks)
     }
 
-    /// Opens the log in a directory that is already locked, so that other files in it can be read
-    /// concurrently.
+    /// Opens the log in a directory that is already locked. Locking it beforehand lets the caller
+    /// read other files in the directory while the log is being opened.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -138,7 +140,8 @@ impl LogStore {
     ///
     /// A vote alone does not count, since the candidate need not belong to any cluster. A server
     /// without entries holds no data that a cluster could lose, so any cluster may add it.
-    /// `network::inbound::VotedCluster` keeps it from helping to bootstrap two clusters at once.
+    /// `network::inbound::VotedCluster` keeps such a server from helping to bootstrap two clusters
+    /// at once.
     pub(super) fn is_initialized(&self) -> bool {
         self.last_log_id().is_some()
     }

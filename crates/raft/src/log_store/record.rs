@@ -1,8 +1,9 @@
 //! The on-disk format of the log. It does not depend on how openraft serialises its types, so
 //! upgrading openraft cannot change it.
 //!
-//! All integers are big-endian. Each value ends with the crc32c of its key and its body, so a value
-//! under the wrong key is detected too. Entries are keyed by index:
+//! The log is a key-value file, in which an entry's key is its Raft index. All integers are
+//! big-endian. Each value ends with the crc32c of its key and its body, so a value under the wrong
+//! key is detected too. The value of an entry is:
 //!
 //! ```text
 //! format u16, term u64, leader u128, kind u8, body, crc32c u32

@@ -20,7 +20,7 @@ pub(super) struct DiskView {
 }
 
 impl DiskView {
-    /// Reads entries from the start of `range`, up to the size limit but always at least one.
+    /// Reads entries from the start of `range`, up to `max_bytes` but always at least one.
     ///
     /// # Errors
     /// The disk failed, or an entry is corrupt or missing.

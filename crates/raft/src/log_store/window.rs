@@ -20,7 +20,7 @@ pub(super) struct IndexGap {
     next: u64,
 }
 
-/// Where the entries of a range are stored.
+/// Where the entries in a range of log indexes are stored.
 #[derive(Debug)]
 pub(super) struct RangeLookup {
     /// The indexes that are only on disk, possibly none.
@@ -176,7 +176,8 @@ impl Window {
         let recent_first = self.recent_first();
         let on_disk = start..end.min(recent_first).max(start);
         let mut recent = Vec::new();
-        // A limited disk read may stop early, and cached entries after it would leave a gap.
+        // A disk read with a size limit may stop early, which would leave a gap before the cached
+        // entries.
         if on_disk.is_empty() || max_bytes == usize::MAX {
             // Skip the cached entries before `start`, and take those up to `end`.
             let skipped = start.saturating_sub(recent_first);

@@ -37,16 +37,18 @@ use crate::types::{Entry, LogId, Types};
 const MAX_QUEUED_ENTRIES: usize = 65_536;
 /// Maximum bytes queued for the disk, unless a single append is larger.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// Minimum interval between writes of the commit index to the log. The commit file gets it
-/// immediately.
+/// Minimum interval between writes of the commit index to the log file. A separate, unsynced file
+/// (the commit file) gets every new commit index immediately.
 const COMMIT_WRITE_DELAY: Duration = Duration::from_millis(100);
 /// How long changes are still accepted after the agent starts to shut down.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 /// How often a full disk is checked for free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Free space required for recovery, in addition to twice the queued bytes.
+/// Free space required before writing resumes on a full disk, in addition to twice the queued
+/// bytes.
 const MIN_FREE_BYTES: u64 = 8 << 20;
-/// Lower bound on the number of purged entries that one transaction may remove from the disk.
+/// A transaction may remove this many purged entries from the disk, or twice as many as it appends
+/// if that is more.
 const MIN_REMOVAL_BATCH: usize = 4_096;
 
 /// The waiter to notify when a change is durable.
@@ -85,6 +87,7 @@ pub(super) struct Shared {
 type Guard<'a> = MutexGuard<'a, State>;
 
 struct State {
+    /// The in-memory state of the log: its bounds, its metadata and its most recent entries.
     window: Window,
     queue: Queue,
     /// When the commit index first changed since it was last written to the log file.
@@ -182,7 +185,7 @@ impl Shared {
         state.queue.bytes += bytes;
         state.queue.entries += entries.len();
         if let Some(first) = entries.first() {
-            // Keeps these entries in the window until their own batch is durable.
+            // This keeps the entries in memory until the batch that contains them is durable.
             state.queue.touch(first.log_id.index);
         }
         self.push(state, LogChange::Append(entries), waiter);
@@ -289,7 +292,7 @@ impl Shared {
     /// Writes a batch, waiting for space if the disk is full. Returns whether purged entries remain
     /// on disk.
     fn write_batch(&self, disk: &Disk, queue: &Queue, keep_from: u64) -> io::Result<bool> {
-        // Remove faster than entries are appended, so that the file stays bounded.
+        // Remove purged entries faster than new ones are appended, so that the file stays bounded.
         let max_removals = MIN_REMOVAL_BATCH.max(queue.entries * 2);
         let mut waited = false;
         loop {
@@ -359,8 +362,8 @@ impl Shared {
         }
     }
 
-    /// Waits for changes and returns them with the first index to retain. Returns `None` once the
-    /// log should close and nothing is queued.
+    /// Waits for changes, and returns them with the index of the first entry that has not been
+    /// purged. Returns `None` once the log should close and nothing is queued.
     fn next_batch(&self) -> Option<(Queue, u64)> {
         let mut state = self.state.lock();
         loop {

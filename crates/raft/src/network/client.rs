@@ -48,7 +48,7 @@ type AppendOutcome = Result<StreamAppendResult<Types>, RpcFailure>;
 pub(crate) struct Client {
     /// The connection for entries.
     pub(super) append: Arc<Target>,
-    /// The connection for votes and leadership transfers.
+    /// The connection for heartbeats, which also carries votes and leadership transfers.
     pub(super) heartbeats: Arc<Target>,
     /// The connection for snapshots.
     pub(super) snapshot: Arc<Target>,
@@ -104,6 +104,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<AppendResponse, RpcFailure> {
         let link = self.append.link().await.map_err(unreachable_error)?;
         let mut last = AppendResponse::Success;
+        // A request that is too large for one message is sent in several parts.
         for part in split::split(request) {
             let request = Request::Append(part);
             let response = link.call(&request);

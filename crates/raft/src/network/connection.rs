@@ -1,9 +1,9 @@
 //! Serves the requests on an accepted connection. Requests are started in the order in which they
 //! arrive, and each is answered as soon as it completes.
 //!
-//! **Invariant**: a request is passed to the node before the next is read, so entries arrive in
-//! order however many are in flight.
-//! **Invariant**: requests in flight are bounded in number and in bytes. Reading pauses at the
+//! **Invariant**: a request is passed to the local Raft node before the next is read, so log
+//! entries reach the node in order however many are in flight.
+//! **Invariant**: requests in flight are bounded in number and in bytes. Reading pauses at either
 //! limit.
 
 use std::io;
@@ -112,7 +112,8 @@ impl Connection {
         loop {
             let has_capacity =
                 self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES;
-            // A partial frame has its own deadline, so the idle timeout does not apply to it.
+            // A partly received message has its own deadline, so the idle timeout does not apply to
+            // it.
             let idle = self.in_flight.is_empty()
                 && self.pending_chunks == 0
                 && !reader.has_partial_frame();
@@ -140,7 +141,8 @@ impl Connection {
             while let Some(Some(done)) = self.in_flight.next().now_or_never() {
                 self.finish_request(done)?;
             }
-            // Time in which we were not reading must not count against the peer's deadline.
+            // Time in which we were not reading must not count against the peer's deadline for
+            // finishing a message.
             if !has_capacity {
                 reader.extend_deadline(clock::now().saturating_duration_since(paused));
             }
@@ -213,6 +215,7 @@ impl Connection {
         if let Request::Propose(commands) = request {
             return validate_commands(commands);
         }
+        // `joining` is the sender's cluster id, if this server was in no cluster at the handshake.
         let Some(theirs) = self.peer.joining else {
             return Ok(Ok(()));
         };
@@ -222,7 +225,9 @@ impl Connection {
             Some(_) => return Err(invalid_data("this server has joined another cluster")),
             None => {}
         }
-        // A pre-vote promises nothing, so it does not bind this server to the candidate's cluster.
+        // A vote temporarily binds a server without a cluster to the candidate's cluster, so that
+        // it cannot help to bootstrap two clusters. A pre-vote promises nothing, so it does not
+        // bind the server.
         let is_real_vote = matches!(request, Request::Vote { pre_vote, .. } if !pre_vote);
         if is_real_vote && self.peer.joining.is_some() && !self.peer.voted_cluster.try_bind(theirs)
         {

@@ -26,15 +26,15 @@ const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 const PREFIX_BYTES: usize = 4;
 /// Minimum free buffer space for each read.
 const READ_RESERVE_BYTES: usize = 16 << 10;
-/// The unit in which the memory quota for peers outside the cluster is counted. Partial messages
-/// smaller than one unit are not counted.
+/// The unit in which the memory quota for peers outside the cluster is counted. A partly received
+/// message is not counted while it is smaller than one unit.
 const QUOTA_UNIT: usize = 64 << 10;
-/// Maximum bytes of partial messages from peers outside the cluster.
+/// Maximum bytes of partly received messages from peers outside the cluster.
 const MAX_NON_MEMBER_MEMORY: usize = 256 << 20;
 /// Like `MAX_NON_MEMBER_MEMORY`, but per address.
 const MAX_NON_MEMBER_MEMORY_PER_ADDRESS: usize = 64 << 20;
 
-/// Creates the memory quota for partial messages from non-members.
+/// Creates the memory quota for partly received messages from peers outside the cluster.
 pub(super) fn non_member_quota() -> QuotaPool {
     QuotaPool::new(
         MAX_NON_MEMBER_MEMORY / QUOTA_UNIT,
@@ -52,7 +52,7 @@ pub(super) struct FrameReader<R> {
     /// When the current message started to arrive. It is moved forward by any time during which
     /// reading was paused.
     started: Option<Instant>,
-    /// The quota for partial messages; `None` for members of the cluster.
+    /// The memory quota for partly received messages; `None` for members of the cluster.
     pub(super) quota: Option<Quota>,
     reservation: Option<Reservation>,
 }
@@ -70,7 +70,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Extends the deadline by the time for which this side did not read.
+    /// Extends the deadline for the current message by `paused`, the time for which this side did
+    /// not read.
     pub(super) fn extend_deadline(&mut self, paused: Duration) {
         self.started = self.started.map(|started| started + paused);
     }

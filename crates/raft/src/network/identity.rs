@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::peer::ServerInfo;
 use crate::types::ServerId;
 
-/// Domain separation from anything else that may one day be signed with the same key.
+/// Included in every signed message, to separate these proofs from anything else that may one day
+/// be signed with the same key.
 const CONTEXT: &str = "herald server identity 1";
 
 /// The caller's nonce, which prevents replay of an earlier proof.

@@ -21,7 +21,8 @@ pub(super) struct InboundPeer {
     pub(super) purpose: Purpose,
     pub(super) from: ServerId,
     pub(super) address: IpAddr,
-    /// The cluster that this server would join by accepting this peer's entries.
+    /// The peer's cluster id, if this server was in no cluster at the handshake. This server joins
+    /// that cluster once it accepts the peer's log entries.
     pub(super) joining: Option<u128>,
     pub(super) voted_cluster: Arc<VotedCluster>,
     /// Whether another server of this cluster has the peer's address.

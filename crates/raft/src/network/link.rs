@@ -66,7 +66,7 @@ struct Shared {
 #[derive(Debug)]
 struct PendingCall {
     response: oneshot::Sender<Response>,
-    /// This server's term when it sent the request.
+    /// This server's Raft term when it sent the request; `None` if the request carries no term.
     term: Option<u64>,
     _permit: OwnedSemaphorePermit,
 }
@@ -244,8 +244,8 @@ impl Shared {
     /// Delivers a response to its caller.
     ///
     /// # Errors
-    /// `InvalidData`: the response has an implausible term, which this server would adopt and
-    /// persist.
+    /// `InvalidData`: the response has an implausibly high Raft term, which this server would
+    /// otherwise adopt and persist.
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
         let mut pending = self.pending.lock();
         let pending = pending.as_mut().and_then(|it| it.remove(&message.number));

@@ -138,7 +138,8 @@ pub(super) enum Request {
     },
     /// Commands forwarded by a follower.
     Propose(#[serde(deserialize_with = "bounded::commands")] Vec<Proposal>),
-    /// Requests the index that must be applied before a read is served.
+    /// Asks the leader for the Raft index up to which the log must be applied before a read is
+    /// served.
     ReadIndex(#[serde(with = "WireConsistency")] Consistency),
 }
 

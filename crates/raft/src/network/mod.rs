@@ -53,7 +53,7 @@ use super::AddressHints;
 use super::peer::PeerService;
 use super::types::{Peer, ServerId, Types};
 
-/// Maximum number of heartbeat connections retained between elections.
+/// Once this many heartbeat connections are cached, the unused ones are dropped.
 const MAX_CACHED_TARGETS: usize = 64;
 
 /// Creates the handler that serves other servers' connections with the given service.
@@ -98,7 +98,8 @@ impl Network {
         }
     }
 
-    /// Returns a client for requests to the leader, which has its own connections.
+    /// Returns a client for the requests that do not come from openraft, such as writes forwarded
+    /// to the leader. The client has its own connections.
     pub(super) fn peer_client(&self) -> Forwarder {
         Forwarder::new(&self.dialler)
     }
@@ -106,7 +107,7 @@ impl Network {
     /// Returns the connection for heartbeats and votes to server `id`. It is cached, so that it
     /// stays open across elections.
     fn heartbeat_target(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
-        // Drop only the targets that no client holds, such as those of removed servers.
+        // Drop only the connections that no `Client` holds, such as those to removed servers.
         if self.heartbeat_targets.len() >= MAX_CACHED_TARGETS {
             self.heartbeat_targets
                 .retain(|_, target| Arc::strong_count(target) > 1);
@@ -114,7 +115,7 @@ impl Network {
         let dialler = &self.dialler;
         let new = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);
         let target = self.heartbeat_targets.entry(id).or_insert_with(new);
-        // A cached target may predate an address change in the log.
+        // A cached connection may have been created before the Raft log recorded a new address.
         target.set_address(peer.address);
         Arc::clone(target)
     }

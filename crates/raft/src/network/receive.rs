@@ -27,7 +27,8 @@ type ReceiveError = Box<dyn std::error::Error + Send + Sync>;
 pub(super) struct SnapshotReceiver {
     pub(super) service: Arc<dyn PeerService>,
     pub(super) from: ServerId,
-    /// The cluster that this server joins by installing its first snapshot.
+    /// The sender's cluster id, if this server was in no cluster when the connection was opened.
+    /// This server joins that cluster by installing the sender's snapshot.
     pub(super) joining: Option<u128>,
 }
 
@@ -69,7 +70,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Returns the next message, discarding a partial snapshot if the wait times out.
+    /// Returns the next message. If the wait times out, discards the partly received snapshot and
+    /// keeps waiting.
     async fn next_request(
         &self,
         requests: &mut mpsc::Receiver<Envelope<Request>>,
@@ -116,7 +118,7 @@ impl SnapshotReceiver {
         }
         let image: SnapshotImage = spawn_blocking(move || partial.incoming.finish()).await??;
         let installed = self.service.install_snapshot(vote, meta, image).await?;
-        // Join the sender's cluster only if its vote was accepted.
+        // Join the sender's cluster only if this server has accepted the sender as its leader.
         if let Some(cluster) = self.joining.filter(|_| installed.vote == vote) {
             self.service.join_cluster(cluster).await?;
         }

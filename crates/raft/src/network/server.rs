@@ -65,6 +65,7 @@ pub(super) struct Server {
     handshakes: Arc<ConnectionLimiter>,
     non_members: Arc<ConnectionLimiter>,
     members: Arc<ConnectionLimiter>,
+    /// The memory quota for partly received messages from peers outside the cluster.
     non_member_memory: QuotaPool,
     voted_cluster: Arc<VotedCluster>,
     /// The addresses whose rejection has already been logged as a warning.
@@ -139,8 +140,8 @@ impl Server {
     /// Builds the handshake response for an admitted caller.
     fn build_welcome(&self, purpose: Purpose) -> std::io::Result<Welcome> {
         let cluster = self.service.cluster_id();
-        // A server that has just voted in a bootstrap election reports that it is initialized, so
-        // that no other cluster tries to add it.
+        // A server that has just voted in a bootstrap election has no log yet. It still reports
+        // that it is initialized (belongs to a cluster), so that no other cluster tries to add it.
         let initialized = self.service.is_initialized() || self.voted_cluster.is_bound();
         let Purpose::Identity(challenge) = purpose else {
             return Ok(Welcome::Accepted {

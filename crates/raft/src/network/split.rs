@@ -56,7 +56,7 @@ pub(super) fn entry_size(entry: &Entry) -> usize {
         }
 }
 
-/// Returns whether the entries' indexes are contiguous from the previous log id.
+/// Returns whether the entries have consecutive indexes, starting right after `prev_log_id`.
 pub(super) fn is_contiguous(request: &AppendRequest) -> bool {
     let mut previous = request.prev_log_id.map(|id| id.index);
     request.entries.iter().all(|entry| {

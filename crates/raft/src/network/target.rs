@@ -38,6 +38,7 @@ pub(super) struct Dialler {
     pub(super) id: ServerId,
     /// This server's cluster id.
     pub(super) cluster: watch::Receiver<Option<u128>>,
+    /// The addresses of servers according to gossip, which may be newer than those in the Raft log.
     pub(super) hints: Arc<dyn AddressHints>,
     pub(super) tls: Option<Tls>,
     pub(super) metrics: NetworkMetrics,
@@ -53,7 +54,8 @@ pub(super) struct HandshakenConnection {
 }
 
 impl Dialler {
-    /// Connects and performs the handshake. Also returns whether the server has a log.
+    /// Connects and performs the handshake. Also returns whether the server is initialized, which
+    /// means that it has a Raft log and so belongs to a cluster.
     ///
     /// # Errors
     /// [`PeerError::NotSent`].
@@ -75,8 +77,9 @@ impl Dialler {
         connected
     }
 
-    /// Requests the identity of the server at `address`, sending it neither this server's cluster
-    /// id nor a proof.
+    /// Requests the identity of the server at `address`. That server can prove that it knows this
+    /// cluster's id by signing a random challenge. This server sends neither the cluster id nor a
+    /// proof of its own.
     ///
     /// # Errors
     /// The server is unreachable or does not respond, or a different server is at that address.
@@ -131,7 +134,8 @@ impl Dialler {
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
         let ours = *self.cluster.borrow();
         let hello = Hello {
-            // The peer of a handshake-only call is unverified, so it must not learn the cluster id.
+            // An inquiry or identity request, which consists of only the handshake, goes to an
+            // unverified peer. That peer must not learn the cluster id, which is a secret.
             cluster: ours.filter(|_| !purpose.is_handshake_only()),
             from: self.id,
             to,
@@ -218,7 +222,7 @@ impl Target {
         })
     }
 
-    /// Updates the server's address from the log.
+    /// Updates the server's address to the one that the Raft log now records.
     pub(super) fn set_address(&self, address: SocketAddr) {
         *self.address_in_log.lock() = address;
     }

@@ -1,6 +1,6 @@
-//! Validates a request before the node acts on it. The request must match the purpose of its
-//! connection, carry only its sender's own vote, and contain nothing that would break the log or
-//! openraft.
+//! Validates a request before the local Raft node acts on it. The request must match the purpose of
+//! its connection, and contain nothing that would break the log or openraft. Its `Vote`, which
+//! names a term and the candidate or leader of that term, must name the sender.
 //!
 //! openraft trusts the servers of its cluster. Given a message that no correct server could send,
 //! it panics or persists the damage, so such messages are stopped here.
@@ -28,10 +28,11 @@ use crate::types::{
 pub(super) const MAX_TERMS_AHEAD: u64 = 1 << 32;
 /// How many terms a candidate may be ahead. A voter adopts the candidate's term, so each request
 /// can raise the cluster's term by this much. The limit is far lower than `MAX_TERMS_AHEAD`, so
-/// that many such jumps are needed before an offline server would reject the cluster's term.
+/// that it takes many such jumps before a server that was offline would reject the cluster's term
+/// on its return.
 const MAX_CANDIDATE_TERMS_AHEAD: u64 = 1 << 16;
-/// How many indexes another server may be ahead. A new server is behind by the whole log, which
-/// will not grow this long in centuries.
+/// How many log entries another server may be ahead. A new server is behind by the whole log, but
+/// no log will grow this long in centuries.
 const MAX_INDEXES_AHEAD: u64 = 1 << 48;
 /// Absolute limit on terms and indexes, however often they are advanced.
 const MAX_TERM_OR_INDEX: u64 = 1 << 62;
@@ -179,6 +180,7 @@ impl Validator {
     fn check_is_leader(&self, vote: &Vote) -> io::Result<()> {
         self.check_own_vote(vote)?;
         let reason = "a candidate sent a request that only a leader may send";
+        // A vote is `committed` once a majority has granted it.
         reject_if(!vote.committed, reason)
     }
 

@@ -23,7 +23,9 @@ use crate::types::{
 };
 use crate::{FreshnessError, ProposeError, proposer};
 
-/// Why a server with an incomplete log refuses to take part in an election.
+/// Why a server with an incomplete log refuses to take part in an election. The log counts as
+/// incomplete from a start without a log until the server has caught up, because the server may
+/// have lost entries that it once acknowledged.
 const NOT_CAUGHT_UP: &str = "this server has not caught up with the committed log";
 
 fn node_failure(error: impl std::fmt::Display) -> NodeFailure {
@@ -55,7 +57,8 @@ impl PeerService for Node {
         request: VoteRequest,
         pre_vote: bool,
     ) -> Result<VoteResponse, NodeFailure> {
-        // Before its restart, this server may have granted a lease that has not expired yet.
+        // Before its restart, this server may have promised a leader not to vote for another server
+        // until that leader's lease expires.
         if self.no_votes_until.is_some_and(|end| clock::now() < end) {
             let reason = "this server has just started and does not vote yet";
             return Err(node_failure(reason));
@@ -103,7 +106,8 @@ impl PeerService for Node {
         };
         let raft = &self.core.openraft;
         let installed = raft.install_full_snapshot(vote, snapshot).await;
-        // openraft may have ignored the snapshot, so free its cached state and temporary file.
+        // `validate_snapshot` cached the decoded state, and the image may be a temporary file. Free
+        // both, in case openraft has ignored the snapshot.
         self.snapshots.clear_verified();
         SnapshotStore::discard(&image);
         let installed = installed.map_err(node_failure)?;
@@ -135,7 +139,8 @@ impl PeerService for Node {
             }
             SubmitError::Unknown => ProposeError::Deadline { limit },
         };
-        // An oversized entry could never be replicated, so do not rely on the follower's check.
+        // An oversized entry could never be replicated, so check the size again, although the
+        // follower should have done so.
         let size = commands.iter().try_for_each(proposer::validate_size);
         if let Err(too_large) = size {
             return vec![Err(too_large); commands.len()];
@@ -185,9 +190,9 @@ impl PeerService for Node {
 }
 
 impl Node {
-    /// Persists the cluster id, and presents it to other servers from then on.
+    /// Persists the cluster id, and sends it in handshakes with other servers from then on.
     pub(super) async fn set_cluster_id(&self, cluster: u128) -> io::Result<()> {
-        // Persist first, so that no id is presented that a crash could lose.
+        // Persist first, so that other servers never see an id that a crash could lose.
         self.log.set_cluster_id(cluster).await?;
         self.cluster.send_replace(Some(cluster));
         Ok(())

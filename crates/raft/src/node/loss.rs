@@ -9,8 +9,8 @@ use herald_types::Index;
 use crate::core::timers::Timers;
 use crate::status::{Role, Status};
 
-/// How long a follower may apply nothing while more is committed. Installing a large snapshot takes
-/// seconds.
+/// How long a follower may go without applying an entry while committed entries are waiting. It
+/// allows for installing a large snapshot, which takes seconds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Distinguishes a short election, during which reads wait, from a server that no longer receives
@@ -29,8 +29,9 @@ pub(super) struct LossDetector {
 impl LossDetector {
     pub(super) fn new(timers: Timers) -> Self {
         Self {
-            // A follower notices that its leader is gone only after `max_silence`, when an election
-            // has already started. This grace period allows for two more election rounds.
+            // A follower notices that its leader is gone only after `max_silence` without a
+            // heartbeat, when an election has already started. This grace period allows for two
+            // more election rounds.
             grace: timers.max_silence + timers.heartbeat,
             had_leader: false,
             leaderless_since: None,

@@ -48,11 +48,12 @@ impl Node {
             let persisted = self.set_cluster_id(rand::random()).await;
             persisted.map_err(change_failed)?;
         }
-        // A bootstrapping server has lost nothing, and must be able to stand for election.
+        // A server that starts without a log does not stand for election, in case it has lost
+        // entries. A bootstrapping server has lost nothing, so lift that restriction.
         self.core.mark_log_complete();
         raft.initialize(servers).await.map_err(change_failed)?;
-        // A single server elects itself, so wait for that and the caller can rely on a leader. With
-        // more servers, the election needs the votes of the others.
+        // A single server elects itself. Wait for that, so that the caller can rely on a leader.
+        // With more servers, the election needs the votes of the others.
         if is_single {
             let mut status = self.core.status.subscribe();
             let elected = status.wait_for(|status| status.is_leader());
@@ -101,7 +102,8 @@ impl Node {
 }
 
 impl Core {
-    /// Marks the log as complete and lets this server stand for election.
+    /// Records that the log is not missing any entries that this server once acknowledged, and lets
+    /// this server stand for election.
     pub(super) fn mark_log_complete(&self) {
         self.vote_guard.mark_complete();
         self.openraft.runtime_config().elect(true);
@@ -156,7 +158,7 @@ impl Core {
             MembershipChange::Update(id, peer) => {
                 (ChangeMembers::SetNodes([(id, peer)].into()), true)
             }
-            // An empty change, which only completes the one in progress.
+            // An empty change, which only makes openraft leave joint consensus.
             MembershipChange::LeaveJoint => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
         };
         let changing = self.openraft.change_membership(members, retain);

@@ -1,8 +1,8 @@
 //! One server's Raft node: openraft with its log, its state machine and its thread.
 //!
-//! This module starts and stops all of them. `observe` publishes the status, using `loss` to detect
-//! a lost leader. `handlers` serves other servers, `reads` finds the index that a read must see,
-//! and `membership` changes the set of servers.
+//! This module starts and stops all of them. The submodule `observe` publishes the status, using
+//! `loss` to detect a lost leader. `handlers` serves other servers, `reads` finds the Raft index up
+//! to which the log must be applied before a read, and `membership` changes the set of servers.
 //!
 //! **Invariant**: openraft runs on its own thread. A runtime that is busy with HTTP would send
 //! heartbeats late, which would cause elections. The OS scheduler gives a separate thread its share
@@ -47,7 +47,8 @@ pub(super) struct Node {
     runtime: tokio::runtime::Handle,
     /// Held during a membership change.
     membership_lock: Arc<tokio::sync::Mutex<()>>,
-    /// This server grants no vote before this time.
+    /// This server grants no vote before this time. Before its restart it may have promised a
+    /// leader a lease, which must expire first.
     no_votes_until: Option<Instant>,
     /// Stops the thread when dropped.
     shutdown_guard: DropGuard,

@@ -69,7 +69,7 @@ async fn compact_by_size(core: Core, progress: ApplyProgress) {
         if progress.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
             return;
         }
-        // Entries that no snapshot covers are retained.
+        // openraft does not purge entries that no snapshot covers, even if asked to.
         let purge_to = progress.applied_bytes().purge_index();
         if let Some(index) = purge_to
             && raft.trigger().purge_log(index.0).await.is_err()
@@ -203,8 +203,8 @@ impl Observer {
                 (role, leader.filter(|leader| *leader != self.core.id))
             }
         };
-        // Use the address in the log, not in gossip, since writes and the cluster id are sent
-        // there.
+        // Use the leader's address from the Raft log, not the unverified one from gossip, since
+        // writes and the secret cluster id are sent there.
         let leader_peer = leader.and_then(|leader| membership.get_node(&leader));
         let address = leader_peer.map(|peer| peer.address);
         let index = |id: Option<u64>| Index(id.unwrap_or(0));
@@ -227,8 +227,8 @@ impl Observer {
         }
     }
 
-    /// Publishes the status. Changes to indexes or contact time alone wake no subscriber, except
-    /// for the first applied index.
+    /// Publishes the status. Subscribers are not woken if only log indexes or the contact time have
+    /// changed, unless the first entry has just been applied.
     fn publish(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
         self.core.status.send_if_modified(|published| {
@@ -258,7 +258,8 @@ impl Observer {
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {
-            // A stop is logged elsewhere, and a leaving server no longer hears from leaders.
+            // No warning if Raft has stopped, which is logged elsewhere, or if this server is
+            // leaving the cluster, when it is expected to hear from no leader.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
                 tracing::warn!("no leader in term {term}: writes fail, DNS is still served");
             }

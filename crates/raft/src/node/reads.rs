@@ -1,4 +1,5 @@
-//! Obtains from the leader the index that a read must see.
+//! Obtains the read index from the leader: the Raft index up to which this server must apply the
+//! log before it serves a read.
 //!
 //! Reads are batched into rounds. Each round makes one request to the leader.
 //!
@@ -149,9 +150,9 @@ impl Node {
             };
             let round = tokio::select! {
                 biased;
-                // Waiting up to the hold timeout is meant for elections. If this server is
-                // partitioned, the other servers keep writing. The caller must find that out in
-                // time to query another server or to give up a lock that it holds.
+                // Waiting until `deadline` is meant for elections. If this server is partitioned,
+                // the other servers keep writing. The caller must find that out in time to query
+                // another server or to give up a lock that it holds.
                 () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
                 round = tokio::time::timeout_at(deadline, round) => round,
             };

@@ -33,8 +33,10 @@ impl Storage {
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
         let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
         let fresh = log.owner().is_none() && !log.has_vote_or_entries();
-        // The vote guard writes its marker file before the owner is recorded. Once the log has an
-        // owner, it no longer looks fresh, so a crash in the other order would lose the marker.
+        // For a fresh log, the vote guard writes a marker file that keeps this server from voting
+        // until it has caught up. That must happen before the owner is recorded: a log with an
+        // owner no longer looks fresh, so after a crash between the two steps the marker would
+        // never be written.
         let vote_guard = VoteGuard::open(config.directory.as_deref(), fresh).map_err(log_error)?;
         claim_ownership(&log, &config).await?;
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);

@@ -32,8 +32,8 @@ const MAX_FORWARDED_BATCHES: usize = 64;
 /// servers would wait for it forever.
 pub(super) const MAX_COMMAND_BYTES: usize = 4 << 20;
 
-/// Maximum bytes of pending commands, in the queue or in the log, whether or not their callers are
-/// still waiting.
+/// Maximum size of the backlog: the pending commands in the queue or in the log, whether or not
+/// their callers are still waiting.
 const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 /// Limits of the proposal queue.
@@ -42,8 +42,8 @@ pub struct QueueLimits {
     /// Maximum queued commands. Further ones are rejected immediately. Default 4,096.
     #[default(4_096)]
     pub max_queue_length: usize,
-    /// Maximum commands from one server in a batch. Default 512. The leader adds those that other
-    /// servers have forwarded.
+    /// Maximum commands from this server's own callers in a batch. Default 512. On the leader,
+    /// commands that other servers have forwarded can make a batch longer.
     #[default(512)]
     pub max_batch_length: usize,
     /// How long to wait for an outcome if the request has no deadline. Default 10 s.
@@ -200,8 +200,8 @@ fn register_queue_gauge(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) 
 }
 
 impl Proposer {
-    /// Queues `command` and waits for its outcome. If there is no leader, waits for one up to the
-    /// hold timeout.
+    /// Queues `command` and waits for its outcome. If there is no leader, waits for one for up to
+    /// `hold_timeout` (the setting `performance.rpc_hold_timeout`).
     ///
     /// # Errors
     /// [`ProposeError`]. After `Deadline`, the command may have been applied. After any other
@@ -238,8 +238,7 @@ impl Proposer {
                     return Err(ProposeError::DiskFull);
                 }
                 // A leader-only command is valid only while this server leads, so it must not wait
-                // for another leader. Other commands wait until the hold timeout, which limits the
-                // wait for a leader.
+                // for another leader. Other commands wait for a leader until `hold_until`.
                 Err(SubmitError::NotLeader)
                     if context.leader_only || clock::now() >= hold_until =>
                 {

@@ -106,7 +106,8 @@ pub(super) struct PartialSnapshot {
     sink: Sink,
     written: u64,
     max_bytes: u64,
-    /// The receive slot, for a snapshot from another server.
+    /// For a snapshot from another server, the slot that entitles it to be received. Only one
+    /// snapshot is received at a time.
     slot: Option<Arc<ReceiveSlot>>,
 }
 

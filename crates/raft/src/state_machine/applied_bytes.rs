@@ -15,12 +15,13 @@ const COMPACTION_BYTES: u64 = 64 << 20;
 pub(crate) struct AppliedBytes {
     /// The number of bytes that triggers a snapshot, and that the log retains.
     threshold: u64,
-    /// The minimum number of bytes between two entries of `marks`.
+    /// The minimum number of applied bytes between two consecutive `marks`.
     step: u64,
     total: u64,
     /// The total when the last snapshot was taken.
     at_snapshot: u64,
-    /// One mark per step, oldest first: a log index and the total bytes up to it.
+    /// Samples taken once per `step` bytes, oldest first. Each of these marks is a log index and
+    /// the total bytes applied up to it.
     marks: VecDeque<(Index, u64)>,
 }
 

@@ -1,9 +1,9 @@
 //! The Raft state machine: passes committed entries to the store's single writer in batches, and
 //! builds and installs snapshots.
 //!
-//! `thread` runs the writer on its own thread, since applying is CPU-bound and must not block other
-//! tasks. Only the log and the snapshots are durable. The state itself is in memory, so on startup
-//! `recovery` loads the latest snapshot and applies the log after it.
+//! The submodule `thread` runs the writer on its own thread, since applying is CPU-bound and must
+//! not block other tasks. Only the log and the snapshots are durable. The state itself is in
+//! memory, so on startup `recovery` loads the latest snapshot and applies the log after it.
 //!
 //! **Invariant**: the changes of a batch are published atomically. The applied index is published
 //! after the changes, and the outcomes are returned to the callers last.
@@ -99,9 +99,9 @@ impl ApplyProgress {
         }
     }
 
-    /// Locks the tracker of applied bytes. Callers must check it again at every `compaction_check`
-    /// notification, since openraft ignores a request for a snapshot while it is already taking
-    /// one.
+    /// Locks the tracker of applied bytes, which says whether a snapshot is due. Callers must ask
+    /// it again at every `compaction_check` notification, since openraft ignores a request for a
+    /// snapshot while it is already taking one.
     pub(super) fn applied_bytes(&self) -> MutexGuard<'_, AppliedBytes> {
         self.applied_bytes.lock()
     }
@@ -259,7 +259,8 @@ impl RaftStateMachine<Types> for StateMachine {
         self.thread.install(index, state).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        // The installed snapshot covers everything so far, so the byte count starts over.
+        // The installed snapshot covers everything so far, so the count of bytes that triggers the
+        // next snapshot starts over.
         self.progress.applied_bytes().begin_snapshot();
         Ok(())
     }
@@ -288,8 +289,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let state = self.state.take().ok_or_else(stopped)?;
         let (meta, snapshots) = (self.meta.clone(), self.snapshots.clone());
         let progress = self.progress.clone();
-        // This is slightly inexact: the few bytes applied since the state was captured are counted
-        // as part of the snapshot.
+        // Restart the count of bytes that triggers the next snapshot. This is slightly inexact: the
+        // few bytes applied since the state was captured are counted as part of this snapshot.
         progress.applied_bytes().begin_snapshot();
         let build = move || {
             let start = clock::monotonic();

@@ -1,7 +1,7 @@
-//! Restores the state on startup, before openraft runs. It loads the latest snapshot and applies
-//! the log after it, up to the known commit index, and publishes the state once. This is faster
-//! than leaving it to openraft, which would apply a few entries at a time and publish after each
-//! batch.
+//! Restores the state on startup, before openraft runs. Recovery loads the latest snapshot, applies
+//! the later log entries up to the known commit index, and then publishes the state to readers
+//! once. This is faster than leaving it to openraft, which would apply a few entries at a time and
+//! publish after each batch.
 //!
 //! The log is read, verified and decoded while earlier entries are applied on another thread.
 

@@ -70,7 +70,7 @@ impl ApplyThread {
         self.call(|reply| Work::Apply(batch, reply)).await?
     }
 
-    /// Replaces the whole state with the one at `index`.
+    /// Replaces the whole state with `state`, from a snapshot that ends at log index `index`.
     ///
     /// # Errors
     /// The state is not newer than the current one.
@@ -138,8 +138,8 @@ impl Applier {
     }
 
     fn install(&mut self, index: Index, state: State) -> io::Result<()> {
-        // If no command lies between the current state and the snapshot, their applied indexes are
-        // equal. The states are then equal too, and there is nothing to install.
+        // A state's `applied` is the index of its last command. If the snapshot adds only entries
+        // without a command, the two states are equal, and there is nothing to install.
         if state.applied() > self.writer.applied() {
             let installed = self.writer.install(state);
             installed.map_err(|corrupt| fatal_error(corrupt.to_string()))?;

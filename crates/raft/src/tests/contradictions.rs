@@ -1,5 +1,5 @@
-//! Tests with requests that no correct server would send, passed directly to a node. The node
-//! rejects them and keeps running.
+//! Tests with requests that no correct server would send, passed directly to a server's Raft node
+//! (`raft.node`). The Raft node rejects them and keeps running.
 
 use std::io::Write as _;
 

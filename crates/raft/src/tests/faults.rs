@@ -1,4 +1,5 @@
-//! Tests of network partitions.
+//! Tests of network partitions. `network.cut(from, to)` drops messages in one direction only.
+//! `server.write()` commits a command and returns its Raft index.
 
 use super::*;
 
@@ -26,6 +27,7 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     .await;
     let index = others[0].write().await;
     assert!(index > before);
+    // A read with the default consistency relies on the leader's lease.
     let (leased, confirmed, written) = tokio::join!(
         isolated.raft.wait_until_fresh(Consistency::Default),
         isolated.raft.wait_until_fresh(Consistency::Consistent),

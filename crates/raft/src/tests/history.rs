@@ -3,9 +3,9 @@
 //! sequence of faults. Its seed determines the faults and the clients' choices, but not how they
 //! interleave.
 //!
-//! By default, schedules run one at a time. They share a thread, and in a debug build four clusters
-//! saturate that thread, so that elections never finish on a busy machine. To run many schedules,
-//! several at once:
+//! By default, four schedules run one after another. Concurrent schedules would share a thread, and
+//! in a debug build four clusters saturate that thread, so that elections never finish on a busy
+//! machine. To run many schedules, several at once:
 //!
 //! ```text
 //! HERALD_HISTORY_SCHEDULES=200 HERALD_HISTORY_TOGETHER=8 HERALD_HISTORY_SEED=1 \
@@ -41,7 +41,8 @@ const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a write waits for its outcome.
 const DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// Returns an operation that writes a key. A key is a service, and its value is the port.
+/// Returns an operation that writes a key. In these tests, a key is a service in the catalog, and
+/// the key's value is the service's port.
 fn register(key: &str, port: u16) -> Operation {
     Operation::Register(Box::new(Registration {
         node: herald_types::Node {
@@ -141,7 +142,8 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
     tokio::time::sleep(Duration::from_millis(delay)).await;
 }
 
-/// Runs clients against three or five servers until all faults are over, then checks every history.
+/// Runs clients against three or five servers until all faults are over. Then checks that the
+/// history of each key (its recorded operations and their outcomes) is linearizable.
 async fn run_schedule(seed: u64) -> OperationCounts {
     let mut random = StdRng::seed_from_u64(seed);
     let size = if random.random_bool(0.5) { 3 } else { 5 };

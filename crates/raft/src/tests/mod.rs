@@ -1,4 +1,5 @@
-//! Tests of multi-server clusters on a simulated network, driven by a seed that is printed.
+//! Tests of multi-server clusters on a simulated network. Its delays and losses come from a random
+//! seed, which each test prints.
 
 mod compaction;
 mod contradictions;

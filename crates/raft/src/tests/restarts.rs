@@ -106,6 +106,7 @@ async fn log_without_its_snapshot_is_rejected_with_the_remedy() {
     let Err(StartError::Log(text)) = started.map(|_| ()) else {
         panic!("it must not start");
     };
+    // The error tells the operator what to do.
     assert!(text.contains("move"), "{text}");
 }
 

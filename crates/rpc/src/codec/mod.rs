@@ -17,8 +17,8 @@ use herald_base::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 /// Bytes read at a time.
 const CHUNK_BYTES: usize = 4_096;
 
-/// Maximum wait for memory from the budget. It breaks the deadlock in which several streams each
-/// hold part of the budget and wait for more.
+/// Maximum wait for memory from the `MemoryBudget` that streams share. The timeout breaks the
+/// deadlock in which several streams each hold part of the budget and wait for more.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a header, which holds a method name and a sequence number.
@@ -106,8 +106,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         max_bytes: usize,
     ) -> Result<Option<Vec<u8>>, FrameError> {
         loop {
-            // The scanner lives in `self`, so that a cancelled read resumes without rescanning.
-            // Scan for the end of one value.
+            // Scan for the end of one value. The scanner lives in `self`, so that a cancelled read
+            // resumes without rescanning.
             let scanner = self
                 .scanner
                 .get_or_insert_with(|| Scanner::new(1, max_bytes));
@@ -142,8 +142,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         Ok(self.read().await? > 0)
     }
 
-    /// Waits for the end of the stream by reading ahead. Once a chunk is buffered, it stops reading
-    /// and never resolves. Cancel-safe.
+    /// Waits for the end of the stream by reading ahead. Once `CHUNK_BYTES` bytes are buffered, it
+    /// stops reading and never resolves. Cancel-safe.
     ///
     /// # Errors
     /// The stream failed.

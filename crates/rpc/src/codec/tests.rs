@@ -77,8 +77,8 @@ struct RecordedCall {
     response: Vec<u8>,
 }
 
-/// Returns all recorded RPC calls. Snapshot requests and the transport transcripts are left out,
-/// because they are not plain calls.
+/// Returns all RPC calls that were recorded with Consul. Snapshot requests and the whole
+/// connections in `transport.json` are left out, because they are not plain calls.
 fn recorded_calls() -> Vec<RecordedCall> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc");
     let mut calls = Vec::new();

@@ -134,7 +134,7 @@ struct ServerState {
     /// Locked while dialling, so that callers share one dial.
     slot: tokio::sync::Mutex<MuxSlot>,
     probe: tokio::sync::Mutex<Probe>,
-    /// Cancelled when the server is evicted.
+    /// Cancelled when `Pool::evict` removes this server because it has failed.
     evicted: CancellationToken,
 }
 
@@ -145,7 +145,8 @@ struct MuxSlot {
     dial_error: Option<(io::ErrorKind, String)>,
 }
 
-/// A permit and a stream: everything a call needs before it sends.
+/// Everything a call needs before it sends: a stream, and a permit under the limit on concurrent
+/// calls.
 struct Checkout {
     mux: Arc<Mux>,
     stream: ValueReader<Stream>,
@@ -195,7 +196,8 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
         let inner = &self.inner;
-        // Counted here rather than in `Inner::call`, so that probe pings are left out.
+        // Counted here rather than in `Inner::call`, so that the pings that the module `probe`
+        // sends are not counted.
         inner.metrics.calls.inc();
         let permits = self.limits.for_server(server);
         let outcome = inner.call(server, permits, method, body, deadline).await;

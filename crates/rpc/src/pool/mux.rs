@@ -136,7 +136,7 @@ impl Mux {
     }
 }
 
-/// Counts a call as in flight until it is dropped.
+/// Counts a call as in flight until this guard is dropped.
 pub(super) struct InFlightGuard<'a>(&'a Mux);
 
 impl<'a> InFlightGuard<'a> {

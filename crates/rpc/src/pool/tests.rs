@@ -272,7 +272,7 @@ async fn callers_share_a_dial_and_its_failure() {
         assert!(error.to_string().ends_with(&text), "{error}");
         assert!(matches!(error, CallError::Connect { .. }));
     }
-    // The callers wait for one timeout together, not one each.
+    // The callers share one dial timeout of 10 s, instead of waiting for one each.
     assert_clock_at(begin + Duration::from_secs(10));
     client.assert_metric("herald_rpc_client_dials_failed_total 1");
     client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"connect\"} 20");
@@ -314,7 +314,7 @@ async fn callers_share_one_new_connection() {
         assert_eq!(outcome.unwrap(), EMPTY_REQUEST);
     }
     assert_eq!(server.stats().connections, 1);
-    // At most 32 streams stay idle. The others were closed or reset.
+    // By default, the pool keeps at most 32 idle streams. The others were closed or reset.
     server
         .wait_for(|stats| stats.streams - stats.finished - stats.reset <= 32)
         .await;
@@ -366,7 +366,7 @@ async fn idle_mux_is_closed() {
     resume();
     client.call(server.address, "Test.Echo").await.unwrap();
     pause();
-    // Idle time counts from the last call.
+    // The idle timeout of 20 s counts from the last call.
     tokio::time::sleep(Duration::from_secs(19)).await;
     client.assert_metric("herald_rpc_client_sessions 1");
     assert_eq!(server.stats().closed, 0);

@@ -32,8 +32,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_micros(437_500);
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(500);
 /// The error message of a server that knows no leader.
 const NO_LEADER: &str = "No cluster leader";
-/// Minimum interval at which the servers are put back in their preferred order. Jitter lengthens
-/// the interval by up to 50%.
+/// Minimum interval at which the servers are put back in their preferred order, which is the order
+/// that they had before any call failed. Jitter lengthens the interval by up to 50%.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
 /// Timeout for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -292,7 +292,8 @@ impl Caller {
             }
             let now = clock::now();
             match &error {
-                // A server that forwards the call has already waited for a leader.
+                // This policy is for calls that the server forwards. That server has already waited
+                // for a leader.
                 CallError::Remote(_) if self.policy == RotatePolicy::ConnectionErrors => {
                     return Err(error.into());
                 }

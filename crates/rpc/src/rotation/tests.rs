@@ -216,6 +216,7 @@ async fn live_server_is_reached_despite_concurrent_rotation() {
 async fn relayed_call_does_not_wait_for_a_leader_again() {
     let server = TestServer::start().await;
     let base = TestCaller::new(&[server.address]);
+    // `ConnectionErrors` is the policy for calls that the server forwards to another server.
     let relay = Caller {
         policy: RotatePolicy::ConnectionErrors,
         ..base.caller.clone()

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The total bytes in a set of queues. Clones share the count. It changes only under the lock of
-/// one mux, so relaxed ordering is enough.
+/// The total bytes in a set of queues. Clones share the count. The count changes only under the
+/// lock of one yamux session, so relaxed ordering is enough.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ByteCounter(Arc<AtomicUsize>);
 

@@ -258,7 +258,7 @@ impl<C> Drop for Driver<C> {
 /// Why a driver stops.
 #[derive(derive_more::From)]
 enum StopReason {
-    /// All openers and streams have been dropped.
+    /// All `Opener`s (the handles that open streams) and all streams have been dropped.
     Done,
     /// The peer or a failure closed the mux.
     #[from]

@@ -1,6 +1,6 @@
-//! The frame header, 12 bytes in network order: version, type, flags, stream ID, length.
+//! The header of a yamux frame, 12 bytes in network order: version, type, flags, stream ID, length.
 //!
-//! `state` interprets the fields.
+//! The module `state` interprets the fields.
 
 /// Size of a header, in bytes.
 pub(super) const HEADER_BYTES: usize = 12;

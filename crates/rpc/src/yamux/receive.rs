@@ -1,4 +1,4 @@
-//! Parses incoming bytes into frames, however they are fragmented.
+//! Parses incoming bytes into yamux frames, however the bytes are fragmented.
 //!
 //! **Invariant**: only a partial header is buffered here. Payload goes straight to its stream, so
 //! an announced length costs nothing until the bytes arrive.

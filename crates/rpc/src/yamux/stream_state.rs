@@ -1,5 +1,5 @@
-//! The state of one stream of a yamux session (a mux): its windows, its buffers, and the phase of
-//! each half.
+//! The state of one stream of a yamux session (a mux): its windows, its buffers, and whether each
+//! direction is still open.
 //!
 //! **Invariant**: these three always add up to one receive window: the unread bytes, the bytes that
 //! the peer may still send, and the bytes that have been read but not yet returned to the peer in a

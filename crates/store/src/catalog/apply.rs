@@ -1,4 +1,5 @@
-//! Validates catalog operations and translates them into calls of `edit`, which makes the changes.
+//! Validates catalog operations and translates them into calls to the module `edit`, which makes
+//! the changes.
 
 use herald_types::{Check, Index, NodeId, NodeName, Service};
 
@@ -48,7 +49,7 @@ impl Catalog {
                 Some(owner) => Ok(validate_owner(owner, &node, Some(id), false)?),
                 None => Ok(()),
             },
-            // The node may have been removed while a server was probing it.
+            // The node may have been removed while a server was testing whether it is reachable.
             Operation::SetUnreachable(node, _) if edit.state.node(&node).is_none() => Ok(()),
             Operation::SetUnreachable(node, unreachable) => {
                 Ok(edit.set_unreachable(&node, unreachable)?)

@@ -5,8 +5,8 @@
 //! check whose service has no row of its own is attached to a placeholder instance built from the
 //! check's service fields. The lookup tables that only DNS needs are omitted.
 //!
-//! **Invariant**: the number of entries is proportional to the rows; above `MAX_WEIGHT` no catalog
-//! is built.
+//! **Invariant**: the number of entries is proportional to the number of rows. If the rows exceed
+//! the size limit `MAX_WEIGHT`, no catalog is built.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -158,7 +158,7 @@ impl Fragment {
         Ok(())
     }
 
-    /// Builds the catalog, at the index of the response.
+    /// Builds the catalog. `index` is the Raft index of the response.
     pub fn finish(self, index: Index) -> Catalog {
         let mut state = Catalog {
             indexes: TableIndexes {
@@ -233,7 +233,7 @@ impl NodeRow {
             check_summary,
             unreachable: self.unreachable,
             own_checks,
-            // The slot stays empty: a fragment is never published to DNS.
+            // The cell for the node's DNS data stays empty: a fragment is never published to DNS.
             ..NodeEntry::new(node, Arc::default(), index)
         };
         let name = entry.node.name.clone();

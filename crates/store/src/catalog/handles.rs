@@ -26,7 +26,7 @@ impl Reader {
         Arc::clone(&self.dns().state())
     }
 
-    /// Returns the DNS index.
+    /// Returns the name index in which DNS looks up services and nodes.
     pub fn dns(&self) -> &DnsIndex {
         &self.shared.dns_index
     }

@@ -1,12 +1,12 @@
-//! The index that DNS reads. It has one slot per service and node. A slot is a cell that holds the
-//! latest immutable view of its name, whose parts are ready to be copied into an answer. A slot is
+//! The name index that DNS reads. It has one slot per service and node. A slot is a cell that holds
+//! the latest view of its name: immutable data that is ready to be copied into an answer. A slot is
 //! linked while the index maps its name to it.
 //!
 //! A DNS worker caches the `Arc<Slot>`s that it has looked up, so in the steady state a query takes
 //! one atomic load and no lock. An empty slot has been unlinked: drop it and look the name up
 //! again.
 //!
-//! This module owns the slots and the maps that lead to them. Only `publish` fills them.
+//! This module owns the slots and the maps that lead to them. Only the module `publish` fills them.
 //!
 //! **Invariant**: a slot is never replaced while linked. Removal first empties the slot, then
 //! unlinks it; a name that comes back gets a new slot.

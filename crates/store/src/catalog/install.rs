@@ -1,7 +1,8 @@
 //! Replaces the published catalog as a whole, as when a snapshot is installed.
 //!
-//! This module computes the difference between two unrelated catalogs, which `publish` then
-//! applies. Unchanged entries keep their DNS views, so only what differs is rebuilt.
+//! This module computes the difference between two unrelated catalogs, which the module `publish`
+//! then applies. Unchanged entries keep their DNS views (the immutable data from which answers are
+//! built), so only what differs is rebuilt.
 //!
 //! **Invariant**: a name that is in both catalogs keeps its slot (the cell that holds its current
 //! DNS view), because DNS workers cache slots.
@@ -67,7 +68,7 @@ fn reuse_node_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
             changes.dirty.nodes.insert(entry.node.name.clone());
         }
     }
-    // Added nodes were not visited above, and their slots must be linked.
+    // Added nodes were not visited above. Mark them as dirty, so that DNS learns their names.
     for entry in new.nodes() {
         if !old.nodes.contains_key(&entry.node.name) {
             changes.dirty.nodes.insert(entry.node.name.clone());

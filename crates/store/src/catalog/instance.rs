@@ -13,9 +13,9 @@ pub struct Instance {
     pub service: Arc<Service>,
     /// The instance's own checks, sorted by ID. Node checks are in the [`super::NodeEntry`].
     pub checks: Box<[Arc<CheckEntry>]>,
-    /// The index that created the instance.
+    /// The Raft index that created the instance.
     pub create_index: Index,
-    /// The index that last changed the registration, not counting its checks.
+    /// The Raft index that last changed the registration, not counting its checks.
     pub modify_index: Index,
 }
 
@@ -30,7 +30,7 @@ impl Instance {
     }
 }
 
-/// A check with its indexes.
+/// A check with the Raft indexes of its creation and last change.
 #[derive(Clone, Debug)]
 pub struct CheckEntry {
     /// The check.
@@ -39,8 +39,8 @@ pub struct CheckEntry {
     pub create_index: Index,
     /// The index that last changed the check.
     pub modify_index: Index,
-    /// When the check entered its current status. Unknown if that was before the cluster kept a
-    /// history.
+    /// When the check entered its current status. Unknown if that was before the cluster began to
+    /// record the history of catalog changes.
     pub since: Timestamp,
 }
 

@@ -2,8 +2,8 @@
 
 use herald_types::{NodeName, ServiceName};
 
-/// The part of the catalog that a blocking query watches. Each key has an index:
-/// [`Catalog::index_of`](super::Catalog::index_of).
+/// The part of the catalog that a blocking query watches.
+/// [`Catalog::index_of`](super::Catalog::index_of) returns the last Raft index that changed it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WatchKey {
     /// Any node that is added, changed or removed.

@@ -1,4 +1,5 @@
-//! The catalog: nodes, service instances and checks, and their views for DNS (`index`).
+//! The catalog: nodes, service instances and checks. It also builds their views, the immutable data
+//! from which DNS answers are built. The module `index` finds these views by name.
 //!
 //! **Invariant**: no lock guard of a concurrent map leaves this module; lookups return `Arc`s of
 //! immutable views.

@@ -26,7 +26,9 @@ impl Operation {
     /// reused.
     pub fn kind(&self) -> u16 {
         match self {
-            // A kind of its own, so that plain registrations stay readable by older servers.
+            // Passthrough fields are fields that herald stores without interpreting them. A
+            // registration with such fields has a kind of its own, so that plain registrations stay
+            // readable by older servers.
             Self::Register(registration) if registration.has_passthrough() => {
                 Self::REGISTER_WITH_PASSTHROUGH
             }
@@ -143,7 +145,7 @@ pub enum CatalogError {
     },
 }
 
-/// The stored encoding, which must never change: see the invariants of `stored`.
+/// The stored encoding, which must never change: see the invariants of the module `stored`.
 impl Operation {
     pub(crate) fn encode_fields(&self, fields: &mut Record<'_>) {
         match self {

@@ -1,6 +1,7 @@
 //! Builds new DNS views for what a batch of commands changed, and publishes them in the slots of
-//! `index`. A slot is the cell that holds the current view of one name. It is linked while the
-//! index maps the name to it.
+//! the name index (`DnsIndex`). A view is the immutable data from which the answers for one name
+//! are built. A slot is the cell that holds the current view of a name. The slot is linked while
+//! the index maps the name to it.
 //!
 //! **Invariant**: only [`DnsIndex::commit`] writes and links slots, so a slot's view always matches
 //! the published state.

@@ -1,4 +1,5 @@
-//! The DNS view of one service: all of its instances, and the instances of each tag.
+//! The DNS view of one service, that is, the immutable data from which its answers are built: all
+//! of its instances, and the instances of each tag.
 //!
 //! Each instance is given as an `Eligibility`: `Ok` with its own view if it may appear in answers,
 //! or `Err` with the reason why it is excluded.

@@ -16,8 +16,8 @@ pub struct Slot<V> {
 }
 
 impl<V> Slot<V> {
-    /// Returns the latest view, or `None` if the name was removed and the slot unlinked. Lock-free
-    /// and does not allocate.
+    /// Returns the latest view, or `None` if the name was removed from the catalog. Lock-free and
+    /// does not allocate.
     pub fn load(&self) -> Guard<Option<Arc<V>>> {
         self.view.load()
     }

@@ -1,7 +1,7 @@
 //! An immutable state of the catalog, as the API reads it. Cloning is O(1).
 //!
-//! This module defines the data structures and their reads; `edit` changes them and keeps them
-//! consistent.
+//! This module defines the data structures and their reads; the module `edit` changes them and
+//! keeps them consistent. An index in this file is a Raft log index.
 //!
 //! **Invariant**: an instance is in its node's set and in its service's set, as the same `Arc`.
 //! Likewise, an instance's check is in the instance's list and in its node's set.
@@ -84,8 +84,8 @@ pub struct NodeEntry {
     pub(super) own_checks: OrdSet<ByCheckId>,
     /// The combined status of the node's own checks.
     pub(super) check_summary: CheckSummary,
-    /// Whether the node's agent is unreachable although gossip has not declared it dead. Its
-    /// instances are only returned if a service has no others.
+    /// Whether the node's agent is unreachable although gossip has not declared it dead. DNS
+    /// answers include the node's instances only if their service has no others to offer.
     pub unreachable: bool,
     /// The node's data, prepared for DNS answers.
     pub(super) view: Arc<NodeView>,
@@ -94,8 +94,9 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
-    /// Estimates the bytes of the node itself, or of one service or check on it. `entry` only names
-    /// the entry; nothing is removed. Returns 0 for a missing entry.
+    /// Estimates the bytes of the node itself, or of one service or check on it. The
+    /// `Deregistration` only says which of these is meant; nothing is removed. Returns 0 for a
+    /// missing entry.
     pub fn entry_bytes(&self, entry: &Deregistration) -> u64 {
         let with_tags = |instance: &Arc<Instance>| {
             let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
@@ -324,8 +325,8 @@ impl Catalog {
         self.services.get(name)
     }
 
-    /// Rotates the tags in a service list, so that the list differs after every change of any
-    /// instance.
+    /// Rotates the tags of each service in a listing of all services, so that the listing differs
+    /// after every change of any instance.
     ///
     /// Clients that watch this list compare it with the previous one, and would miss a new instance
     /// with the same tags as the others. The change count is encoded as a mixed-radix number: each

@@ -1,4 +1,6 @@
-//! The instances that one DNS name selects, in the order that answers need.
+//! The instances that one DNS name selects, in the order that answers need. They are also called
+//! the members of the subset. An instance's family says whether it has an IPv4 address, an IPv6
+//! address, both (dual-stack), or a host name.
 //!
 //! **Invariant**: instances on unreachable nodes are only returned if no other instance can answer.
 //! A node is unreachable if the servers cannot reach it but gossip has not declared it dead.

@@ -10,8 +10,8 @@ use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{Row, Table, Value};
 
-/// The number that identifies both this table and its operation in the log. Snapshots store the
-/// rows with their nodes.
+/// The number that identifies both this table and its operation in the Raft log. In a snapshot,
+/// each coordinate is stored with its node.
 pub(super) const KIND: u16 = 3;
 
 /// Coordinates by lowercase node name.
@@ -49,7 +49,7 @@ impl Coordinates {
         self.get(&key(node))
     }
 
-    /// Returns the scope of one node's coordinate, for a blocking query.
+    /// Returns what a blocking query must watch to see changes of one node's coordinate.
     pub fn scope_of(node: &NodeName) -> NameScope {
         Self::name_scope(&key(node))
     }

@@ -1,8 +1,9 @@
-//! The failover datacenters of each service name. A row outlives the instances of its service.
+//! The datacenters to which queries for each service name fail over. A service's row remains after
+//! its last instance is gone.
 //!
-//! A registration lists the datacenters in its service metadata. The server that accepts the
-//! registration adds an operation for this table to the command. That operation is dropped until
-//! all servers support it.
+//! A registration lists the datacenters in its service metadata, under `dns-failover`. The server
+//! that accepts the registration adds an operation for this table to the Raft command. While any
+//! server is too old to support that operation, it is left out of the command.
 //!
 //! **Invariant**: there are at most [`MAX_ROWS`] rows.
 
@@ -23,7 +24,7 @@ pub const MAX_ROWS: usize = 4_096;
 /// that failover was turned off.
 pub type Failovers = Table<KIND, Failover>;
 
-/// Records that an instance is about to be registered with this failover value.
+/// Records that an instance is about to be registered with this list of failover datacenters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     node: NodeName,
@@ -44,8 +45,9 @@ impl Operation {
         })
     }
 
-    /// Returns whether the instance already has this value. Agents resend it with every check
-    /// change, which must not undo a newer value from another instance.
+    /// Returns whether the instance is already registered with this list. Agents resend their
+    /// instance whenever one of its checks changes, which must not undo a newer list from another
+    /// instance.
     fn is_repeated(&self, catalog: &Catalog) -> bool {
         let node = catalog.node(&self.node);
         let existing = node.and_then(|node| node.instance(&self.id));
@@ -57,7 +59,8 @@ impl Operation {
     }
 }
 
-/// Prepends a failover operation to `command` for each registration that specifies a failover.
+/// Prepends a failover operation to `command` for each registration that has a failover policy (a
+/// list of datacenters) in its metadata.
 pub fn with_policies(mut command: Command) -> Command {
     let mut policies = Vec::new();
     for operation in &command.operations {

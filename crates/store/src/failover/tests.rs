@@ -1,5 +1,5 @@
-//! Tests of the table of failover policies. Each command is encoded, decoded and applied through a
-//! writer.
+//! Tests of the table of failover policies. A policy is the list of datacenters to which queries
+//! for a service fail over. Each command is encoded, decoded and applied through a writer.
 
 use herald_types::{Address, Meta, Node, Service, Timestamp};
 
@@ -26,6 +26,8 @@ fn remove_node() -> AnyOperation {
 }
 
 fn apply(writer: &mut Writer, operation: AnyOperation) {
+    // `with_policies` adds an operation on the failover table for each registration that has a
+    // policy.
     let command = with_policies(Command::new(0, [operation]));
     let command = stored::decode(&stored::stamp(stored::encode(&command), Timestamp(1))).unwrap();
     let index = writer.applied().next();
@@ -63,6 +65,8 @@ fn latest_value_wins_and_outlives_the_instances() {
         apply(&mut writer, operation);
         assert_eq!(enabled_failovers(&writer).concat(), expected);
     }
+    // The change history records only timestamped commands, so this shows that adding the failover
+    // operation does not prevent the timestamp.
     assert!(
         writer.state().history.count() > 0,
         "these commands are timestamped"
@@ -76,6 +80,8 @@ fn latest_value_wins_and_outlives_the_instances() {
 #[test]
 fn older_server_gets_only_the_registration() {
     let plain = Command::new(0, [register("a", "web", Some("dc2"))]);
+    // `KIND` is the number of the failover operation. `downgrade_to(n)` adapts a command to servers
+    // that know only the operations numbered up to `n`.
     assert_eq!(
         with_policies(plain.clone()).downgrade_to(KIND - 1).unwrap(),
         plain

@@ -16,7 +16,8 @@ const MAX_TEXT_BYTES: usize = 256;
 
 /// The values of [`Entry::from`] and [`Entry::to`] that are not check statuses.
 pub mod states {
-    /// A node or an instance is in maintenance, or drained.
+    /// A node or an instance is in maintenance mode. This includes a drain, which is a temporary
+    /// maintenance.
     pub const MAINTENANCE: &str = "maintenance";
     /// The member is alive.
     pub const ALIVE: &str = "alive";
@@ -36,7 +37,7 @@ pub mod states {
 pub struct Entry {
     /// The entry's sequence number in the cluster, starting at 1.
     pub id: u64,
-    /// The log index of its command.
+    /// The Raft index of the command that made the change.
     pub index: Index,
     /// When the leader accepted the command, by the leader's clock.
     pub time: Timestamp,
@@ -44,7 +45,7 @@ pub struct Entry {
     pub kind: Kind,
     /// The node that changed, or whose instance or check did.
     pub node: NodeName,
-    /// The instance that has changed, or whose check has.
+    /// The instance that changed, or whose check changed.
     pub instance: Option<(ServiceName, ServiceId)>,
     /// The check that has changed.
     pub check: Option<CheckId>,
@@ -76,7 +77,8 @@ pub enum Kind {
 }
 
 impl Entry {
-    /// Passes the entries for a transition to `add`, with ID, index and time still unset.
+    /// Passes the history entries for a catalog change to `add`, with their ID, index and time
+    /// still unset.
     pub(super) fn describe(transition: &Transition, mut add: impl FnMut(Self)) {
         match transition {
             Transition::Node(versions) => Self::for_node(versions).into_iter().for_each(add),

@@ -23,8 +23,8 @@ use super::stored::{Decoder, StoredError};
 use super::table::{AnyTable, EntrySink};
 use herald_types::{Index, NodeName, Timestamp};
 
-/// The kind (the number in the log) of the operation that timestamps a command. It is also the
-/// number of this table.
+/// The kind (the operation's number in the Raft log) of the operation that timestamps a command.
+/// The same number identifies the history among the tables.
 pub(super) const KIND_TIME: u16 = 22;
 /// The kind of the operation that records a new leader. Any server that knows this kind maintains
 /// the history.
@@ -42,7 +42,7 @@ pub struct History {
 }
 
 impl History {
-    /// Returns the scope of the whole history, for a blocking query.
+    /// Returns what a blocking query must watch to see any change of the history.
     pub fn scope() -> NameScope {
         NameScope {
             table: KIND_TIME,
@@ -56,8 +56,8 @@ impl History {
         self.entries.iter().rev().map(AsRef::as_ref)
     }
 
-    /// Returns the number of entries. If there are any, all servers of the cluster maintain the
-    /// history.
+    /// Returns the number of entries. A count above zero implies that all servers of the cluster
+    /// are recent enough to maintain the history.
     pub fn count(&self) -> usize {
         self.entries.len()
     }
@@ -71,7 +71,8 @@ impl History {
         Entry::describe(transition, |entry| self.add(entry, time, ctx));
     }
 
-    /// Records a leader's term once, however often the leader proposes it.
+    /// Records that a server became the leader for a term. If the same leader and term are proposed
+    /// again, nothing is recorded.
     pub(super) fn record_leader(
         &mut self,
         leader: (NodeName, u64),
@@ -97,7 +98,7 @@ impl History {
     }
 }
 
-/// In a snapshot, the leader is stored after the newest entry.
+/// In a snapshot, the `leader` field is stored at the end of the newest entry.
 impl AnyTable for History {
     fn number(&self) -> u16 {
         KIND_TIME

@@ -141,6 +141,7 @@ fn instance_lifecycle_is_recorded_without_no_ops() {
 
     let id = "_service_maintenance:w";
     let maintenance = put(None, [check(id, Some("w"), Status::Critical, "")]);
+    // A maintenance check is recorded with its notes instead of its output.
     assert_eq!(
         log.new_entries(maintenance),
         ["status n/web/w >maintenance notes"]
@@ -161,11 +162,12 @@ fn instance_lifecycle_is_recorded_without_no_ops() {
 fn member_lifecycle_is_recorded() {
     let mut log = TestStore::new();
     let health = |status| put(None, [check(SERF_HEALTH, None, status, "")]);
-    let mark =
+    let set_unreachable =
         |unreachable| Operation::from(catalog::Operation::SetUnreachable(name("n"), unreachable));
     log.new_entries(put(Some(("web", 80)), []));
     for (operation, expected) in [
         (health(Status::Passing), &["membership n >alive"][..]),
+        // The history calls an unreachable node `doubted`.
         (mark(true), &["membership n reachable>doubted"]),
         (health(Status::Critical), &["membership n alive>failed"]),
         // Clearing the unreachable mark of a failed node is not recorded.
@@ -220,7 +222,8 @@ fn command_does_not_inherit_previous_timestamp() {
         (Index(2), Command::new(0, [report(Status::Critical, "x")])),
     ];
     log.writer.apply(batch).unwrap();
-    // Only the first command is recorded (a node and an instance), and the check has no timestamp.
+    // The second command has no timestamp, so it leaves no entry and its check's `since` is 0. The
+    // two entries are the node and the instance of the first command.
     assert_eq!((log.reader.state().history.count(), log.since("c")), (2, 0));
 }
 

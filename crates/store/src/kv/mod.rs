@@ -1,8 +1,8 @@
 //! The key/value store, with its locks and active lock-delays.
 //!
 //! Locks are advisory: they stop other sessions from locking a key, but not from writing it. A
-//! lock-delay is stored as a row, so that snapshots include it. The leader removes it with a
-//! command once it has expired.
+//! lock-delay is stored as a table row, so that snapshots include it. Once the delay has expired,
+//! the leader removes the row with a Raft command.
 //!
 //! **Invariant**: `locks` has a row for a key if and only if the key's entry names a session, and
 //! that session exists.
@@ -26,11 +26,11 @@ pub(super) const KIND: u16 = 16;
 /// The kind of the operation that expires lock-delays.
 pub(super) const KIND_EXPIRE_DELAYS: u16 = 17;
 
-/// Entries by key, in table number 16. Up to 2,048 tombstones stop a deletion from advancing the
-/// index of other keys and prefixes.
+/// Entries by key, in table number 16. The table remembers up to 2,048 deleted keys (tombstones),
+/// so that a deletion does not advance the Raft index reported for other keys and prefixes.
 pub type Entries = Table<16, Entry, 2_048>;
-/// An index of the keys that each session holds. A row's name is the session ID followed by the
-/// key.
+/// A lookup table of the keys that each session holds. A row's name is the session ID followed by
+/// the key.
 type Locks = Table<17, ()>;
 /// Active lock-delays by key, each with its full duration.
 pub type LockDelays = Table<18, Duration>;
@@ -48,7 +48,7 @@ pub struct KvStore {
 /// The value and metadata of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The index that created the key.
+    /// The Raft index at which the key was created.
     pub create_index: Index,
     /// The value.
     pub value: Arc<[u8]>,
@@ -83,7 +83,7 @@ impl KvStore {
         names.filter_map(|(name, _)| name.split_at_checked(uuid::fmt::Hyphenated::LENGTH))
     }
 
-    /// Returns the scope of all locks, for a blocking query.
+    /// Returns what a blocking query must watch to see a change of any lock.
     pub fn locks_scope() -> NameScope {
         Locks::prefix_scope("")
     }
@@ -186,8 +186,8 @@ impl KvStore {
         }
     }
 
-    /// Expires lock-delays, each identified by its key and the index at which it started. Comparing
-    /// the index stops a retried command from expiring a later delay of the same key.
+    /// Expires lock-delays, each identified by its key and the Raft index at which it started.
+    /// Comparing the index stops a retried command from expiring a later delay of the same key.
     pub(super) fn expire_delays(
         &mut self,
         delays: &[(Arc<str>, Index)],
@@ -200,7 +200,8 @@ impl KvStore {
         }
     }
 
-    /// Writes or removes an entry and updates `locks` to match. An unchanged entry keeps its index.
+    /// Writes or removes an entry and updates `locks` to match. An unchanged entry keeps its modify
+    /// index.
     fn replace(&mut self, key: &str, new: Option<Entry>, ctx: &mut ApplyContext<'_>) {
         let old = self.entries.get(key).map(|row| &row.value);
         if old == new.as_ref() {

@@ -8,7 +8,7 @@ use herald_types::Index;
 
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 
-/// The action of an operation, with its name in the API.
+/// The action of an operation. Its name in the API is the variant's name in kebab case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "kebab-case")]
@@ -71,7 +71,7 @@ pub struct Operation {
     pub value: Arc<[u8]>,
     /// The flags to write.
     pub flags: u64,
-    /// The index that the key must have.
+    /// The modify index that the key must have, for the verbs that compare it.
     pub index: Index,
     /// The session ID as the caller sent it; empty for none.
     pub session: Box<str>,

@@ -219,7 +219,8 @@ fn sessions_are_invalidated_with_their_check_or_node() {
 #[test]
 fn snapshot_preserves_locks_and_lock_delays() {
     let mut store = store_with_locks();
-    // Leave a tombstone and a lock-delay (on key `3`) for the snapshot to preserve.
+    // Leave a tombstone (the record of a deleted key) and a lock-delay (on key `3`) for the
+    // snapshot to preserve.
     store.apply(kv_op(Verb::Set, "gone", 0));
     store.apply(kv_op(Verb::Delete, "gone", 0));
     store.apply(session::Operation::Invalidate(id(3)));
@@ -323,8 +324,8 @@ struct Model {
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// A transaction. Each step has a verb, a key, a session, and whether it passes the key's
-    /// current modify index.
+    /// A transaction. Each step has a verb, a key, a session, and a flag. If the flag is set, the
+    /// step supplies the current modify index of its key; otherwise it supplies index 1.
     Steps(Vec<(Verb, &'static str, u8, bool)>),
     Create(u8),
     Invalidate(u8),
@@ -482,8 +483,8 @@ fn any_action() -> impl Strategy<Value = Action> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Also checks that indexes never go backwards, and that a watcher wakes exactly when its index
-    /// advances.
+    /// Also checks that Raft indexes never go backwards, and that a watcher wakes exactly when the
+    /// index of its key or prefix advances.
     #[test]
     fn keys_behave_as_a_plain_map(actions in vec(any_action(), 1..60)) {
         let (mut model, mut store) = (Model::default(), TestStore::new());

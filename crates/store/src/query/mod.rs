@@ -54,14 +54,15 @@ pub struct Query {
     pub creator: Arc<str>,
 }
 
-/// A query with the index that created it.
+/// A query with the Raft index at which it was created.
 pub type QueryRow = Row<(Query, Index)>;
 
 /// A change to the prepared queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Adds a query unless there are already this many. The limit is part of the operation, so that
-    /// servers agree even if their releases have different limits.
+    /// Adds a query, unless the number of queries has reached the limit in the second field. The
+    /// limit is part of the operation, so that servers agree even if their releases have different
+    /// limits.
     Create(Query, u64),
     /// Replaces the query that has the same id.
     Update(Query),
@@ -87,7 +88,7 @@ pub enum PreparedQueryError {
     /// The session does not exist.
     #[error("invalid session \"{0}\"")]
     Session(String),
-    /// The limit is reached.
+    /// The maximum number of queries has been reached.
     #[error("there are {0} prepared queries, and no more are allowed")]
     Full(u64),
 }
@@ -105,7 +106,7 @@ impl Query {
 }
 
 impl Queries {
-    /// Returns the scope of all queries, for a blocking query.
+    /// Returns what a blocking query must watch to see a change of any prepared query.
     pub fn scope() -> NameScope {
         Table::<PUT, ()>::prefix_scope("")
     }
@@ -205,7 +206,8 @@ impl Queries {
                 _ => PreparedQueryError::NameTaken(name()),
             });
         }
-        // A query is executed by ID or by name, so such a name would be ambiguous.
+        // A query is executed by ID or by name, so a name that equals a query's ID would be
+        // ambiguous.
         if self.find(&query.name).is_some() {
             return Err(PreparedQueryError::NameIsId(name()));
         }

@@ -170,7 +170,8 @@ fn query_requires_its_session_and_is_deleted_with_it() {
     assert_eq!(apply(&mut writer, create(bound)), "");
     apply(&mut writer, session::Operation::Invalidate(id));
     let state = writer.state();
-    // With the query gone, its name falls to the catch-all template.
+    // With the query gone, its name resolves to the template with the empty prefix, which matches
+    // every name.
     assert_eq!((state.queries.count(), id_of(&state, "mine")), (4, "1"));
 }
 
@@ -190,9 +191,9 @@ fn queries_survive_a_snapshot() {
 
 #[test]
 fn operation_encoding_is_stable() {
-    // Each encoding starts with the operation's kind and length. A query follows as its length, ID,
-    // definition, name and template flag, without trailing defaults. A creation ends with
-    // `Some(5)`, its limit.
+    // Each encoding starts with the operation's kind (the number of its type) and length. A query
+    // follows as its length, ID, definition, name and template flag; trailing fields with default
+    // values are omitted. A creation ends with `Some(5)`, the maximum number of queries.
     for (operation, expected) in [
         (
             create(template("1", "a")),

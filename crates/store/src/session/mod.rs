@@ -22,9 +22,10 @@ use super::table::{AnyTable, Row, Table, Value, row_bytes};
 /// The kind of an [`Operation`], that is, the number that identifies it in the log.
 pub(super) const KIND: u16 = 18;
 
-/// Sessions by ID, in table number 19, with up to 1,024 tombstones.
+/// Sessions by ID, in table number 19. The table remembers up to 1,024 removed sessions
+/// (tombstones).
 type ById = Table<19, Session, 1_024>;
-/// An index of the sessions that depend on a node or a check; see [`dependency_prefix`].
+/// A lookup table of the sessions that depend on a node or a check; see [`dependency_prefix`].
 type Dependents = Table<23, (), 1_024>;
 
 /// All sessions.
@@ -125,7 +126,7 @@ impl Session {
 
     /// Returns the session's row names in [`Dependents`].
     fn dependencies(&self) -> impl Iterator<Item = String> {
-        // The empty check stands for the node itself.
+        // An empty check ID stands for the node itself.
         let checks = self.all_checks().map(CheckId::as_str).chain([""]);
         checks.map(|check| format!("{}{}", dependency_prefix(&self.node, check), self.id))
     }
@@ -140,7 +141,8 @@ impl Value for Session {
 }
 
 impl Sessions {
-    /// Returns the scope of one session, or of all, for a blocking query.
+    /// Returns what a blocking query must watch to see changes of one session, or of all sessions
+    /// if `id` is `None`.
     pub fn scope_of(id: Option<SessionId>) -> NameScope {
         id.map_or_else(
             || ById::prefix_scope(""),
@@ -148,7 +150,7 @@ impl Sessions {
         )
     }
 
-    /// Returns the scope of a node's sessions, for a blocking query.
+    /// Returns what a blocking query must watch to see changes of a node's sessions.
     pub fn node_scope(node: &NodeName) -> NameScope {
         Dependents::prefix_scope(&dependency_prefix(node, ""))
     }
@@ -241,8 +243,8 @@ impl Sessions {
     }
 }
 
-/// Returns the row prefix of the sessions that depend on a check. An empty check stands for the
-/// node itself.
+/// Returns the prefix of the row names in [`Dependents`] for the sessions that depend on a check.
+/// An empty `check` stands for the node itself.
 fn dependency_prefix(node: &NodeName, check: &str) -> String {
     // Including the lengths ensures that no pair of names is a prefix of another pair.
     let lengths = (node.as_str().len(), check.len());

@@ -164,7 +164,8 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         if found != expected {
             return Err(self.chunk_error(StoredError::Checksum { expected, found }));
         }
-        // Check these after the checksum, so that damage is not mistaken for a later release.
+        // An unknown section or version means that a later release wrote the snapshot. Check for
+        // those after the checksum, so that damage is not mistaken for a later release.
 
         reject_if_unknown("section of the snapshot", number, !is_known(number))?;
         reject_if_unknown("version of a section", version, version != VERSION)?;

@@ -1,8 +1,9 @@
 //! Encodes and decodes snapshots of the whole state.
 //!
 //! A snapshot has sections 1 to 3 for the catalog, a section for each other table that has been
-//! used, and an end section with the entry counts. Both directions stream: besides the state, only
-//! a few chunks are in memory.
+//! used, and an end section with the entry counts. The other tables are called generic tables here.
+//! Sections are stored in checksummed chunks. Both directions stream: besides the state, only a few
+//! chunks are in memory.
 //!
 //! **Invariant**: equal states encode to equal bytes on every server, so the bytes also show
 //! whether two servers agree ([`State::digest`]).
@@ -38,7 +39,7 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     // Tables with lower numbers are stored inside the catalog's sections.
     let tables = state.tables();
     let generic = tables.filter(|table| table.number() >= FIRST_TABLE_SECTION);
-    // The reader requires sections in ascending order.
+    // `read` requires sections in ascending order.
     for table in generic.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
             counts.generic += 1;
@@ -50,7 +51,7 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
 }
 
 /// Reads a snapshot written by [`write()`]. The input is streamed, and nothing after the end of the
-/// snapshot is read. Readers do not see the state until
+/// snapshot is read. Queries do not see the returned state until it is passed to
 /// [`Writer::install`](super::Writer::install).
 ///
 /// A second thread reads, verifies and decodes the input while the calling thread builds the state.
@@ -96,7 +97,7 @@ pub(super) fn read_single_threaded(input: &mut impl io::Read) -> Result<State, S
 const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Passes batches of the catalog's entries to `consume` until it returns false. Returns a state
-/// that holds all tables other than the catalog, which are called generic tables here.
+/// that holds only the generic tables, that is, all tables other than the catalog.
 fn decode(
     input: &mut impl io::Read,
     mut consume: impl FnMut(Vec<Entry>) -> bool,
@@ -118,8 +119,8 @@ fn decode(
             {
                 table.load(&mut entry).map_err(failed)?;
             }
-            // Generic entries go to the catalog's decoder too, which counts them for the final
-            // check.
+            // Generic entries go to the catalog's decoder too, because they must be counted for the
+            // comparison with the end section.
             let result = decoding.decode(section, &mut entry, generic.node_extension_mut());
             result.map_err(|error| match error {
                 EntryError::Stored(cause) => failed(cause),
@@ -140,8 +141,9 @@ fn decode(
 }
 
 impl State {
-    /// Returns a hash that is equal on servers with equal states: the same entries, indexes, letter
-    /// case and log index. Takes about as long as writing a snapshot.
+    /// Returns a hash that is equal on servers with equal states. The hash covers the entries,
+    /// their Raft indexes, the letter case of names, and the last applied index. Takes about as
+    /// long as writing a snapshot.
     ///
     /// # Panics
     /// Never, since writing to the hasher cannot fail.

@@ -278,7 +278,8 @@ impl<'a> Decoder<'a> {
     /// # Errors
     /// [`StoredError::Malformed`] if the length is not a valid varint.
     pub(crate) fn next_complete_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
-        // The length prefix itself may be split across chunks, which is not an error.
+        // The input arrives in chunks, so even the length prefix may be incomplete, which is not an
+        // error.
         let head = self.rest.iter().take(MAX_VARINT_BYTES);
         let has_length =
             head.len() == MAX_VARINT_BYTES || head.clone().any(|byte| byte & 0x80 == 0);

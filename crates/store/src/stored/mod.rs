@@ -84,7 +84,8 @@ pub fn encode(command: &Command) -> Bytes {
     })
 }
 
-/// Inserts `time` before the operations of an encoded command, if the history records its kind.
+/// Inserts `time` before the operations of an encoded command, if the command's kind is one that
+/// the store's change history records.
 ///
 /// The operations are not decoded. Input that is not a valid command is returned unchanged.
 pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
@@ -180,7 +181,8 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
         let what = "format 0 is invalid";
         return Err(StoredError::Malformed { what, at: 0 });
     }
-    // Check these after the checksum, so that damage is not mistaken for a later release.
+    // An unknown format or kind means that a later release wrote the command. Check for those after
+    // the checksum, so that damage is not mistaken for a later release.
     ensure_known("format of a command", format, FORMAT)?;
     ensure_known("kind of a command", kind, LATEST_KIND)?;
     Ok((kind, body))

@@ -1,6 +1,10 @@
 //! The stored encoding of the data model in `herald_types`: the order of each type's fields and the
 //! numbers of its variants. These must never change: see the invariants of `stored`.
 //!
+//! In `record!`, a `required` field is always written, and a `field` has a default and may be
+//! omitted. In `record!` and `numbered!`, the string is the error text for data from a later
+//! release.
+//!
 //! Decoding accepts every value that a type can hold and validates nothing more, because every
 //! server must be able to read what any server has put in the log.
 

@@ -1,9 +1,9 @@
 //! Transactions: atomic sequences of steps on keys and on the catalog, in which each step sees the
 //! earlier ones.
 //!
-//! Transactions have no table of their own. Each step checks a condition, applies an operation of
-//! another table and produces a result. Recursion: `State::apply` calls this module, which calls it
-//! back for each step.
+//! Transactions have no table of their own. Each step checks a condition, applies an operation to
+//! the key/value store or the catalog, and produces a result. Recursion: `State::apply` calls this
+//! module, which calls it back for each step.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub struct CatalogStep {
     /// Identifies the node, service or check. `Deregistration` only serves as a key here, whatever
     /// the verb.
     pub entry: Deregistration,
-    /// The index that `cas` and `delete-cas` require.
+    /// The modify index that `cas` and `delete-cas` require.
     pub index: Index,
     /// The content that `set` and `cas` write.
     pub registration: Option<Registration>,
@@ -102,7 +102,7 @@ impl State {
 }
 
 /// Applies every step, even after a failure, so that the caller learns of all failures. If any step
-/// fails, the writer rolls the state back.
+/// fails, `state` is left partly changed, and the store's writer rolls it back.
 pub(super) fn apply(
     state: &mut State,
     steps: Vec<Step>,

@@ -1,9 +1,10 @@
 //! The DNS zone that secondary name servers transfer: its serial, its settings, and a journal of
 //! recent changes.
 //!
-//! The table is empty until a leader publishes the zone. After that, each command that changes a
-//! node, or an instance that appears in the zone, increments the serial. The journal records the
-//! previous state of the changed entries.
+//! The zone's table is empty until a leader publishes the zone. After that, each command that
+//! changes a node, or an instance that appears in the zone, increments the serial. The journal has
+//! one entry per such command, with the previous state of the changed nodes and instances. It is
+//! used for incremental transfers.
 //!
 //! **Invariant**: a serial has the same content on all servers, because it depends only on the log.
 //!
@@ -27,7 +28,7 @@ use herald_types::Timestamp;
 
 /// The number that identifies both this table and its operation in the log.
 pub const KIND: u16 = 25;
-/// Maximum age of a journal entry, in milliseconds.
+/// Maximum age of a command in the journal, in milliseconds.
 const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
 /// Maximum number of nodes and instances in the journal.
 const MAX_JOURNAL_ENTRIES: usize = 65_536;
@@ -125,8 +126,8 @@ impl Zone {
     /// Resets the zone to `version`. If the serial of `version` is not later than the current one,
     /// the current serial is incremented instead.
     ///
-    /// Clears the journal to force a full transfer, because a secondary's serial may come from a
-    /// different history, as after a restore.
+    /// Clears the journal to force a full transfer, because a secondary may have received its
+    /// serial for different zone content, as after a restore from a snapshot.
     pub(super) fn publish(&mut self, mut version: Version, ctx: &mut ApplyContext<'_>) {
         // The serial must advance, or secondaries would not transfer the zone.
         if let Some(current) = self.version() {
@@ -157,7 +158,8 @@ impl Zone {
         self.version.put("", version, ctx);
         self.journal_len += changed.len();
         self.journal.push_back((time, changed.into()));
-        // Measure age by command timestamps, since applying must not read a clock.
+        // Measure age by command timestamps, since applying a command must be deterministic and so
+        // must not read a clock.
         while let Some((oldest_time, oldest)) = self.journal.front()
             && (self.journal_len > MAX_JOURNAL_ENTRIES
                 || time.0.saturating_sub(oldest_time.0) > MAX_JOURNAL_AGE_MILLIS)

@@ -1,4 +1,6 @@
-//! The previous state of the nodes and instances that changed since an earlier serial.
+//! The previous state of the nodes and instances that changed since an earlier serial of the DNS
+//! zone. A view (`NodeView`, `InstanceView`) is the data from which the DNS records of a node or an
+//! instance are built.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +22,8 @@ pub(super) enum PreviousState {
 }
 
 impl PreviousState {
-    /// Returns the previous state of the dirty entries that differ between the zones of `old` and
-    /// `new`.
+    /// Returns the previous state of the nodes and instances that differ between the zones of `old`
+    /// and `new`. Only those in `dirty`, which a command has touched, are compared.
     pub(super) fn diff(
         old: &Catalog,
         new: &Catalog,
@@ -60,7 +62,8 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Merges journal entries, keeping the oldest state of each node and instance.
+    /// Merges the previous states from the zone's journal of changes, keeping the oldest state of
+    /// each node and instance.
     pub(super) fn from_journal<'a>(oldest_first: impl Iterator<Item = &'a PreviousState>) -> Self {
         let mut all = Self::default();
         for previous in oldest_first {

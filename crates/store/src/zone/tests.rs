@@ -48,6 +48,7 @@ fn remove_node() -> Operation {
     catalog::Operation::Deregister(Deregistration::Node("n1".parse().unwrap())).into()
 }
 
+/// Returns a command with the timestamp `millis`, after encoding and decoding it.
 fn command(operations: Vec<Operation>, millis: u64) -> Command {
     let bytes = stored::encode(&Command::new(0, operations));
     stored::decode(&stored::stamp(bytes, Timestamp(millis))).unwrap()
@@ -115,7 +116,7 @@ fn serial_is_independent_of_batching() {
 }
 
 #[test]
-fn journal_covers_ten_minutes_and_is_cleared_by_a_reset() {
+fn journal_covers_ten_minutes_and_is_cleared_by_publishing_again() {
     let (mut writer, _) = open_server();
     let serials_in_journal = |writer: &Writer| -> Vec<u32> {
         let state = writer.state();

@@ -1,4 +1,5 @@
-//! Parses Go's regular expression syntax into the tree that the engine compiles.
+//! Parses Go's regular expression syntax into the tree (`Hir`) that the `regex` crate's engine
+//! compiles.
 
 use regex_syntax::hir::{Capture, Class, ClassUnicode, Dot, Hir, Look, Repetition};
 
@@ -14,7 +15,8 @@ const BAD_RANGE: &str = "invalid character class range";
 
 type Result<T> = std::result::Result<T, PatternError>;
 
-/// Parses `expression` and counts its groups. Its character classes may use at most `max_bytes`.
+/// Parses `expression` and counts its capture groups. Its character classes may use at most
+/// `max_bytes` of memory.
 pub(super) fn parse(expression: &str, max_bytes: usize) -> Result<(Hir, usize)> {
     let mut parser = Parser {
         rest: expression,

@@ -72,7 +72,8 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
     calls
 }
 
-/// Decodes a response into a partial catalog. Returns the catalog and the index of the response.
+/// Decodes a response into a catalog that holds only its rows. Returns the catalog and the Raft
+/// index of the response.
 fn decode_catalog(bytes: &[u8], rows: ResponseRows) -> (Catalog, u64) {
     let mut fragment = Fragment::default();
     let meta = read_response(bytes, rows, &mut fragment).unwrap();

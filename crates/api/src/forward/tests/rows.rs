@@ -116,7 +116,7 @@ fn truncated_response_is_an_error_not_a_shorter_list() {
 }
 
 #[test]
-fn response_map_may_have_more_entries_than_a_request_map() {
+fn map_with_ten_thousand_entries_is_accepted_in_a_response() {
     let services = |count: usize| {
         let names = (0..count).map(|number| (format!("s{number:06}").into(), Vec::new()));
         let response = encode(&ServicesReply {
@@ -132,7 +132,7 @@ fn response_map_may_have_more_entries_than_a_request_map() {
 }
 
 #[test]
-fn entry_limit_covers_rows_and_nested_lists() {
+fn rows_and_nested_lists_count_against_the_same_entry_limit() {
     // The limit is exceeded first by the rows alone, then by the checks nested in a few rows.
     for (rows, checks) in [(400_001, 0), (200, 4_000)] {
         let mut response = Vec::new();

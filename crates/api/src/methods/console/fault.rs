@@ -39,7 +39,8 @@ impl<'a> Fault<'a> {
                 Self::new(worst, &format!("Node {name} does not answer"))
             }
             Some(worst) => Self::new(worst, &format!("Node {name}: {}", describe(&worst.check))),
-            // An unreachable node has not been declared dead, so it is only a warning.
+            // The servers cannot reach the node, but gossip has not declared it dead, so this is
+            // only a warning.
             None if entry.unreachable => Self {
                 status: Status::Warning,
                 is_maintenance: false,

@@ -57,7 +57,8 @@ record! {
     }
 }
 
-/// The faults of instances, grouped by service.
+/// The faults of instances, grouped by service. A fault is the main reason why an instance is not
+/// passing.
 pub(super) type FaultsByService<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
 
 /// Returns all scopes (parts of the state) that health depends on. The history scope is included
@@ -111,7 +112,8 @@ impl<'a> ServiceHealth<'a> {
 
 impl Row for ServiceHealth<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        // The output names the node, so hide it from a caller that may not read that node.
+        // If the fault is a node's, the output names that node, so hide it from a caller that may
+        // not read the node.
         if !self.node.is_empty() && !can_read_node(permissions, &self.node) {
             (self.output, self.node) = Default::default();
         }

@@ -137,8 +137,8 @@ impl<'a> Change<'a> {
     }
 }
 
-/// Returns the sentence that describes a change. `from` is empty for something new, and `to` is
-/// empty for a removed check.
+/// Returns the sentence that describes a change. `entry.from` and `entry.to` are the states before
+/// and after it: `from` is empty for something new, and `to` is empty for a removed check.
 fn describe(entry: &Entry) -> String {
     let (node, from, to) = (&entry.node, &*entry.from, &*entry.to);
     let subject = match &entry.instance {

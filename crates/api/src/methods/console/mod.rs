@@ -1,4 +1,4 @@
-//! The reads that serve the console, `herald status` and `herald history`. Only herald servers
+//! The reads that serve the web console, `herald status` and `herald history`. Only herald servers
 //! implement them.
 //!
 //! A fault is the main reason why an instance or a node is unhealthy. The `fault` module determines

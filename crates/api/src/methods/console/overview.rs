@@ -25,7 +25,7 @@ use crate::{MethodError, TokenPermissions};
 
 const MAX_CAUSES: usize = 20;
 const MAX_UNHEALTHY_SERVICES: usize = 200;
-/// Maximum number of services named in a cause or in the headline.
+/// Maximum number of services named in a [`Cause`] or in the headline.
 const MAX_NAMED_SERVICES: usize = 3;
 const MAX_RECENT_CHANGES: usize = 3;
 /// Maximum bytes of check output in a recent change.
@@ -85,8 +85,9 @@ record! {
         "Down" down: u64,
     }
 
-    /// A fault that instances have in common. `Kind` is `node` if they are on the same unhealthy
-    /// node, and `output` if their checks have the same output.
+    /// A fault (the main reason for being unhealthy) that instances have in common. `Kind` is
+    /// `node` if they are on the same unhealthy node, and `output` if their checks have the same
+    /// output.
     Cause<'a> {
         "Kind" kind: Text<'a>,
         "Node" node: Text<'a> => omit_zero,
@@ -258,7 +259,7 @@ impl<'a> Overview<'a> {
         } else if degraded > 0 {
             warning(degraded, "service", "degraded")
         } else if self.cause_count > 0 {
-            // No instance has a fault at this point, so each remaining cause is an unhealthy node.
+            // No instance has a fault at this point, so each cause is an unhealthy node.
             warning(self.cause_count, "node", "unhealthy")
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())

@@ -35,7 +35,7 @@ impl Api {
         let leader = self.lookup::<Leader>(context).await?;
         // A client agent cannot tell whether a remote datacenter's servers run herald or Consul.
         let is_remote = self.is_remote(context);
-        // Consul has only `Status.Peers`; the voter list is a herald method.
+        // Servers that run Consul implement only the `Peers` lookup. `Voters` is herald's own.
         let addresses = if is_remote || self.may_reach_consul(context) {
             self.lookup::<Peers>(context).await?
         } else {

@@ -23,7 +23,8 @@ use crate::{Api, MethodError, ProposeError};
 
 /// Minimum interval between two reports of one agent.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
-/// A coordinate that has moved less than this since its last report counts as settled.
+/// A coordinate that has moved less than this since its last report counts as settled. Network
+/// coordinates measure distance as round-trip time.
 const SETTLED_THRESHOLD: Duration = Duration::from_micros(500);
 /// Maximum number of consecutive reports that an agent skips while its coordinate is settled. It
 /// then reports the coordinate again, in case the catalog has lost it.
@@ -33,7 +34,8 @@ const REPORTS_PER_SECOND: u64 = 64;
 /// Minimum interval between two batch writes. Updates that arrive in between are queued.
 const WRITE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Starts reporting this agent's LAN coordinate and, on a server, writing the reported coordinates.
+/// Starts reporting this agent's LAN coordinate. On a server, also starts writing the coordinates
+/// that agents report.
 pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     api.start_coordinate_writer(WRITE_PERIOD, metrics, tasks);
     let (api, node, lan) = (api.clone(), node.clone(), lan.clone());
@@ -93,7 +95,7 @@ impl Api {
             let jitter = interval.mul_f64(rand::rng().random());
             tokio::time::sleep(interval + jitter).await;
             let (node, (_, coordinate)) = (node.clone(), sample());
-            // Skipping settled coordinates keeps an idle cluster's log quiet.
+            // Skipping settled coordinates keeps the Raft log of an idle cluster from growing.
             if skips < MAX_SKIPPED_REPORTS
                 && reported.is_some_and(|it| coordinate.drift_since(&it) < SETTLED_THRESHOLD)
             {
@@ -154,7 +156,7 @@ async fn flush(server: &Server) -> Result<(), MethodError> {
 /// Maximum number of nodes with a pending coordinate.
 const MAX_PENDING_NODES: usize = 16_384;
 
-/// Maximum number of coordinates per command, which bounds its size in the log.
+/// Maximum number of coordinates per command, which bounds the command's size in the Raft log.
 const MAX_BATCH_LEN: usize = 512;
 
 /// Coordinates waiting to be written. Only the latest one is stored for each node.

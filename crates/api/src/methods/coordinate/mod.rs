@@ -215,8 +215,8 @@ pub struct Vector {
 }
 
 impl Vector {
-    /// Returns the components. If there were too many, returns an empty slice, which validation
-    /// also rejects.
+    /// Returns the components. If there were too many, returns an empty slice, so that validation
+    /// still rejects the vector for its length.
     pub(crate) fn as_slice(&self) -> &[f64] {
         self.components.get(..self.count).unwrap_or_default()
     }

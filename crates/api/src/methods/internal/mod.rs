@@ -247,7 +247,8 @@ impl Read for ServiceDump {
     }
 }
 
-/// Returns the watch keys of all catalog tables.
+/// Returns the watch keys with which a blocking query wakes on any change to nodes, services or
+/// checks.
 pub(super) fn all_catalog_keys() -> Vec<WatchKey> {
     vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
@@ -297,7 +298,8 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
         ..Resource::KEYRING.read("")
     };
     service.api.authorize(&context, &[permission])?;
-    // The forwarding server queries the WAN pool and the other datacenters itself.
+    // For a forwarded request, the server that forwarded it queries the WAN pool and the other
+    // datacenters itself.
     let lan_only = request.local_only || request.forwarded;
     let options = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(invalid_request)?;
     let (api, membership) = (&service.api, &service.membership);

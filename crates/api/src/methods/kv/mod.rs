@@ -15,7 +15,8 @@ use crate::wire::{Blob, QueryOptions, Text, encode, record, text_or_empty};
 use crate::{Limits, MethodError, Permission, Resource, TokenPermissions};
 
 /// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
-/// failing. Clients set 1 ms when they want no delay, but ending a delay takes a Raft round trip.
+/// failing. Clients set 1 ms when they want no delay, but even that delay lasts until its end has
+/// been committed through Raft.
 const SHORT_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time that a lock request waits for a short lock-delay to end.
 const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,7 +92,7 @@ impl<'a> KeyRecord<'a> {
             value: value.unwrap_or_default(),
             flags: self.flags,
             index: Index(self.modify_index),
-            // An overlong ID stays invalid when truncated, and cannot bloat the log.
+            // An overlong ID stays invalid when truncated, and cannot bloat the Raft log.
             session: self.session.chars().take(MAX_SESSION_ID_CHARS).collect(),
         })
     }
@@ -183,8 +184,8 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
     Ok(())
 }
 
-/// Rejects a value that exceeds the limit. Terraform splits its state when the error contains
-/// `too large`.
+/// Rejects a value that exceeds the size limit. The error must contain `too large`, because
+/// Terraform splits its state into chunks when it sees those words.
 ///
 /// # Errors
 /// [`MethodError::TooLarge`] if the value exceeds the limit.

@@ -85,7 +85,7 @@ impl<'a> PreparedQuery<'a> {
         }
     }
 
-    /// Decodes a stored definition, without its indexes.
+    /// Decodes a stored definition, without its create and modify indexes.
     pub(super) fn from_query(query: &'a Query) -> Self {
         Self {
             id: (&*query.id).into(),
@@ -113,8 +113,8 @@ impl<'a> PreparedQuery<'a> {
     /// Validates everything but the template, and returns the stored form.
     pub(super) fn into_query(mut self) -> Result<Query, MethodError> {
         let invalid = |reason| MethodError::Invalid(format!("Invalid prepared query: {reason}"));
-        // The ID and the indexes are stored beside the definition, so clear them before encoding
-        // it.
+        // The ID and the create and modify indexes are stored beside the definition, so clear them
+        // before encoding it.
         let id = std::mem::take(&mut self.id).to_ascii_lowercase();
         (self.create_index, self.modify_index) = (0, 0);
         let definition = encode(&self);
@@ -232,8 +232,9 @@ impl QueryDns<'_> {
     }
 }
 
-/// Hides the query's token from a caller that may not write the query. The query itself stays
-/// visible: each method checks that separately, because the rules differ between methods.
+/// Hides the query's token from a caller that may not write the query. The query itself is never
+/// hidden here: each method decides whether the caller may read it, because the methods require
+/// different permissions.
 impl Row for PreparedQuery<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
         if !self.token.is_empty() && !permissions.allows(Resource::QUERY.write(&self.name)) {

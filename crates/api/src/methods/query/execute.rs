@@ -44,7 +44,8 @@ pub struct QueryInstances {
     pub datacenter: Option<Datacenter>,
     /// The query's own TTL.
     pub ttl: Option<Duration>,
-    /// The instances in the query's order, excluding those that cannot be encoded as DNS records.
+    /// The DNS data of each instance, in the query's order. Instances that cannot be encoded as DNS
+    /// records are omitted.
     pub views: Vec<Arc<InstanceView>>,
 }
 
@@ -53,7 +54,8 @@ impl QueryInstances {
     pub fn new(result: QueryResult<'_>, translate_addresses: bool) -> Self {
         let view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
-            // The query may ignore a critical check, so anything but passing counts as a warning.
+            // A critical check can appear here only if the query ignores it, so anything but
+            // passing counts as a warning.
             let has_warning = checks.any(|check| check.status != Status::Passing.as_str());
             let mut node = row.node?.into_model().ok()?;
             let mut service = row.service?.into_model().ok()?;
@@ -86,12 +88,13 @@ impl Api {
         limiter: &EncodeLimiter,
         encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
-        // Executions never block, so ignore the caller's index.
+        // An execution is never a blocking query, so ignore the caller's `?index`.
         let context = &RequestContext {
             index: None,
             ..context.clone()
         };
-        // A routing error takes this path too, because a cached result may still be available.
+        // Forward the execution. If there is no route to the datacenter, this branch is taken too,
+        // because a cached result may still be available.
         let Ok(Route::Local(server)) = self.route(context) else {
             let (response, meta) =
                 Box::pin(self.forward_execute(context, &encode(request))).await?;
@@ -230,7 +233,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
 pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryLookupError> {
     match state.queries.find(name) {
         Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
-        // The empty name would match the catch-all template.
+        // The empty name would match the catch-all template, the one whose own name is empty.
         None if name.is_empty() => Err(QueryLookupError::NotFound),
         found => found
             .or_else(|| state.queries.find_by_name(name))
@@ -316,7 +319,8 @@ impl Execution {
         state: &'a State,
         query: &ServiceQuery<'_>,
     ) -> Vec<(&'a NodeEntry, &'a Instance)> {
-        // herald has neither a mesh nor peers, so such a query matches nothing.
+        // herald has neither a service mesh nor cluster peering, so a query for either matches
+        // nothing.
         let is_local = !(self.is_mesh_request || query.connect) && query.peer.is_empty();
         let name = query.service.parse::<ServiceName>();
         let name = name.ok().filter(|_| is_local);

@@ -11,7 +11,7 @@ record! {
         "QueryIDOrName" name: Text<'a>,
         "Limit" limit: i64,
         "Connect" connect: bool,
-        // The client's address, and the node to sort by distance from.
+        // The client's address, and the node from which distances are measured.
         "Source" source: QuerySource<'a>,
         // The agent that received the client's request.
         "Agent" agent: QuerySource<'a>,
@@ -29,13 +29,13 @@ record! {
         "Failovers" failovers: u64,
     }
 
-    /// A request from another datacenter to execute its query here, because it has no eligible
-    /// instance itself.
+    /// A request from another datacenter to execute its query here, because that datacenter has no
+    /// eligible instance.
     ExecuteRemoteRequest<'a> {
         "Query" query: PreparedQuery<'a>,
         "Limit" limit: i64,
         "Connect" connect: bool,
-        // The node to sort by distance from. Only herald servers use it.
+        // The node from which distances are measured. Only herald servers use it.
         "Source" source: QuerySource<'a> [rpc_omit_zero],
         flatten { options: QueryOptions<'a> }
     }

@@ -151,7 +151,8 @@ impl Write for Apply {
             query.creator = text_or_empty(context.source).into();
             let state = server.reader.state();
             let limit = server.config.limits.max_prepared_queries_per_client;
-            // Limit each client, so that a single one cannot use up the datacenter's queries.
+            // Limit the queries of each client IP address, so that a single client cannot reach the
+            // datacenter's maximum by itself.
             let creators = state.queries.all().map(|row| &row.value.0.creator);
             if creators.filter(|it| **it == query.creator).count() >= limit {
                 return Err(MethodError::TooMany(format!(

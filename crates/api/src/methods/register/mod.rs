@@ -244,9 +244,9 @@ async fn claim_node(
     Ok(id.map(|id| Operation::CheckOwnership(node.clone(), id)))
 }
 
-/// Warns about names and failover settings in a registration that will cause trouble for clients.
-/// Only entries that are not yet in `catalog` are logged, so that each is reported once rather than
-/// on every write.
+/// Warns about names in a registration that are hard to look up over DNS, and about invalid DNS
+/// failover settings in the service's metadata. Only entries that are not yet in `catalog` are
+/// logged, so that each is reported once rather than on every write.
 fn warn_about_names(registration: &Registration, catalog: &Catalog) {
     let node = &registration.node.name;
     if catalog.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {

@@ -60,8 +60,8 @@ fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
     assert_eq!(&stored, sent);
 }
 
-/// About once a minute, an agent compares the server's copy with what it sent, and treats nil and
-/// empty as different. If anything differs, the agent registers it again.
+/// About once a minute, a Consul agent compares the server's copy of a registration with what it
+/// sent, and treats nil and empty as different. If anything differs, the agent registers again.
 #[tokio::test]
 async fn agent_registration_reads_back_unchanged() {
     let fixture = Fixture::new().await;
@@ -206,7 +206,8 @@ async fn newer_agent_fields_round_trip_and_reregistration_is_a_no_op() {
             assert_eq!(Some(&stored), sent.check.as_ref(), "{field}");
             indexes.push(reply.meta.index);
         }
-        // The second, identical registration must not have changed either index.
+        // The second, identical registration must not have changed the Raft index of the service
+        // list or of the check list.
         assert_eq!(indexes[..2], indexes[2..], "{field}");
     }
 }
@@ -484,9 +485,9 @@ async fn mesh_service_is_registered_like_any_other() {
     assert_eq!((&*stored.kind, stored.port), ("connect-proxy", 21_000));
 }
 
-/// With `EnableTagOverride`, an agent copies the tags from the response, and nil becomes an empty
-/// list in its copy. If the server returned nil, the two would always differ and the agent would
-/// re-register forever.
+/// With `EnableTagOverride`, a Consul agent copies the tags from the server's response, and nil
+/// becomes an empty list in its copy. If the server returned nil, the two copies would always
+/// differ and the agent would re-register forever.
 #[tokio::test]
 async fn overridable_tags_are_never_nil() {
     let fixture = Fixture::new().await;

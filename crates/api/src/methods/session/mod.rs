@@ -1,5 +1,5 @@
-//! `Session.*` methods. Sessions hold locks on keys. The `record` module has their wire form, and
-//! `timers` expires them.
+//! The `Session.*` RPC methods. Sessions hold locks on keys. The submodule `record` defines the
+//! wire form of sessions, and the submodule `timers` expires them.
 
 mod record;
 mod timers;
@@ -22,7 +22,8 @@ use herald_types::{Datacenter, NodeName, RequestContext, duration};
 
 /// Creating a session with a lock-delay longer than this logs a warning.
 const LOCK_DELAY_WARN_THRESHOLD: Duration = Duration::from_secs(60);
-/// Timeout for fetching the leader's timers, which are only informational.
+/// Timeout for asking the leader how much of a session's TTL or of a lock-delay remains. The answer
+/// is only informational.
 const TIME_LEFT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a follower waits for the leader to process a renewal before it retries once.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,7 +91,8 @@ impl Write for Apply {
     }
 }
 
-/// Rejects a session that exceeds this server's limits.
+/// Rejects a session that exceeds this server's limits. Also logs a warning if its lock-delay is
+/// unusually long.
 fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
     // A session holds its TTL both parsed and as written.
     let (node, (ttl, _)) = (&session.node, &session.ttl);
@@ -161,14 +163,14 @@ impl Write for Renew {
         if let Some(response) = response? {
             return Ok(Encoded(response));
         }
-        // This server is the leader, so it holds the timers.
+        // `call_leader` returned `None`: this server is itself the leader, so it holds the timers.
         let state = server.reader.state();
         let renew = |timer| timers::with_timers(server, |timers| timers.renew(timer));
         let row = self.0.and_then(|id| state.sessions.find(id));
         // Report an expired session as gone, even if its invalidation is not committed yet.
         let row = row.filter(|row| timers::session_timer(row).is_none_or(renew));
         let meta = ReadMeta {
-            // The scope of `None` covers all sessions.
+            // The scope (the part of the state that a read depends on) for `None` is all sessions.
             index: state.index_of(&Sessions::scope_of(None).into()),
             known_leader: true,
             last_contact: Duration::ZERO,
@@ -182,7 +184,7 @@ impl Write for Renew {
 }
 
 /// Queries the leader for the remaining lock-delay of a key or, for the empty key, the remaining
-/// time of each session.
+/// time of each session. It implements `Write`, but changes nothing.
 ///
 /// Only herald has this method. The reply maps the key, or the session IDs, to nanoseconds.
 #[derive(Debug)]

@@ -97,7 +97,7 @@ impl<'a> SessionRecord<'a> {
             checks: non_empty(texts(&session.checks).collect()),
             node_checks: non_empty(texts(&session.node_checks).collect()),
             service_checks: non_empty(service_checks.collect()),
-            // A session never changes, so both indexes are the same.
+            // A session never changes, so its create index equals its modify index.
             create_index: row.modify_index.0,
             modify_index: row.modify_index.0,
             expires_in: 0,
@@ -121,8 +121,8 @@ impl<'a> SessionRecord<'a> {
                 "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} bytes"
             )));
         }
-        // No request can end a lock-delay early, so limit its length. Otherwise a typo could block
-        // a key for years.
+        // No request can end a lock-delay early, so limit its duration. Otherwise a typo could
+        // block a key for years.
         let lock_delay = u64::try_from(self.lock_delay).map(Duration::from_nanos);
         let Some(lock_delay) = lock_delay.ok().filter(|delay| *delay <= MAX_SESSION_TTL) else {
             let max = duration::format(MAX_SESSION_TTL);

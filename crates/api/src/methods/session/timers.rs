@@ -25,8 +25,8 @@ use crate::{Api, MethodError};
 
 /// A session expires after this multiple of its TTL, as in Consul. Clients rely on that.
 const TTL_FACTOR: u32 = 2;
-/// Maximum number of sessions or lock-delays expired by one command, which bounds its size in the
-/// log.
+/// Maximum number of sessions or lock-delays that one command expires. This bounds the size of the
+/// command's Raft log entry.
 const MAX_EXPIRIES_PER_COMMAND: usize = 256;
 /// After a scan of all timers, the task idles for this multiple of the scan's duration, which
 /// bounds its CPU use.
@@ -34,7 +34,8 @@ const IDLE_FACTOR: u32 = 20;
 /// Delay before retrying a failed command.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Identifies a timer by the index that started it and by its length.
+/// Identifies a timer by the Raft index at which its session or lock-delay was written, and by its
+/// duration.
 pub(super) type Timer = (Index, Duration);
 
 /// The timer deadlines of one leadership term.

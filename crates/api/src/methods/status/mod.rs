@@ -13,7 +13,7 @@ use crate::server::Server;
 use crate::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
 use crate::{MethodError, Permission, Resource};
 
-/// The fixed term that `Status.RaftStats` reports.
+/// The term that `Status.RaftStats` always reports, whatever the actual Raft term is.
 const TERM: u64 = 1;
 
 /// Returns nothing; shows that the server accepts calls.
@@ -58,8 +58,8 @@ impl Lookup for Peers {
 }
 
 record! {
-    /// The servers of the cluster. herald does not track the index of the last membership change,
-    /// and reports 0.
+    /// The servers of the cluster. `Index` is always 0, because herald does not track the Raft
+    /// index of the last membership change.
     RaftServers {
         "Servers" servers: Vec<RaftServer>,
         "Index" index: u64,
@@ -138,9 +138,9 @@ impl Lookup for Stats {
     }
 }
 
-/// Serves `Status.Heartbeat`: a stale blocking query on the `consul` service that returns no rows.
-/// The call returns early if this server knows no leader. So while it is pending, the calling agent
-/// may assume that its cached data is up to date.
+/// Serves `Status.Heartbeat`: a blocking query with stale consistency, which watches the `consul`
+/// service but returns no rows. The call returns early if this server knows no leader. So while it
+/// is pending, the calling agent may assume that its cached data is up to date.
 pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
     let scopes =

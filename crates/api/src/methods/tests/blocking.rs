@@ -27,7 +27,8 @@ fn encoded_request(service: &str, index: u64) -> Vec<u8> {
     to_msgpack(&request(service, index))
 }
 
-/// Builds a query that blocks for up to 160 s after `index`. With index 0, it does not block.
+/// Builds a query that blocks for up to 160 s, until the service's Raft index exceeds `index`. If
+/// `index` is 0, the query does not block.
 fn request(service: &str, index: u64) -> ServiceRequest<'_> {
     ServiceRequest {
         datacenter: "dc1".into(),

@@ -1,4 +1,4 @@
-//! Tests of all methods, with recorded calls and with arbitrary bytes.
+//! Tests of all RPC methods, with calls recorded from Consul and with arbitrary bytes.
 
 mod blocking;
 mod newer_agents;

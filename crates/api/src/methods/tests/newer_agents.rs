@@ -1,4 +1,5 @@
-//! Tests of request fields that newer Consul releases send and the recordings do not cover.
+//! Tests of request fields that newer Consul releases send, and that do not occur in the calls
+//! recorded from Consul for the other tests.
 
 use herald_rpc::ServiceError;
 
@@ -98,6 +99,7 @@ async fn server_applies_the_health_filter() {
 #[tokio::test]
 async fn reads_for_a_peered_cluster_are_empty() {
     let fixture = populated_fixture().await;
+    // herald has no cluster peering, so a read that names a peer returns no rows.
     for (peer, has_rows) in [("", true), ("east", false)] {
         let options = || options(peer, "");
         let service = ServiceRequest {

@@ -104,8 +104,8 @@ async fn every_method_rejects_an_unknown_token() {
 #[tokio::test]
 async fn no_read_reveals_a_forbidden_name() {
     let fixture = fixture_with_acl().await;
-    // Each name comes with the minimum number of methods that must reveal it to a token that allows
-    // it. Without that minimum, the test could pass on empty responses.
+    // The number beside each name is how many methods, at least, must reveal the name to a token
+    // that may read it. Without that minimum, the test could pass on empty responses.
     for (name, expected) in [("safe", 23), ("vault", 15)] {
         let mut revealing_reads = 0;
         // `Catalog.Deregister` is skipped, because it would remove the entries that the reads must

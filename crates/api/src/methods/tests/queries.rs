@@ -1,4 +1,5 @@
-//! Tests of prepared queries over the agent RPC: recorded calls, permissions and unreachable nodes.
+//! Tests of prepared queries over the agent RPC: calls recorded from Consul, permissions and
+//! unreachable nodes.
 
 use std::sync::Arc;
 
@@ -42,9 +43,9 @@ fn replace_id(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn responses_match_the_recordings() {
-    // Indexes and empty tagged addresses are not compared. herald returns an empty map for no
-    // tagged addresses, as agents expect. The recordings can have nil there, because the test
-    // client omitted the field.
+    // Raft indexes and empty `TaggedAddresses` are not compared. If there are no tagged addresses,
+    // herald returns an empty map, as agents expect. The recordings can have nil there, because the
+    // client that made the recorded calls omitted the field.
     let is_compared = |key: &str, item: &Tree| {
         !(key.ends_with("Index") || key == "TaggedAddresses" && item.is_nil_or_empty())
     };

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use crate::methods::METHODS;
 use crate::methods::fixture::{Fixture, recorded_calls};
 
-/// The recordings from which the test takes requests to corrupt.
+/// The files of calls recorded from Consul, from which the test takes requests to corrupt.
 const FILES: [&str; 5] = [
     "agent_catalog.json",
     "agent_health.json",

@@ -1,4 +1,5 @@
-//! Checks that recorded messages decode and re-encode to the same bytes.
+//! Checks that messages recorded from Consul decode and re-encode to the same bytes, apart from the
+//! order of map entries.
 
 use herald_base::msgpack::Reader;
 
@@ -79,6 +80,7 @@ fn calls() -> impl Iterator<Item = RecordedCall> {
 #[test]
 fn agent_requests_round_trip() {
     let mut byte_identical = 0;
+    // A call is `canonical` if a real Consul agent sent it. Agents write every field, in order.
     for call in calls().filter(|call| call.canonical) {
         let Some(encoded) = round_trip_request(&call) else {
             continue;

@@ -1,4 +1,5 @@
-//! Replays a test client's recorded calls in order on an empty catalog, and compares the responses.
+//! Replays the calls that a test client made to a real Consul server, in order and on an empty
+//! catalog, and compares herald's responses with the recorded ones.
 
 use herald_rpc::ServiceError;
 
@@ -25,16 +26,16 @@ fn normalize(bytes: &[u8]) -> Tree {
     };
     Tree::parse(bytes).filtered(&|key, item| {
         let index = matches!(key, "CreateIndex" | "ModifyIndex" | "Index");
-        // herald returns an empty map for no tagged addresses, as agents expect. The recordings can
-        // have nil there, because the test client omitted the field.
+        // If there are no tagged addresses, herald returns an empty map, as agents expect. The
+        // recordings can have nil there, because the test client omitted the field.
         let no_addresses = key == "TaggedAddresses" && item.is_nil_or_empty();
         !index && !no_addresses && !matches!(key, "web" | "consul") && !is_unrelated(item)
     })
 }
 
-/// Returns the replay position of the write that woke a recorded blocking `Health` query, or 0 for
-/// any other call. Such queries ran on a separate connection, so their sequence numbers do not give
-/// their order.
+/// If `call` is a blocking `Health` query, returns the position in the replay of the write that
+/// woke it. Returns 0 for any other call. Blocking queries were recorded on a separate connection,
+/// so their sequence numbers do not show when they ran relative to the writes.
 fn waking_write_position(call: &RecordedCall) -> u64 {
     if !call.method.starts_with("Health.") || !call.error.is_empty() {
         return 0;

@@ -1,4 +1,5 @@
-//! Tests against recorded calls from other datacenters.
+//! Replays recorded calls that a Consul server received from other datacenters, and checks herald's
+//! responses.
 
 use std::time::Duration;
 
@@ -126,7 +127,8 @@ async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
         .await
         .unwrap();
     assert!(clock::now() - start >= Duration::from_secs(300));
-    // A read that is not stale comes from a user rather than from replication.
+    // Replication uses stale reads. Any other read comes from a user, who gets an error instead of
+    // an empty list.
     let user_call = call(&fixture, "ACL.TokenList", json!({})).await;
     assert_eq!(user_call.unwrap_err(), "ACL support disabled");
 }

@@ -1,4 +1,5 @@
-//! `Txn.*` methods: transactions over keys and the catalog. `record` has their wire form.
+//! The `Txn.*` RPC methods: transactions over keys and the catalog. The submodule `record` defines
+//! their wire form.
 //!
 //! A transaction that writes is forwarded to the leader as a whole request, because the outcome of
 //! a forwarded Raft proposal does not include the results of the operations. A read-only
@@ -29,7 +30,7 @@ const RESULT_OVERHEAD_BYTES: usize = 160;
 
 /// A transaction that may write. The reply is a [`TxnReply`].
 pub type Apply = Transaction<true>;
-/// A read-only transaction, with the consistency that its context requests.
+/// A read-only transaction. It runs with the consistency mode that the request asks for.
 pub type ReadOnly = Transaction<false>;
 
 /// A validated transaction.
@@ -119,7 +120,8 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             }
         };
         let (step_results, failures) = match outcome {
-            // `found` is `None` in an outcome that came from another server.
+            // `found` holds the results of the steps. It is `None` if the outcome came from another
+            // server.
             Ok(TxnResults { found }) => {
                 let unavailable = || results_unavailable(WRITES, "another server has them");
                 (found.ok_or_else(unavailable)?, Vec::new())

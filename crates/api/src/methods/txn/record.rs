@@ -1,5 +1,5 @@
-//! The wire form of transactions: converts JSON or msgpack operations to steps, and results to
-//! rows.
+//! The wire form of transactions. Converts the operations of a JSON or msgpack request to the
+//! store's `Step`s, and the results of those steps to the rows of the reply.
 
 use std::sync::Arc;
 

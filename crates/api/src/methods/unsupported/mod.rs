@@ -26,10 +26,11 @@ use crate::wire::{Decode, SnapshotReply, SnapshotRequest, Text, encode};
 /// Maximum number of characters of a method name quoted in an error.
 const MAX_NAME_CHARS: usize = 128;
 
-/// Groups that have no method in the table but respond as disabled features.
+/// Groups (the part of a method name before the dot) that count as known although herald implements
+/// none of their methods.
 const DISABLED_GROUPS: [&str; 1] = ["ConnectCA"];
 
-/// Returns the error for a method that is not in the table.
+/// Returns the error for a method that is not in `table`, the list of implemented methods.
 pub(super) fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
     let shown = sanitize(method);
     let Some((group, name)) = method.rsplit_once('.') else {
@@ -96,7 +97,8 @@ fn snapshot_error(service: &RpcService, request: &SnapshotRequest<'_>) -> String
     }
 }
 
-/// Formats a number as Consul does: as the quoted character with that code point.
+/// Formats the number of an unknown snapshot operation as Consul does: as the quoted character with
+/// that code point.
 fn quote_rune(number: i64) -> String {
     let character = u32::try_from(number).ok().and_then(char::from_u32);
     let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);

@@ -1,11 +1,13 @@
-//! A client agent's partial catalog, assembled from updates about single services and nodes.
+//! A client agent's partial catalog, assembled from views: cached copies of single services and
+//! nodes.
 //!
 //! An update is a server's response about one name. Each is applied as one command, so that no
 //! reader sees half of it.
 //!
 //! Views that share a node may differ in age. Two views can cover the same data: the node, its
 //! checks, or an instance or check that has moved from one service to another. For such data, the
-//! update with the higher index wins, because nothing in an update changed later than its index.
+//! update with the higher Raft index wins, because nothing in an update changed later than its
+//! index.
 //!
 //! **Invariant**: a service is cached completely or not at all. A node is cached only while a view
 //! needs it.
@@ -168,7 +170,8 @@ impl ViewCatalog {
         if operations.is_empty() {
             return Ok(());
         }
-        // This catalog has indexes of its own, unrelated to those of the servers.
+        // This catalog numbers its commands itself; the numbers are unrelated to the servers' Raft
+        // indexes.
         let index = Index(self.writer.applied().0 + 1);
         let command = Command::new(0, operations);
         let outcomes = self.writer.apply(vec![(index, command)])?;

@@ -96,7 +96,8 @@ fn node(node: u8, address: u8) -> Node {
     }
 }
 
-/// Builds the instance with ID `number` of the service with the number `name`.
+/// Builds an instance. `name` is the number of its service, and `number` is that of its instance
+/// ID.
 fn service(name: u8, number: u8, port: u16) -> Service {
     Service {
         id: id(number),

@@ -1,4 +1,6 @@
-//! Tests of heartbeats and the blocking queries that accompany them.
+//! Tests of heartbeats, with which a client agent confirms that the servers are reachable, and of
+//! the blocking queries that keep its views (cached copies of catalog entries) up to date. The
+//! agent always has a view of the `consul` service, and is idle if it has no other.
 
 use super::*;
 

@@ -29,7 +29,7 @@ struct FakeServers {
     down: AtomicBool,
     /// Whether the servers have no leader, so that their data may be stale.
     partitioned: AtomicBool,
-    /// The number of one-time reads.
+    /// The number of one-time reads, as opposed to the reads counted in `watches`.
     reads: AtomicUsize,
     /// The number of reads made by watchers, which keep existing views up to date.
     watches: AtomicUsize,

@@ -1,5 +1,5 @@
-//! Tests of features specific to the views of a remote datacenter: watching names that do not
-//! exist, and a memory limit.
+//! Tests of features specific to the views (cached copies of catalog entries) of a remote
+//! datacenter: watching names that do not exist, and a memory limit.
 
 use super::*;
 

@@ -98,13 +98,15 @@ pub struct Tls {
     #[debug(skip)]
     connector: TlsConnector,
     server_name: ServerName<'static>,
-    /// Whether peers that connect as servers must present a server certificate.
+    /// Whether a peer that connects for a server-only protocol (Raft) must present a certificate
+    /// for `server_name`.
     verifies_server_peers: bool,
 }
 
 impl Tls {
     /// Reads the files that `config` names, with blocking I/O. `server_name`, such as
-    /// `server.dc1.consul`, is the name that server certificates must have if `config` requires it.
+    /// `server.dc1.consul`, is the name that server certificates must have if
+    /// `verify_server_hostname` is set.
     ///
     /// # Errors
     /// [`TlsError`].
@@ -117,9 +119,10 @@ impl Tls {
         let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
         let authorities = Arc::new(credentials::load_roots(file, directory)?);
         let acceptor = build_acceptor(config, &authorities)?;
-        // Without a verify setting, TLS only encrypts: any server certificate is accepted.
+        // With `verify_server_hostname`, the CA and the name are verified; with `verify_outgoing`,
+        // only the CA. With neither, TLS only encrypts: any server certificate is accepted.
         let trust = if config.verify_server_hostname {
-            Trust::Named(authorities)
+            Trust::MatchingName(authorities)
         } else if config.verify_outgoing {
             Trust::AnyName(authorities)
         } else {
@@ -167,7 +170,8 @@ impl Tls {
     }
 
     /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are
-    /// set. Without this check, any client certificate would grant access to server-only protocols.
+    /// set. Without this check, the certificate of any client agent would grant access to
+    /// server-only protocols.
     ///
     /// # Errors
     /// The peer presented no certificate, or one without the server name.
@@ -184,7 +188,7 @@ impl Tls {
     }
 
     /// Returns whether the peer presented a certificate. If so, a configured CA signed it, because
-    /// certificates are requested only when they are verified.
+    /// the server requests a certificate only with `verify_incoming`, and then verifies it.
     pub fn is_verified<C>(stream: &server::TlsStream<C>) -> bool {
         stream.get_ref().1.peer_certificates().is_some()
     }

@@ -98,7 +98,8 @@ impl<'v> Candidates<'v> {
     /// Returns the members of `subset` that have all `tags`.
     #[inline]
     fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
-        // Usually no node is marked unreachable, which leaves only one group to answer from.
+        // The instances on reachable and on unreachable nodes form two groups. Usually no node is
+        // marked unreachable, so there is no group to choose.
         let eligible = subset.if_all_reachable();
         Self {
             subset,
@@ -123,7 +124,8 @@ impl<'v> Candidates<'v> {
         if let Some(order) = self.order {
             return Selection::in_order(eligible, kind, order, scratch, random);
         }
-        // No subset is indexed by several tags, so the matching instances are listed first.
+        // A subset exists only for a single tag. For several tags, first list the instances that
+        // have them all.
         if let Some(tags) = self.tags {
             scratch.list(eligible, &spans, |view| tags.matches(view));
         }
@@ -206,12 +208,13 @@ impl<'v> Candidates<'v> {
 /// A service that was found, with the instances that the name matches.
 #[derive(Clone, Copy)]
 pub(crate) struct ServiceMatch<'v> {
-    pub(crate) view: &'v ServiceView,
     /// The catalog's immutable snapshot of the service.
+    pub(crate) view: &'v ServiceView,
     pub(crate) candidates: Candidates<'v>,
     /// TTL of the service, in seconds.
     pub(crate) ttl: u32,
-    /// The name, in wire format, that SRV targets must be subdomains of.
+    /// The name, in wire format, that SRV targets must be subdomains of. It is set only for names
+    /// like `_mongodb._tcp.<service>`.
     pub(crate) target_parent: Option<&'v [u8]>,
     /// The labels of the query name, split into service and tags.
     form: ServiceLabels<'v>,
@@ -482,7 +485,7 @@ fn match_tags<'v>(
     }
 }
 
-/// The service and tags that a name refers to, for `explain`.
+/// The service and tags that a name refers to. Used to explain an answer to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NameMeaning {
     /// The service name as registered.

@@ -1,4 +1,7 @@
 //! Matches a service's instances by tag, and counts why instances are excluded from the answer.
+//!
+//! A subset is either all instances of a service, or those that have one tag. An instance is
+//! eligible if it may appear in an answer.
 
 use std::fmt;
 
@@ -99,7 +102,8 @@ fn scan_cost(view: &ServiceView, rarest: &Subset) -> usize {
 /// Returns whether any instance of `subset`, eligible or not, has all `tags`.
 fn exists(subset: &Subset, tags: Tags<'_>, is_registered: impl FnOnce(Tags<'_>) -> bool) -> bool {
     let has_all = subset.has(|view| tags.matches(view));
-    // Views hold only eligible instances, but the name also exists if all its matches are excluded.
+    // A subset lists only its eligible instances, but the name also exists if all its matches are
+    // excluded.
     has_all || (subset.excluded() > 0 && is_registered(tags))
 }
 

@@ -20,7 +20,8 @@ pub(crate) fn prefer_reachable<'v>(
     let qualifies = |view: &InstanceView| {
         !(only_passing && view.warning) && tags.is_none_or(|tags| tags.matches(view))
     };
-    // `eligible_for` returns the reachable group unless only the unreachable one passes the test.
+    // `eligible_for` returns the group of reachable instances, unless only the group of unreachable
+    // ones satisfies the closure.
     let with_any = subset.eligible_for(|group| group.has(qualifies));
     let has_address = |view: &InstanceView| qualifies(view) && view.family() != Family::Host;
     let has_queried_family = |view: &InstanceView| match context.qtype {

@@ -52,7 +52,7 @@ pub(crate) fn write_service_addresses(
     if let Some(kind) = kind {
         // Fast path: a single instance needs no shuffling.
         if let Some(instance) = candidates.single(context, kind) {
-            // The position, 0, is not used for addresses.
+            // The 0 stands in for the instance's position, which `write_addresses` ignores.
             let selection = std::iter::once((0, instance));
             let (_, limit) = write_addresses(context, message, destination, kind, selection);
             let truncated = limit.is_some();
@@ -63,7 +63,7 @@ pub(crate) fn write_service_addresses(
         let selection = candidates.select(context, state, kind, capacity);
         if selection.has_remaining() {
             let (answered, limit) = write_addresses(context, message, destination, kind, selection);
-            // Addresses missing from the additional section do not make the answer partial.
+            // Report omitted instances only for the answer section, not for the additional section.
             if let Some(limit) = limit
                 && destination.section == Section::Answer
             {

@@ -1,4 +1,5 @@
-//! Follows CNAMEs within a worker's own catalog, without allocating (RFC 1034 §4.3.2).
+//! Follows CNAMEs within the in-memory catalog, on a worker thread and without allocating
+//! (RFC 1034 §4.3.2).
 //!
 //! A chain stops at its first repeated name. A chain that cannot be finished here is recorded in
 //! `QueryState::pending_alias`. `server::aliases` then completes it on the slow path, whose tasks
@@ -64,7 +65,7 @@ pub(crate) fn follow(
             owner: NameParts::Existing(span),
             ..destination
         };
-        // Intermediate aliases do not count against the answer limit.
+        // The CNAMEs of the chain do not count against the limit on answer records.
         let context = Context {
             max_answers: context.max_answers.saturating_add(depth + 1),
             ..*context
@@ -78,8 +79,8 @@ pub(crate) fn follow(
                 if message.offset > start_offset {
                     pending = None;
                 } else if !truncated && matches!(context.qtype, rtype::A | rtype::AAAA) {
-                    // Stub resolvers query both address families, so NODATA must stay on the fast
-                    // path too.
+                    // Stub resolvers query both address families, so NODATA is common. Answer it
+                    // here too, instead of on the slow path.
                     let owner = span.without_first(name.start(soa_label));
                     zone::write_negative(message, Rcode::NoError, NameParts::Existing(owner));
                     pending = None;

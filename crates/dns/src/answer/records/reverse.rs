@@ -1,4 +1,5 @@
-//! Answers reverse lookups (RFC 1035 §3.5, RFC 3596 §2.5) from an address index, never by scanning.
+//! Answers reverse lookups (RFC 1035 §3.5, RFC 3596 §2.5) from a table keyed by address, never by
+//! scanning the catalog.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! Answers service queries with the instances that `lookup` finds.
+//! Answers service queries with the instances that the module `lookup` finds.
 
 use super::addresses::{AddressOutcome, RecordTarget, write_service_addresses};
 use super::{cname, srv, zone};
@@ -34,7 +34,8 @@ pub(crate) fn answer(
         }
         Some(write_records(context, state, message, &found, implied))
     });
-    // A service that is not registered here can fail over too.
+    // `try_defer` leaves the query to a failover datacenter. That also applies to a service that is
+    // not registered here.
     if matches!(outcome, Ok(None) | Err(NoMatch::Missing))
         && state.try_defer(lookup::split_service_name(name, labels).0)
     {

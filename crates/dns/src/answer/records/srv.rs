@@ -106,7 +106,7 @@ struct SrvWriter<'a, 'b> {
     context: &'a Context<'a>,
     message: &'a mut Message<'b>,
     ttl: u32,
-    /// See [`ServiceMatch::target_parent`].
+    /// If set, the name in wire format that SRV targets must be subdomains of.
     target_parent: Option<&'a [u8]>,
     /// Collects the target of each record, for the additional section.
     glue: &'a mut Vec<Glue>,

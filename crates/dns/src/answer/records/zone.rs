@@ -138,8 +138,8 @@ fn write_name_servers(
     truncated
 }
 
-/// Picks up to three distinct nodes with an eligible server, in random order. Unused entries are
-/// `None`.
+/// Picks up to three distinct nodes, in random order, that have an eligible instance of the
+/// `consul` service. Unused entries are `None`.
 fn pick_servers(
     context: &Context<'_>,
     state: &mut WorkerState,

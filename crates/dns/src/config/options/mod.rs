@@ -1,4 +1,4 @@
-//! The DNS answer options as the operator configured them. `settings` validates them.
+//! The DNS answer options as the operator configured them. The module `settings` validates them.
 
 mod recursors;
 mod transfer;

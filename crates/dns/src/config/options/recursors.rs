@@ -1,4 +1,5 @@
-//! The settings of the recursors.
+//! The settings of the recursors: the name servers to which queries for other domains are
+//! forwarded.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

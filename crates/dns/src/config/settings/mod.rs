@@ -1,6 +1,7 @@
 //! The DNS answer settings, validated once and pre-encoded for copying into answers.
 //!
-//! A reload builds a new [`Settings`] and stores it in the `ArcSwap` that all workers share.
+//! A reload builds a new [`Settings`] and stores it in the `ArcSwap` that all DNS worker threads
+//! share.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -25,8 +26,9 @@ pub(crate) const MAX_UDP_BYTES: u16 = 65_000;
 const DEFAULT_EXTERNAL_UDP_BYTES: u16 = 1_232;
 /// Maximum number of answer records for a UDP client without EDNS.
 const MAX_UDP_ANSWERS: usize = 8;
-/// Length of the longest prefix generated before `<datacenter>.<zone>`: an IPv6 address in hex, and
-/// `addr`, each with its length byte.
+/// Length of the longest prefix that herald puts before `<datacenter>.<zone>` when it generates a
+/// name, such as an SRV target. The prefix is an IPv6 address in hex and the label `addr`, each
+/// with its length byte.
 const ADDRESS_LABELS_BYTES: usize = 33 + 5;
 
 /// A zone answered from the catalog, or a reverse zone.
@@ -67,7 +69,7 @@ impl Zone {
 /// The zone that a name belongs to, by longest matching suffix.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ZoneMatch<'a> {
-    /// `domain` or `alt_domain`.
+    /// The zone of the setting `domain` or `alt_domain`, which is answered from the catalog.
     Catalog(&'a Zone),
     /// Below `arpa.`. The zone is the apex that owns the SOA.
     Reverse(&'a Zone),
@@ -95,7 +97,7 @@ pub struct Settings {
     static_zones: HashSet<Box<[u8]>>,
     /// Label count of the longest static zone, or `None` if there are no static zones.
     max_static_zone_labels: Option<usize>,
-    /// All names above a catalog zone or a static zone, in wire format.
+    /// All ancestors of the catalog zones and static zones, in wire format.
     zone_parents: HashSet<Box<[u8]>>,
     pub(crate) datacenter: Datacenter,
     /// Whether `datacenter` differs from this agent's own.
@@ -296,9 +298,9 @@ impl Settings {
             .expect("`catalog_zones` puts `domain` first")
     }
 
-    /// Returns whether the labels of `name` before `zone_start` end in a catalog zone again, as in
-    /// `web.service.consul.consul`. Resolvers with a search list send such names, and they never
-    /// exist.
+    /// Returns whether the part of `name` before its zone, which starts at label `zone_start`, also
+    /// ends in a catalog zone, as in `web.service.consul.consul`. Resolvers with a search list send
+    /// such names, and they never exist.
     pub(crate) fn repeats_zone(&self, name: &Name, zone_start: usize) -> bool {
         // A datacenter that is named like the zone is not a repetition.
         self.catalog_zones.iter().any(|zone| {
@@ -322,7 +324,8 @@ impl Settings {
         self.transfer_settings.as_ref()
     }
 
-    /// Returns the label of `name` at which its longest matching static zone starts.
+    /// Returns the position of the label in `name` at which its longest matching static zone
+    /// starts.
     pub(crate) fn static_zone_label(&self, name: &Name) -> Option<usize> {
         let mut labels = 0..=name.label_count();
         labels.find(|label| self.static_zones.contains(name.suffix(*label)))

@@ -1,4 +1,5 @@
-//! A worker's batch of datagrams. Each has its own slot and is answered in place.
+//! A UDP worker thread's batch of datagrams. Each datagram has its own slot and buffer, in which
+//! the answer overwrites the query.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -49,7 +50,7 @@ pub(crate) struct Slot {
     pub(crate) source: SocketAddr,
     /// The destination address of the query, on a wildcard socket.
     pub(crate) local: Option<LocalAddress>,
-    /// When the kernel received it, since the epoch.
+    /// When the kernel received the query, as time since the Unix epoch.
     pub(crate) received: Duration,
 }
 

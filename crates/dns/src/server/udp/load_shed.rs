@@ -1,9 +1,9 @@
 //! Load shedding: decides which queries to drop under overload, so that the rest are answered
 //! promptly.
 //!
-//! A queue absorbs bursts, but a queue that never empties delays every query. A single late query
-//! does not prove overload, because the process may just have been waiting for a CPU. Its client is
-//! still waiting, so it is answered.
+//! A queue absorbs bursts, but a queue that never empties delays every query. A single query that
+//! has waited long does not prove overload, because the process may just have been waiting for a
+//! CPU. Its client is still waiting, so it is answered.
 //!
 //! Two durations control shedding: `deadline` (100 ms by default) and `target` (5 ms). The queue is
 //! *standing* if it was never empty during a whole `deadline`, and even the shortest wait in that
@@ -12,9 +12,10 @@
 //! because a query that the kernel drops costs this thread nothing, whereas a queued one must be
 //! read. Once the queue is seen empty, shedding stops and the buffer grows back step by step.
 //!
-//! This module does no I/O and reads no clock: the time is passed in with each batch. It is
-//! wall-clock time, because the kernel timestamps datagrams with that clock. A clock jump spoils at
-//! most one measurement window.
+//! This module does no I/O and reads no clock: the time is passed in with each batch of queries
+//! that the worker thread reads. It is wall-clock time, because the kernel timestamps datagrams
+//! with that clock. Waits are measured in consecutive time windows, and a clock jump spoils at most
+//! one of them.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ pub(crate) struct LoadShedder {
     window: Window,
 }
 
-/// The waiting times of the batches since `start`.
+/// The waiting times of the batches since `start`. The wait of a batch is that of its oldest query.
 #[derive(Debug)]
 struct Window {
     start: Duration,

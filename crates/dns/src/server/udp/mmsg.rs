@@ -1,4 +1,5 @@
-//! Sends and receives each batch with one system call: `recvmmsg` and `sendmmsg` (Linux).
+//! Sends and receives each batch of UDP datagrams with one system call: `recvmmsg` and `sendmmsg`
+//! (Linux).
 //!
 //! **Invariant**: nothing here allocates after construction, unless the kernel changes which
 //! control messages it sends, which no known kernel does.
@@ -181,8 +182,8 @@ impl<A: AddressFamily> Headers<A> {
         }
         batch.set_filled(filled);
         if !has_all_control_messages {
-            // The kernel shrinks each control buffer length to what the last message used, so reset
-            // them.
+            // In each header, the kernel reduces the length of the control buffer to what the last
+            // message used. Allocate new headers to restore the full length.
             self.incoming = receive_headers(&self.socket);
         }
         Ok(())

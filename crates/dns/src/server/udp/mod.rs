@@ -1,7 +1,8 @@
-//! The UDP workers. Each is a thread that receives a batch, answers its queries in place and sends
-//! the answers.
+//! The UDP workers. Each is a thread that receives a batch of DNS queries, overwrites each query
+//! with its answer, and sends the answers.
 //!
-//! This module drives each query and applies load shedding. `mmsg` or `portable` moves the
+//! This module takes each query through these steps, and applies load shedding: under overload, it
+//! discards queries that have waited too long. The submodule `mmsg` or `portable` moves the
 //! datagrams, `load_shed` decides how long they may wait, and the [`Handler`] produces the answers.
 //!
 //! **Invariants**: in the steady state a query involves no allocation and no lock, and the worker
@@ -68,7 +69,7 @@ struct WorkerSocket<L> {
 /// Progress through a batch, which survives a handler panic.
 #[derive(Default)]
 struct Progress {
-    /// Number of slots processed.
+    /// Number of slots processed. A slot holds one datagram of the batch.
     done: usize,
     /// How many of them were shed.
     shed: u64,
@@ -79,6 +80,7 @@ struct WorkerLoop<'a, H> {
     handler_factory: HandlerFactory<H>,
     handler: H,
     slow_path: SlowPath,
+    /// This worker's own counters.
     row: &'a MetricsRow,
 }
 
@@ -118,7 +120,7 @@ impl<H: Handler> Worker<H> {
         let fds = self.sockets.iter().map(|socket| socket.socket().as_fd());
         let mut ready: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let poll_timeout = PollTimeout::try_from(POLL_TIMEOUT).unwrap_or(PollTimeout::ZERO);
-        // A single socket can block in the receive itself.
+        // With a single socket, the worker can block in the receive call, and needs no `poll`.
         let wait_mode = if entries.len() == 1 {
             Wait::First
         } else {

@@ -174,7 +174,7 @@ fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
 }
 
 #[tokio::test]
-async fn zone_has_services_tags_nodes_and_targets() {
+async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
     let mut server = Server::with_options(|options| {
         options.node_ttl = Duration::from_secs(9);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(3))].into();
@@ -219,8 +219,8 @@ async fn zone_has_services_tags_nodes_and_targets() {
     assert_eq!((serial, zone), (105, expected));
     for record in server.transfer(&request(RecordType::AXFR, None)).await {
         let line = text(&record);
-        // Records of `web` have its TTL. The SOA and the `consul` service have 0, and the rest the
-        // node TTL.
+        // Records of `web` have the service TTL of 3 s. The SOA and the records of the `consul`
+        // service have a TTL of 0, and all others have the node TTL.
         let ttl = match () {
             () if line.contains("web") => 3,
             () if line.contains("SOA")
@@ -257,8 +257,9 @@ async fn zone_matches_live_answers() {
                 .iter()
                 .any(|it| it.record_type() == RecordType::CNAME);
             assert!(!has_alias || records.len() == 1, "seed {seed}: {records:?}");
-            // Skip names whose live answer may differ from the zone: it picks one of several CNAME
-            // targets at random, and treats an address that is the service's own name specially.
+            // Skip names whose live answer (the answer to an ordinary query) may differ from the
+            // zone. A live answer picks one of several CNAME targets at random, and has a special
+            // case for an address that is the service's own name.
             let targets_web = |it: &&Record| it.data.to_string().contains("web.service");
             let is_special_name =
                 name.starts_with(['*', '_']) || ["consul.", "ns.consul."].contains(&&*name);
@@ -387,7 +388,7 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
 }
 
 #[tokio::test]
-async fn record_limit_is_independent_of_registration_order() {
+async fn records_kept_under_the_limit_do_not_depend_on_registration_order() {
     let mut zones = Vec::new();
     for hosts in [(0..150).collect_vec(), (0..150).rev().collect()] {
         let mut server = Server::with_options(|_| {});

@@ -99,7 +99,7 @@ async fn each_message_of_a_long_transfer_is_signed() {
         let counts = messages
             .iter()
             .map(|it| verifier.verify(it).unwrap().answers.len());
-        // Only the transfer takes more than three messages.
+        // The AXFR needs more than three messages, but the SOA response does not.
         assert_eq!(
             (counts.sum::<usize>(), messages.len() > 3),
             (records, records > 1)

@@ -1,5 +1,7 @@
-//! The task that prefetches views for failovers, and stops the views of unused datacenters. A view
-//! is a local copy of one remote service or node that is kept up to date.
+//! The task that prefetches views for failovers, and stops watching unused datacenters. A view is a
+//! local copy of one remote service or node that is kept up to date, and a datacenter is *watched*
+//! while this agent keeps views of it. A service's *failover list* names the datacenters that DNS
+//! tries while the service has no usable local instance.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use tokio::time::Instant;
 
 use super::{Datacenters, LIST_TTL, WatchedDatacenter};
 
-/// Delay between two rounds.
+/// Delay between two rounds of this task.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the reads of one round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,7 +26,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a datacenter without views is no longer watched.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of views per datacenter that are prefetched for failovers. A datacenter has at
-/// most 1,000 views; the rest are left for names that carry its label.
+/// most 1,000 views; the rest are left for queries that name the datacenter explicitly.
 const MAX_PREFETCHED: usize = 800;
 /// Maximum number of views per datacenter that are prefetched concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -40,7 +42,8 @@ pub(super) async fn run(datacenters: Datacenters) {
         // `is_partial` is true on a client agent, and false on a server.
         let has_work = if datacenters.is_partial() {
             // A client agent may cache a service before it learns that the service has a failover
-            // list. The count is above 1 once it caches any service besides `consul`.
+            // list, so any cached service may mean work. The count must exceed 1, because the
+            // `consul` service is always cached.
             is_used || datacenters.listing_failed() || backend.catalog.catalog().service_count() > 1
         } else {
             list.known.iter().flatten().next().is_some()
@@ -50,7 +53,8 @@ pub(super) async fn run(datacenters: Datacenters) {
             continue;
         }
         let deadline = clock::now() + ROUND_TIMEOUT;
-        // Retry a failed listing on every round; otherwise refresh only occasionally.
+        // If the last fetch of the list of datacenters failed, retry it on every round. Otherwise
+        // refresh the list only occasionally.
         if datacenters.listing_failed() {
             datacenters.refresh(LIST_TTL, deadline).await;
         } else if datacenters.is_partial() && is_used {
@@ -80,7 +84,8 @@ pub(super) async fn run(datacenters: Datacenters) {
     }
 }
 
-/// Lists, for each datacenter, the services that this agent holds and that fail over to it.
+/// Lists, for each datacenter, the services in this agent's `catalog` that fail over to that
+/// datacenter.
 fn services_to_prefetch(
     failovers: BTreeMap<String, Failover>,
     catalog: &Catalog,

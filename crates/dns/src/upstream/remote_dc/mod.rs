@@ -2,12 +2,16 @@
 //! queried. A view is a local copy of one service or node that is kept up to date. A datacenter is
 //! *watched* while this agent keeps views of it.
 //!
-//! Each watched datacenter has its own partial catalog, which `herald_api::views` fills.
-//! `remote_state` holds a worker's state for them. `maintenance` is the task that prefetches
-//! failover views and stops unused ones.
+//! Each watched datacenter has its own partial catalog, which holds only the services and nodes
+//! that have views. `herald_api::views` fills it. The submodule `remote_state` holds each DNS
+//! worker thread's state for these datacenters. `maintenance` is the task that prefetches views for
+//! failover, and stops watching unused datacenters.
 //!
-//! **Invariant**: at most [`MAX_WATCHED`] datacenters are watched, and the views of each are
-//! bounded.
+//! A service's *failover list* names the datacenters that DNS tries while the service has no usable
+//! local instance.
+//!
+//! **Invariant**: at most [`MAX_WATCHED`] datacenters are watched, and each has a bounded number of
+//! views.
 //!
 //! **Invariant**: a name in a known datacenter is reported as missing only after a server there has
 //! said so.
@@ -60,7 +64,7 @@ struct Shared {
     backend: OnceLock<Backend>,
     /// When a client agent last fetched the list from its servers. Held during the fetch.
     listed_at: tokio::sync::Mutex<Option<Instant>>,
-    /// Whether the last fetch failed.
+    /// Whether the last fetch of the list failed.
     listing_failed: AtomicBool,
     #[default(Semaphore::new(MAX_WAITING))]
     permits: Semaphore,
@@ -100,7 +104,8 @@ pub(crate) struct WatchedDatacenter {
 }
 
 impl Datacenters {
-    /// Lets DNS query remote datacenters through `api`. `catalog` is the local datacenter's.
+    /// Lets DNS query remote datacenters through `api`. `catalog` is the catalog of the local
+    /// datacenter.
     pub fn attach(&self, api: &Api, catalog: Reader, metrics: &Metrics, tasks: &Tasks) {
         self.0.backend.get_or_init(|| Backend {
             api: api.clone(),
@@ -141,7 +146,7 @@ impl Datacenters {
         });
     }
 
-    /// Returns whether the datacenter with this label is in the list.
+    /// Returns whether the list has a datacenter whose name is the DNS label `label`.
     pub(crate) fn contains(&self, label: &[u8]) -> bool {
         self.0.list.load().find(label).is_some()
     }
@@ -248,8 +253,8 @@ impl Datacenters {
         response.ok()?.ok()
     }
 
-    /// Looks up a name in `views`. A service with a failover list stays watched even while it is
-    /// not registered.
+    /// Looks up a name in `views`. A service with a failover list keeps its view even while the
+    /// service is not registered.
     ///
     /// # Errors
     /// [`ViewError`] if it cannot be determined whether the name exists. A retry may succeed.
@@ -268,7 +273,7 @@ impl Datacenters {
         }
     }
 
-    /// Returns the views of a datacenter for a cached API read.
+    /// Returns the views of a datacenter, so that the API can serve a cached read from them.
     async fn views(&self, datacenter: &Datacenter) -> Option<Views> {
         if self.is_partial() && !self.contains(datacenter.as_str().as_bytes()) {
             self.refresh(LIST_TTL, clock::now() + LIST_TTL).await;
@@ -279,7 +284,7 @@ impl Datacenters {
     }
 
     /// Returns the views of a known datacenter, starting them if necessary. Must not be called on a
-    /// worker.
+    /// DNS worker thread.
     fn watch(&self, datacenter: &Datacenter) -> Option<Arc<WatchedDatacenter>> {
         let (backend, label) = (self.0.backend.get()?, datacenter.as_str().as_bytes());
         if let Some(watched) = self.watched(label) {
@@ -334,7 +339,8 @@ impl WatchedDatacenter {
         let ((writer, catalog), tasks) = (open_client(), backend.tasks.child());
         // A partial catalog fetches each name on demand, so there is no initial state to wait for.
         let freshness = Arc::new(Freshness::fresh());
-        // A new tracker counts as a leader and would never age, so start its clock.
+        // `Freshness::fresh` treats this agent as the leader, whose data never ages. Record a
+        // contact, so that the age starts to count.
         freshness.set_last_contact(Duration::ZERO);
         let is_unreachable = Arc::<AtomicBool>::default();
         // Each contact with the datacenter updates its freshness, and clears `is_unreachable`.

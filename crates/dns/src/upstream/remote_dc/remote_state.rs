@@ -1,5 +1,6 @@
-//! A worker's state for remote datacenters: for each, the same settings and caches as for the local
-//! one.
+//! A DNS worker thread's state for remote datacenters: for each, the same kind of settings and
+//! caches as for the local datacenter. A remote datacenter is *watched* while this agent keeps
+//! views of it, which are up-to-date copies of the services and nodes that have been queried.
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ pub(crate) struct RemoteStates {
     /// The list that `cached` was built from.
     list: Arc<DatacenterList>,
     cached: Vec<RemoteState>,
+    /// Counts the records that could not be encoded.
     unencodable: Counter,
 }
 
@@ -32,7 +34,7 @@ pub(crate) struct RemoteState {
 /// The result of looking up a datacenter on a worker.
 pub(crate) enum RemoteLookup<'a> {
     Found(&'a mut RemoteState),
-    /// The datacenter is known, but this agent keeps no views (copies of its services and nodes).
+    /// The datacenter is known, but this agent keeps no views of it.
     Unwatched,
     /// No datacenter has this label.
     Unknown,
@@ -56,7 +58,8 @@ impl RemoteStates {
         self.cached.clear();
     }
 
-    /// Drops the cached state if the list has changed, which releases stopped views.
+    /// Drops the cached state if the list of datacenters has changed. That frees the views of
+    /// datacenters that are no longer watched.
     #[inline]
     pub(crate) fn refresh(&mut self) {
         if !Arc::ptr_eq(self.latest_list.load(), &self.list) {
@@ -65,8 +68,9 @@ impl RemoteStates {
         }
     }
 
-    /// Finds a datacenter by its label. With `may_start`, its views are started if necessary. A
-    /// worker thread never sets that; only the slow path's tasks do.
+    /// Finds the datacenter whose name is the DNS label `label`. With `may_start`, its views are
+    /// started if necessary. A worker thread never sets `may_start`; only the tasks that handle
+    /// queries that must wait (the slow path) do.
     #[inline]
     pub(crate) fn find(
         &mut self,

@@ -11,8 +11,8 @@ use crate::swim::SwimError;
 use crate::wire::{Message, StreamMessage};
 
 impl Driver {
-    /// Executes a command, even if its caller has given up. `Apply` and `Merge` publish the members
-    /// before replying, so that the caller sees the change.
+    /// Executes a command, even if its caller has given up. `Apply` and `Merge` publish the member
+    /// list to other tasks before replying, so that the caller sees the change.
     pub(super) fn handle_command(&mut self, protocol: &mut Serf, command: Command) {
         match command {
             Command::Feed(input) => drop(self.feed(protocol, input)),
@@ -50,8 +50,9 @@ impl Driver {
         merged.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Responds to a peer's push/pull and merges its state. A peer that may not join receives the
-    /// reason instead of the member list, because it would add those members to its own pool.
+    /// Responds to a peer's push/pull and merges the peer's state. A peer that may not join
+    /// receives the reason instead of the member list, because it would otherwise add those members
+    /// to its own pool.
     fn respond(&mut self, protocol: &mut Serf, remote_state: &RemoteState, reply: Sender<Vec<u8>>) {
         let Ok(remote) = remote_state.decode() else {
             // Dropping `reply` makes the stream's task close the connection.

@@ -59,25 +59,26 @@ const MAX_EVENTS: usize = 1_024;
 /// Maximum concurrent calls of `join`.
 const MAX_JOINS: usize = 8;
 
-/// Maximum number of concurrent streams opened by the protocol. The fast prober alone uses about 75
-/// when it is busy.
+/// Maximum number of concurrent streams opened by the protocol. The fast prober (see
+/// [`MAX_PROBERS`]) alone uses about 75 when it is busy.
 const MAX_OUTBOUND_STREAMS: usize = 96;
 
 /// Maximum number of servers that act as fast probers, however many members claim to be servers. A
 /// fast prober pings a member after a sign of failure, to find out quickly whether it is reachable.
 const MAX_PROBERS: usize = 9;
 
-/// Maximum number of local queries in flight.
+/// Maximum number of queries that this node has sent and that are still collecting responses.
 const MAX_QUERIES: usize = 64;
 
-/// The minimum interval between two publications of the member list is this time multiplied by the
-/// number of members. That is about twenty times as long as a publication takes.
+/// The driver publishes the member list for other tasks to read. The minimum interval between two
+/// publications is this time multiplied by the number of members. That is about twenty times as
+/// long as a publication takes.
 const PUBLISH_DELAY_PER_MEMBER: Duration = Duration::from_micros(40);
 
 /// Interval at which the protocol's statistics are copied to the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A local query that is still collecting responses.
+/// A query that this node has sent and that is still collecting responses.
 struct OpenQuery {
     collected: QueryResponses,
     reply: oneshot::Sender<Result<QueryResponses, SerfError>>,
@@ -169,7 +170,8 @@ impl Driver {
         });
         let snapshot = snapshot_file.map(|file| {
             let writer = Arc::clone(&snapshot).run_writer(file, shared.closing.clone());
-            // Shutdown waits for a draining task, so the last records reach the disk.
+            // Shutdown waits for a task that was started with `spawn_draining`, so the last records
+            // reach the disk.
             shared.tasks.spawn_draining(writer);
             snapshot
         });

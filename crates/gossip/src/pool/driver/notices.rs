@@ -25,8 +25,8 @@ impl Driver {
                 operation,
             } => {
                 log_key_operation(pool, &sender, &operation);
-                // The driver must not wait for the keyring worker, so a full queue fails the
-                // request.
+                // `keys` is the queue of the task that changes the keyring. The driver must not
+                // wait for that task, so the request fails if the queue is full.
                 if self.keys.try_send((query, operation)).is_err() {
                     let response = keys::failure_response(keys::BUSY);
                     let input = Input::RespondToKeyQuery { query, response };

@@ -18,8 +18,8 @@ use crate::snapshot::Snapshot;
 
 /// Restores the members from before the restart. Each counts as failed until it is heard from.
 pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Snapshot) {
-    // A snapshot from Consul or an earlier release has no tags, only names of the form
-    // `NODE.DATACENTER`.
+    // A snapshot from Consul or from an earlier herald release has no tags, only names of the form
+    // `NODE.DATACENTER`. Derive the `dc` tag from the name.
     for (name, address) in &state.alive {
         let datacenter = name.rsplit_once('.').map(|(_, it)| it.to_owned());
         let tags = datacenter.map(|it| ("dc".to_owned(), it));
@@ -33,7 +33,8 @@ pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Sn
     }
     let now = clock::since_epoch().as_secs();
     for (name, member) in &mut state.members {
-        // Persist the failure time, or each restart would reset the reconnect timeout.
+        // A failed member is removed `reconnect_timeout` after it failed. Persist the failure time,
+        // or each restart would start that timeout over.
         let failed_at = *member.failed_at.get_or_insert(now);
         snapshot.save_member(name, Some(member.clone()));
         let failed_for = Duration::from_secs(now.saturating_sub(failed_at));

@@ -175,7 +175,7 @@ fn responses_go_only_to_members() {
 }
 
 #[test]
-fn filters_limit_responders_but_not_rebroadcast() {
+fn filtered_query_is_always_rebroadcast_but_acknowledged_only_if_it_matches() {
     // Encoded filters: the first byte is 1 for a tag filter and 0 for a list of node names.
     let web = b"\x01\x82\xa4Expr\xa3w.*\xa3Tag\xa4role".as_slice();
     let database = b"\x01\x82\xa4Expr\xa4^db$\xa3Tag\xa4role".as_slice();
@@ -459,7 +459,8 @@ fn responses_are_relayed_according_to_relay_factor() {
     let mut harness = harness_with_peer();
     harness.join("n", 3);
     harness.join("o", 4);
-    // Neither a member with a maximum protocol version of 4 nor a failed member is a relay.
+    // Two members must not be chosen as relays: `old`, whose maximum protocol version is only 4,
+    // and `failed`.
     let mut old = node("old", 5);
     old.versions.0[1] = 4;
     harness.event(Event::Joined(&old));
@@ -485,7 +486,7 @@ fn responses_are_relayed_according_to_relay_factor() {
 }
 
 #[test]
-fn relays_are_forwarded_only_to_members() {
+fn relayed_responses_are_forwarded_only_to_members() {
     let relay = |number, inner: &'static [u8]| {
         Message::Relay(message::Relay {
             address: address(number),

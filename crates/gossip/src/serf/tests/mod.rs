@@ -99,8 +99,8 @@ impl Harness {
         self.event(Event::User { from, bytes });
     }
 
-    /// Delivers a leave intent for `node`. With `prune`, the intent also requests that the member
-    /// be removed from the member list.
+    /// Delivers a leave intent, the broadcast that announces that `node` is leaving. With `prune`,
+    /// the intent also requests that the member be removed from the member list.
     fn leave_intent(&mut self, node: &str, time: LamportTime, prune: bool) {
         self.receive(&Message::Leave(message::Leave { time, node, prune }));
     }

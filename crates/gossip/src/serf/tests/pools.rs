@@ -392,7 +392,7 @@ fn graceful_leave_is_seen_by_all_members() {
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Left); 3]);
     assert_eq!(network.changes(1), [(MemberChange::Left, name(3))]);
-    // The member that left is reaped after the tombstone timeout.
+    // The member that left is reaped after the tombstone timeout, which is 300 s for these nodes.
     network.advance(Duration::from_secs(300));
     assert_eq!(network.statuses_of(3), [None; 3]);
     assert_eq!(network.changes(1), [(MemberChange::Reaped, name(3))]);
@@ -408,7 +408,7 @@ fn leave_waits_for_propagation_unless_alone() {
 
     let mut network = Network::with_nodes(2);
     network.feed(1, Input::Leave).unwrap();
-    // The propagation delay is 3 s.
+    // A node with peers waits 3 s for its leave to propagate.
     network.advance(Duration::from_millis(2_999));
     assert!(!network.nodes[&address(1)].has_left());
     network.advance(Duration::from_secs(15));
@@ -446,7 +446,7 @@ fn network_that_remembers_a_leave() -> Network {
 }
 
 #[test]
-fn returning_node_is_alive_after_joining_itself_first() {
+fn returning_node_is_alive_even_if_its_first_join_is_to_its_own_address() {
     let mut network = network_that_remembers_a_leave();
     network.start(3);
     network.exchange(address(3), address(3), true);

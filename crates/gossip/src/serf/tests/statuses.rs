@@ -1,4 +1,5 @@
-//! Status transitions caused by intents, joins and failures.
+//! Tests of the status transitions caused by joins, failures and intents. An intent is a broadcast
+//! that announces a join or a leave at a Lamport time. The local node is named `own`.
 
 use std::time::Duration;
 
@@ -183,7 +184,7 @@ fn pruning_a_leaving_member_is_delayed() {
     let mut harness = harness_with(Alive);
     harness.leave_intent("m", 11, true);
     harness.leave_intent("m", 12, true);
-    // The broadcast timeout plus the propagation delay.
+    // Removal waits for the broadcast timeout (5 s) plus the propagation delay (3 s).
     let wait = Duration::from_secs(5 + 3);
     assert_eq!(harness.layer.deadline(), harness.now + wait);
     harness.advance(Duration::from_millis(7_999));
@@ -225,7 +226,7 @@ fn failed_and_left_members_are_reaped_after_timeout() {
 }
 
 #[test]
-fn reconnect_timeout_tag_shortens_reaping() {
+fn member_with_a_short_reconnect_timeout_tag_is_reaped_sooner() {
     let mut harness = Harness::new();
     let mut short_lived = node("m", 2);
     let short_timeout_tags = tags(&[("rc_tm", "1m0s")]);
@@ -412,7 +413,7 @@ fn push_pull_carries_left_members_and_status_times() {
 }
 
 #[test]
-fn push_pull_listing_self_as_left_is_refuted() {
+fn local_node_refutes_a_push_pull_that_lists_it_as_left() {
     let mut harness = Harness::new();
     harness.join("m", 2);
     let state = PushPullState {
@@ -424,7 +425,8 @@ fn push_pull_listing_self_as_left_is_refuted() {
     harness
         .layer
         .merge(harness.now, true, &state, &mut harness.actions);
-    // Peers may have recorded this node's leave at time 31, so the refutation uses time 32.
+    // Peers that learn of a leave through a push/pull add one to its time. They may thus have
+    // recorded this leave at time 31, so the refutation uses time 32.
     assert_eq!(harness.status("own"), Some((Alive, 32)));
     assert_eq!(harness.take_broadcasts().len(), 1);
 }

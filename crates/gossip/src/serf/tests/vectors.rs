@@ -95,7 +95,8 @@ fn collect_serf_messages<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>
     found.push(tree.get("user"));
 }
 
-/// Returns the serf messages of all recorded UDP packets that are valid and have no label.
+/// Returns the serf messages of all recorded UDP packets that are valid and have no memberlist
+/// label header.
 fn recorded() -> Vec<Recorded> {
     let mut all = Vec::new();
     for vector in load_vectors() {

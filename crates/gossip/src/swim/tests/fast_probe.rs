@@ -1,6 +1,9 @@
 //! Tests of fast probing, in which designated nodes (probers) quickly check whether a node is
-//! reachable. In most tests the probers are the local node `own`, `a` and `b`, and the target is
-//! `x`.
+//! reachable. In such a check (a probe round), a prober pings the target directly and through the
+//! other probers, which nack if they get no ack. A prober also keeps pinging *watched* nodes until
+//! they ack.
+//!
+//! In most tests the probers are the local node `own`, `a` and `b`, and the target is `x`.
 
 use super::*;
 use crate::wire::{Ack, IndirectPing, PingSource};
@@ -127,10 +130,11 @@ fn suspicion_starts_a_probe_round() {
 }
 
 #[test]
-fn unreachable_needs_a_majority_of_probers() {
+fn node_is_unreachable_only_if_a_majority_of_probers_cannot_reach_it() {
     let five = ["own", "a", "b", "c", "d"];
-    // Columns: the probers, the nodes that nack, and the number of `unreachable` events. A single
-    // prober uses ordinary nodes as helpers. In the last row, the local node is not a prober.
+    // Columns: the probers, the nodes that nack, and the number of `unreachable` events. A prober
+    // that is the only one pings through ordinary nodes. In the last row, the local node is not a
+    // prober.
     for (probers, replies, event_count) in [
         (&five[..3], nacks(&[]), 0),
         (&five[..3], nacks(&["c", "d"]), 0),
@@ -216,7 +220,7 @@ fn stalled_prober_restarts_its_rounds() {
 }
 
 #[test]
-fn ping_for_another_prober_starts_no_round_and_carries_no_broadcasts() {
+fn ping_requested_by_another_prober_starts_no_round_and_carries_no_broadcasts() {
     let mut fixture = pool(&["own", "a", "b"]);
     // Queue a broadcast that could be piggybacked.
     fixture.receive(Message::Alive(alive("d", 2)));

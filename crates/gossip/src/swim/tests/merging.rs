@@ -28,6 +28,7 @@ fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
         assert_eq!(fixture.state(name), expected, "{name}");
     }
     assert_eq!(fixture.events(), ["left c", "joined e"]);
+    // The fixture sends these bytes as the state of the layer above.
     assert_eq!(fixture.delegate.merged, [b"above"]);
     let broadcasts = fixture.take_broadcasts();
     assert!(
@@ -37,7 +38,7 @@ fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
 }
 
 #[test]
-fn rejected_node_fails_a_join_but_not_a_periodic_push_pull() {
+fn node_that_is_not_admitted_makes_a_join_fail_but_not_a_periodic_push_pull() {
     let remote = [("a", 1, SwimState::Alive), ("b", 1, SwimState::Alive)];
     let mut fixture = Fixture::with_peers(&[]);
     fixture.delegate.rejected_name = Some("b");
@@ -121,7 +122,7 @@ fn push_pull_contains_all_nodes_or_none() {
 }
 
 #[test]
-fn periodic_push_pulls_target_alive_nodes() {
+fn periodic_push_pulls_go_only_to_alive_nodes() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c"]);
     for dead in ["b", "c"] {
         fixture.receive(Message::Dead(accusation(dead, 1, "a")));

@@ -50,7 +50,7 @@ fn sides() -> impl Strategy<Value = Vec<Side>> {
 }
 
 /// Generates the arguments for `state_updates::apply_update`: the kind of update, the node and the
-/// incarnation.
+/// incarnation. The kinds are (A)live, (S)uspect, (D)ead and (L)eave.
 fn any_update() -> impl Strategy<Value = (char, &'static str, u32)> {
     let names = prop::sample::select(vec!["a", "b", "c", "own", "new"]);
     (

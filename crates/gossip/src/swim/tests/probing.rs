@@ -1,4 +1,8 @@
 //! Tests of pings, acks, and the handling of nodes that do not respond.
+//!
+//! The fixture returns each sent packet as its destination, whether it has a checksum, and its
+//! messages as text. An indirect ping is written as `ask NODE ADDRESS WANTS_NACK`. The health score
+//! is that of the local node: 0 is best, and higher is worse.
 
 use super::*;
 use crate::wire::{Ack, IndirectPing, Ping, PingSource};
@@ -71,8 +75,8 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     );
 }
 
-/// A warning is based on the count of probes acked only over TCP. A single lost or delayed UDP
-/// packet must not trigger it.
+/// The count of probes that were acked only over TCP triggers a warning that UDP is blocked. A
+/// single lost or delayed UDP packet must not trigger it.
 #[test]
 fn only_consecutive_tcp_only_acks_are_counted() {
     let mut fixture = Fixture::with_peers(&["a"]);
@@ -241,7 +245,6 @@ fn ping_to_suspect_carries_the_suspicion() {
     fixture.swim.queue.prune(0);
     fixture.next_ping();
     let expected = ["ping a".to_owned(), "suspect a 1 own".to_owned()];
-    // Each packet is its destination, whether it has a checksum, and its messages.
     assert_eq!(fixture.sent(), [(address_of("a"), true, expected.to_vec())]);
 }
 
@@ -378,7 +381,7 @@ fn invalid_addresses_are_not_pinged() {
 }
 
 #[test]
-fn timeout_equal_to_interval_skips_indirect_pings() {
+fn no_indirect_pings_are_sent_if_the_probe_timeout_equals_the_interval() {
     let config = SwimConfig {
         probe_timeout: Duration::from_secs(1),
         ..SwimConfig::lan()
@@ -388,6 +391,5 @@ fn timeout_equal_to_interval_skips_indirect_pings() {
     fixture.sent();
     let sent = fixture.advance(Duration::from_secs(1));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
-    // The fixture writes an indirect ping as `ask`.
     assert!(!format!("{sent:?}").contains("ask"), "{sent:?}");
 }

@@ -1,4 +1,8 @@
 //! Tests of alive, suspect and dead messages.
+//!
+//! The local node is named `own`. The fixture writes a message as its type, node and incarnation,
+//! followed by the accuser if there is one. It writes the event for both a death and a leave as
+//! `left`, and the completion of the local node's leave as `leave spread`.
 
 use super::*;
 

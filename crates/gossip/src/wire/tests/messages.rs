@@ -336,7 +336,8 @@ fn invalid_node_is_skipped_in_a_push_pull() {
             writer.array(0);
         }
     };
-    // The invalid entries have no name, a three-byte address, an unknown state, and nil for a map.
+    // The invalid entries have, in order: no name, a three-byte address, an unknown state, and nil
+    // instead of a map.
     let bytes = push_pull(&[
         &node("s1", LOCAL, 0),
         &node("", LOCAL, 0),

@@ -138,7 +138,8 @@ fn the_length_and_the_label_of_a_stream_are_authenticated() {
     let blue = || Assembler::new(settings("blue"), Some(&keyring(1)));
     assert!(assemble(blue(), &sealed, 1).unwrap().is_some());
     let mut longer = sealed.clone();
-    // Byte 10 is the last byte of the announced length.
+    // The label header takes six bytes and the type one, so byte 10 is the last of the four bytes
+    // of the announced length.
     longer[10] += 1;
     longer.push(0);
     assert_eq!(assemble(blue(), &longer, 1), Err(DropReason::Key));
@@ -172,7 +173,8 @@ fn oversized_stream_is_rejected_before_it_is_read() {
     // A compressed stream (type 9) with a 20 MiB buffer, and a ping (type 0) with a 64 KiB name.
     assert_eq!(plain().push(b"\x09\x81\xa3Buf\xdb\x01\x40\x00\x00"), limit);
     assert_eq!(plain().push(b"\x00\x81\xa4Node\xdb\x00\x01\x00\x00"), limit);
-    // A push/pull (type 6) with one node, up to the four-byte length of its meta.
+    // The start of a push/pull (type 6) with one node. It ends just before the four-byte length of
+    // the node's meta.
     let head = b"\x06\x81\xa5Nodes\x01\x81\xa4Meta\xdb";
     let node = |bytes: u32| [&head[..], &bytes.to_be_bytes()].concat();
     assert_eq!(plain().push(&node(20 << 20)), limit);

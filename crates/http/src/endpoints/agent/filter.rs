@@ -14,7 +14,8 @@ pub(crate) fn parse_filter(query: &Query, rows: RowKind) -> Result<Option<Filter
     text.map(|text| Filter::parse(text, rows)).transpose()
 }
 
-/// Builds a response with `write`, on a separate thread if the filter is expensive to evaluate.
+/// Builds a response by calling `write`, which runs on a separate thread if the filter is expensive
+/// to evaluate.
 pub(crate) async fn respond_filtered(
     app: &SharedApp,
     filter: Option<Filter>,

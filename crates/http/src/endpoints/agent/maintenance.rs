@@ -18,7 +18,8 @@ use crate::json::Json;
 use crate::query::{Query, parse_bool, quote_truncated};
 use crate::routes::Routes;
 
-/// The notes of a drain's check, which `herald maint` and `herald explain` show.
+/// The notes of the maintenance check that a drain adds. `herald maint` and `herald explain` show
+/// them.
 const DRAIN_REASON: &str = "drained until it is registered again, or `herald services drain -undo`";
 
 /// Adds this group's routes.
@@ -38,7 +39,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: `enable` is missing or invalid.
 async fn node_maintenance(State(app): State<SharedApp>, query: Query) -> ApiResult<()> {
     let reason = maintenance_reason(&query)?;
-    // Only persisting can fail: a change of node maintenance is never rejected.
+    // A change of node maintenance is never rejected; only writing it to disk can fail.
     match app.local.set_node_maintenance(reason).await {
         Ok(()) => Ok(()),
         Err(ChangeError::Persist(error)) => Err(error.into()),
@@ -103,7 +104,8 @@ async fn set_maintenance(
     reason: Option<&str>,
 ) -> ApiResult<CheckId> {
     let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
-    // The check ID uses the service ID as registered, not as written in the request.
+    // The maintenance check's ID is built from the service ID as it was registered, not as it is
+    // written in the request.
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown)?.id.clone();

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn force_leave_error_names_unknown_member() {
+    fn force_leave_error_includes_the_name_of_the_unknown_member() {
         let unknown = PoolError::Serf(SerfError::UnknownMember("x".to_owned()));
         let error = force_leave_error("x", &unknown);
         assert_eq!(error.text(), "agent: No node found with name 'x'");

@@ -162,8 +162,9 @@ impl Summary {
 }
 
 impl SampleSum {
-    /// Summarises a counter. Each increment is treated as one observation with the value 1. For a
-    /// counter of seconds, the number of observations is unknown.
+    /// Summarises a counter over `seconds` of uptime. Each increment is treated as one observation
+    /// with the value 1. For a counter whose name ends in `_seconds`, the number of observations is
+    /// unknown.
     fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
         // Once there is an observation, the minimum, maximum and mean are all 1.

@@ -1,7 +1,7 @@
 //! `/v1/agent`: the services and checks of this node, and the agent itself.
 //!
-//! These endpoints work without a leader: reads come from `local`'s memory, and a registration is
-//! accepted immediately and synced to the catalog as soon as possible.
+//! These endpoints work without a leader: reads come from the agent's own memory, and a
+//! registration is accepted immediately and synced to the catalog as soon as possible.
 
 pub(crate) mod about;
 pub(crate) mod body;

@@ -30,7 +30,7 @@ impl fmt::Display for Caller {
     }
 }
 
-/// Logs rejected requests, rate-limited per ID.
+/// Logs rejected requests, rate-limited per node, service or check that they are about.
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
     created_at: Instant,

@@ -86,7 +86,7 @@ impl From<ReportError> for ApiError {
     fn from(error: ReportError) -> Self {
         match error {
             ReportError::Unknown(unknown) => unknown.into(),
-            // Clients re-register when they see exactly this status.
+            // Clients register the check again when they see exactly this HTTP status, 500.
             ReportError::NotTtl { .. } => Self::internal(error.to_string()),
         }
     }

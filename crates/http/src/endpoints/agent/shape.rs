@@ -39,7 +39,7 @@ enum Definition {
     Zero(ZeroDefinition),
 }
 
-/// The definition in health responses: every field is present and empty.
+/// The definition in the responses of `/v1/agent/health`: every field is present and empty.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ZeroDefinition {
@@ -86,8 +86,8 @@ impl<'a> AgentCheck<'a> {
         }
     }
 
-    /// Converts to the form used in health responses: no type, `null` instead of empty tags, and an
-    /// empty definition.
+    /// Converts to the form that `/v1/agent/health` returns: no type, `null` instead of empty tags,
+    /// and a definition whose fields are all empty.
     pub(crate) fn into_health_form(self) -> Self {
         Self {
             service_tags: self.service_tags.filter(|tags| !tags.is_empty()),

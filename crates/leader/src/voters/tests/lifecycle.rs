@@ -41,8 +41,8 @@ impl Cluster {
         running > all / 2
     }
 
-    /// Returns the leader's next membership change, assuming that the cluster has been stable for a
-    /// long time.
+    /// Returns the leader's next membership change, assuming that no machine has started or stopped
+    /// for a long time.
     fn next_change(&self) -> Option<MembershipChange> {
         let leader = self
             .servers

@@ -1,5 +1,5 @@
 //! Tests the leader's decisions to add, promote and remove servers, one decision at a time.
-//! `lifecycle` tests sequences of them.
+//! The submodule `lifecycle` tests sequences of decisions.
 //!
 //! Servers are identified by number, and server 1 leads. `server(number, 0)` is a server's gossip
 //! member, without `bootstrap_expect`; `voter` and `learner` are its entry in the Raft
@@ -252,7 +252,7 @@ fn voter_is_removed_only_if_failed_in_gossip_and_silent_to_the_leader() {
 }
 
 #[test]
-fn left_server_is_removed_once_confirmed_or_silent() {
+fn server_that_has_left_is_removed_once_it_confirms_or_is_silent() {
     let mut members = alive(1..=3);
     members[2].status = MemberStatus::Left;
     let scenario = || Scenario::new(&members, &voters(1..=3));
@@ -269,7 +269,7 @@ fn left_server_is_removed_once_confirmed_or_silent() {
 }
 
 #[test]
-fn leave_also_removes_dead_voter_to_keep_majority() {
+fn dead_voter_is_removed_with_a_leaving_voter_to_keep_a_majority() {
     let members = [
         server(1, 0),
         with_status(server(2, 0), MemberStatus::Left),
@@ -281,7 +281,7 @@ fn leave_also_removes_dead_voter_to_keep_majority() {
 }
 
 #[test]
-fn left_voter_stays_if_removal_would_lose_the_majority() {
+fn voter_that_has_left_stays_if_its_removal_would_lose_the_majority() {
     let members = [
         server(1, 0),
         with_status(server(2, 0), MemberStatus::Left),
@@ -298,7 +298,7 @@ fn left_voter_stays_if_removal_would_lose_the_majority() {
 }
 
 #[test]
-fn rebuilt_machine_joins_as_new_and_replaces_dead_server() {
+fn rebuilt_machine_joins_as_a_new_server_and_replaces_the_dead_one() {
     // The rebuilt machine has the new ID 9. Server names are case-insensitive, so `S3` is `s3`.
     let rebuilt = Member {
         name: "S3".to_owned(),
@@ -398,7 +398,8 @@ fn a_second_member_with_the_id_of_a_voter_changes_nothing() {
 }
 
 #[test]
-fn local_address_comes_from_configuration() {
+fn local_address_comes_from_the_agent_configuration_not_from_gossip() {
+    // Gossip lists the local server at a wrong address.
     let elsewhere = Member {
         address: [10, 9, 9, 9].into(),
         ..server(1, 0)
@@ -442,7 +443,7 @@ async fn rejections_are_deduplicated_and_rate_limited_in_the_log() {
     let names = |names: std::ops::Range<u32>| names.map(|name| name.to_string()).collect();
     assert_eq!(rejections.log(names(0..3), start), 3);
     assert_eq!(rejections.log(names(0..3), start), 0);
-    // Ten rejections are logged per minute, and three already have been.
+    // At most ten rejections are logged per minute, and the first call has used three of them.
     assert_eq!(rejections.log(names(0..1_000), start), 7);
     let later = start + Duration::from_secs(60);
     assert_eq!(rejections.log(names(0..1_000), later), 10);

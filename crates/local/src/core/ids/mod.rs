@@ -1,11 +1,12 @@
 //! Gives each check a unique ID when several services request the same one.
 //!
 //! Over HTTP, the latest registration gets the ID, since its service sends TTL updates under that
-//! ID. The check that had the ID moves to `service:<id>:<n>`.
+//! ID. The check that had the ID moves to `service:<service ID>:<n>`, and remembers the ID that it
+//! requested in `definition.id`.
 //!
 //! Among checks from configuration files, an existing check keeps the ID. If there is none, the ID
-//! goes to the check of the service whose ID sorts first. The other checks also move to
-//! `service:<id>:<n>`.
+//! goes to the check of the service whose ID sorts first. The other checks get
+//! `service:<service ID>:<n>`.
 //!
 //! **Invariant**: no service loses a check because another service registers one.
 
@@ -104,8 +105,8 @@ impl Core {
         })
     }
 
-    /// Returns the records to persist for `moves`, except for the IDs that the new registration
-    /// takes.
+    /// Returns the journal records that persist `moves`. The IDs that the new registration takes
+    /// need no record here, because that registration writes them.
     pub(super) fn move_records<'a>(
         &'a self,
         moves: &'a [CheckMove],
@@ -135,7 +136,8 @@ impl Core {
         self.remove_check(now, to);
         self.files.move_check(from, to);
         let definition = Arc::new(moved_definition(&before, from, to));
-        // No requested ID means that the check is getting its own ID back, which needs no warning.
+        // `definition.id` is `None` if the check is getting its requested ID back, which needs no
+        // warning.
         if definition.id.is_some() {
             let service = before.check.service_id.as_ref().map(ToString::to_string);
             tracing::warn!(
@@ -173,7 +175,7 @@ fn moved_definition(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDe
 pub(super) struct CheckIdAllocator {
     /// The assigned IDs and their services; `None` for node checks.
     assigned: BTreeMap<CheckId, Option<ServiceId>>,
-    /// The requested IDs, each with its replacement if it has one.
+    /// For each pair of requested ID and service, the ID that the check got instead, if any.
     requested: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
 }
 
@@ -186,8 +188,8 @@ impl CheckIdAllocator {
         }
     }
 
-    /// Assigns an ID to a check of `service`: the requested one, unless that is taken. If it gets
-    /// another, its definition records the requested ID.
+    /// Assigns an ID to a check of `service`: the requested one, unless that is taken. If the check
+    /// gets a different ID, its definition records the requested one.
     pub(super) fn assign(
         &mut self,
         core: &Core,

@@ -1,3 +1,6 @@
+//! Tests of which check keeps an ID when several services request the same one. The other checks
+//! are renamed to `service:<service ID>:<n>`. "Files" are the agent's configuration files.
+
 use super::super::tests::Fixture;
 use crate::definition::tests::{service, ttl};
 use crate::files::{FileDefinitions, Located};
@@ -44,7 +47,7 @@ fn standalone(id: &str, service: Option<&str>) -> Located<CheckDefinition> {
 }
 
 #[test]
-fn file_services_sharing_a_check_id_each_get_a_check() {
+fn services_from_files_that_share_a_check_id_each_get_a_check() {
     let mut fixture = Fixture::new();
     let definitions = files(&[("b", "api"), ("a", "api"), ("c", "api")]);
     fixture.load(&definitions).unwrap();
@@ -66,6 +69,7 @@ fn file_services_sharing_a_check_id_each_get_a_check() {
 fn reload_leaves_a_taken_check_id_with_its_owner() {
     let mut fixture = Fixture::new();
     fixture.load(&files(&[("b", "api")])).unwrap();
+    // `report` sends a TTL update with this status and output.
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.load(&files(&[("a", "api"), ("b", "api")])).unwrap();
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
@@ -127,7 +131,7 @@ fn latest_registration_gets_the_check_id_and_older_check_is_renamed() {
 }
 
 #[test]
-fn file_check_is_renamed_when_an_http_registration_takes_its_id() {
+fn check_from_a_file_is_renamed_when_an_http_registration_takes_its_id() {
     let mut fixture = Fixture::new();
     let definitions = files(&[("a", "api")]);
     fixture.load(&definitions).unwrap();

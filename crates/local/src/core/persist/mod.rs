@@ -1,4 +1,5 @@
-//! Decides what to persist for each change, and restores it at startup.
+//! Decides what to write to the journal (the agent's on-disk record of its services and checks) for
+//! each change, and restores the journal's contents at startup.
 //!
 //! A registration is first planned as the records that must be on disk before it is applied. All
 //! other changes are tracked by ID and written shortly afterwards: check results, tags adopted from
@@ -19,9 +20,10 @@ use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::journal::{JournalContent, Record, SavedHealth};
 use super::{Core, ServiceMaintenance, is_removed_by_registration};
 
-/// The check name under which the journal stores a drain (a temporary service maintenance) that
-/// ends when its `drain_hold_time` is over. Earlier builds can read this, which they could not if
-/// it were a new record type.
+/// The check name under which the journal stores an expiring drain. A drain is a temporary service
+/// maintenance. It becomes expiring if the service registers again within `drain_hold_time`, and
+/// then ends when that time is over. Earlier builds can read a check with a special name, whereas
+/// they could not read a new record type.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
 /// The IDs whose journal records may be out of date, and the data still to be restored after
@@ -149,8 +151,8 @@ impl Core {
                 return;
             }
         }
-        // Restart the hold time of a drain, because registration tools resync after an agent
-        // restart.
+        // Restart the hold time of a drain. Registration tools repeat their registrations after an
+        // agent restart, which must not end the drain immediately.
         self.restart_drain_hold(now, &id);
         if definition.kind == CheckKind::Maintenance && *definition.name == *EXPIRING_DRAIN {
             // If `drain_hold_time` is now configured as zero, the drain ends here and is removed
@@ -199,8 +201,8 @@ impl Core {
         services.chain(checks).collect()
     }
 
-    /// Takes the check states that changed since the last call, and returns the change count so
-    /// far.
+    /// Takes the check states that changed since the last call. Also returns the number of check
+    /// state changes since startup.
     pub(crate) fn take_states(&mut self, now: Instant, wall_time: Duration) -> (Vec<Record>, u64) {
         let ids = std::mem::take(&mut self.unsaved.states);
         let states = ids.iter().map(|id| self.state_record(id, now, wall_time));
@@ -224,8 +226,9 @@ impl Core {
         }
     }
 
-    /// Compares records that were just written with the state after their changes were applied.
-    /// Most match and need not be written again; the others are marked as unsaved.
+    /// Compares records that were just written to the journal with the in-memory state, after the
+    /// corresponding changes were applied. Most records match and need not be written again; the
+    /// others are marked as unsaved.
     pub(crate) fn reconcile_written(&mut self, records: &[Record]) {
         for record in records {
             match record {
@@ -293,8 +296,8 @@ impl Core {
     }
 }
 
-/// The records that each change must persist before it is applied. Each method fails when the
-/// change would.
+/// These methods return the records that each change must persist before it is applied. Each method
+/// fails if applying the change would fail.
 impl Core {
     pub(crate) fn plan_register_service(
         &self,

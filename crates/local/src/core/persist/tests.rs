@@ -1,3 +1,7 @@
+//! Tests of what the agent writes to its journal on disk, and of what it restores after a restart.
+//! `restarted(core, now, wall)` returns the agent after a restart that ends at the wall-clock time
+//! `wall`. The `plan_*` methods return the records to write before a change is applied.
+
 use super::*;
 use crate::Limits;
 use crate::ServiceMaintenance;
@@ -191,7 +195,7 @@ fn maintenance_survives_restart() {
 }
 
 #[test]
-fn files_override_journal_and_keep_checks_added_over_http() {
+fn configuration_files_override_the_journal_but_keep_checks_added_over_http() {
     let now = clock::now();
     let mut before = core();
     register(&mut before, 80, &[]);
@@ -232,6 +236,8 @@ fn planned_records_match_applied_state() {
     let first = with_port(80, &[ttl("", 10), ttl("own", 20)]);
     let plan = core.plan_register_service(&first, false).unwrap();
     core.register_service(now, first, false).unwrap();
+    // `reconcile_written` compares the written records with the applied state. `take_registrations`
+    // then returns those that must be written again.
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
     let second = with_port(81, &[ttl("own", 30)]);
@@ -257,7 +263,7 @@ fn planned_records_match_applied_state() {
 }
 
 #[test]
-fn persisted_but_unapplied_change_is_reverted() {
+fn change_that_was_persisted_but_not_applied_is_removed_from_the_journal() {
     let mut core = core();
     let plan = core.plan_register_service(&with_port(80, &[ttl("", 10)]), false);
     core.reconcile_written(&plan.unwrap());
@@ -270,7 +276,7 @@ fn persisted_but_unapplied_change_is_reverted() {
 }
 
 #[test]
-fn reaped_service_is_removed_from_journal() {
+fn service_critical_for_too_long_is_removed_from_journal() {
     let now = clock::now();
     let mut core = core();
     let reaped = CheckDefinition {

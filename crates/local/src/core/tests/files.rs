@@ -1,4 +1,7 @@
 //! Tests of loading and reloading definitions from configuration files.
+//!
+//! The fixture comes from the parent module. Its `register` registers the instance `w1` as if over
+//! HTTP, and `take_dirty` takes the IDs that await a catalog sync.
 
 use herald_health::{CheckKind, CheckSettings};
 use herald_types::CheckType;
@@ -100,7 +103,7 @@ fn standalone_file_checks_have_no_type() {
 }
 
 #[test]
-fn reload_adds_removes_and_retains() {
+fn reload_adds_new_entries_removes_missing_ones_and_retains_the_rest() {
     let mut fixture = Fixture::new();
     fixture.register("api", &[ttl("over-http", 60)]);
     let mut first = services(&[("kept", &[("k", 60)]), ("gone", &[("g", 60)])]);
@@ -234,7 +237,7 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
 }
 
 #[test]
-fn file_check_may_belong_to_http_service() {
+fn check_from_a_file_may_belong_to_a_service_registered_over_http() {
     let mut fixture = Fixture::new();
     fixture.register("web", &[]);
     let definitions = FileDefinitions {
@@ -273,7 +276,8 @@ fn last_definition_with_duplicate_id_wins() {
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["A"]);
     // The check nested in the service and the standalone check for that service count as one check.
-    // The node check with the same ID is separate, and keeps the ID.
+    // The node check with the same ID is separate and keeps the ID, so the service's check is
+    // renamed to `service:A:1`.
     assert_eq!(fixture.checks(), ["service:A:1 critical", "two critical"]);
     let two = fixture.core.state().check(&"two".parse().unwrap()).unwrap();
     assert_eq!(two.check.service_id, None);

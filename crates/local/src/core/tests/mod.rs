@@ -106,7 +106,8 @@ impl Fixture {
             .collect()
     }
 
-    /// Takes the IDs that were marked for syncing since the last call.
+    /// Takes the IDs of the services and checks that were marked for syncing to the catalog since
+    /// the last call.
     pub(super) fn take_dirty(&mut self) -> Vec<String> {
         let pending = self.core.pending().take();
         let services = pending.services.iter().map(ToString::to_string);
@@ -255,7 +256,7 @@ fn service_critical_for_too_long_is_removed_with_its_checks() {
 }
 
 #[test]
-fn node_checks_never_deregister_a_service() {
+fn node_check_ignores_deregister_critical_service_after() {
     let mut agent = Fixture::new();
     let mut reaping = ttl("a", 10);
     reaping.deregister_critical_service_after = Some(seconds(5));
@@ -267,7 +268,7 @@ fn node_checks_never_deregister_a_service() {
 }
 
 #[test]
-fn ttl_update_is_rejected_for_other_or_unknown_checks() {
+fn ttl_update_is_rejected_for_non_ttl_and_unknown_checks() {
     let mut agent = Fixture::new();
     agent.core.set_node_maintenance(agent.now, Some(""));
     assert!(matches!(
@@ -282,6 +283,8 @@ fn ttl_update_is_rejected_for_other_or_unknown_checks() {
 
 #[test]
 fn drain_survives_reregistration_for_its_hold_time() {
+    // A drain is a service maintenance that ends when the instance registers again, but not before
+    // its hold time (`drain_hold_time`) is over.
     let (mut agent, id) = (Fixture::new(), "w1".parse().unwrap());
     let drain = |agent: &mut Fixture| {
         let (now, kind) = (agent.now, ServiceMaintenance::Drain);
@@ -304,8 +307,9 @@ fn drain_survives_reregistration_for_its_hold_time() {
         assert!(!is_drained(&agent));
     }
 
-    // A drain ends only if the instance registers again after it began. The registration between
-    // these two drains does not count for the second, which therefore outlasts its hold time.
+    // A drain ends only if the instance registers again after the drain began. The registration
+    // between these two drains does not count for the second, which therefore outlasts its hold
+    // time.
     drain(&mut agent);
     agent.register("web", &[]);
     drain(&mut agent);

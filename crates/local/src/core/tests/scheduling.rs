@@ -1,4 +1,8 @@
 //! Tests of when checks run and how their results are handled.
+//!
+//! The fixture comes from the parent module. Its `register` registers the instance `w1`, `checks`
+//! lists each check as `id status output`, and `take_dirty` takes the IDs that await a catalog
+//! sync.
 
 use herald_health::CheckSettings;
 
@@ -305,7 +309,7 @@ fn alias_runs_immediately_and_on_every_change_of_its_target() {
 fn alias_runs_when_a_check_or_its_service_is_removed() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("up", 1_000)]);
-    // Time stands still, so no run is due to the alias's interval.
+    // Time stands still, so the alias's interval cannot cause any of the runs below.
     let now = agent.now;
     let count_runs = |agent: &mut Fixture| {
         agent.core.tick(now);

@@ -23,7 +23,7 @@ pub(crate) enum Record {
     Service(Arc<Service>),
     /// A check. The ID is stored beside the definition.
     Check(CheckId, Arc<CheckDefinition>),
-    /// A service was removed, together with its checks.
+    /// A service was removed. The removal of each of its checks is a separate record.
     RemoveService(ServiceId),
     /// A check was removed.
     RemoveCheck(CheckId),

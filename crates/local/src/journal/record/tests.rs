@@ -11,7 +11,7 @@ use crate::definition::tests::service;
 fn settings() -> impl Strategy<Value = CheckSettings> {
     let interval = (1..1_000_000_000_000_u64).prop_map(Duration::from_nanos);
     let texts = || proptest::collection::vec(".{0,12}", 1..4);
-    // The kind selects the check type; see the `match` below.
+    // `kind`, a number below 11, selects the check type in the `match` below.
     let kinds = (0..11_u8, "[^\0]{1,24}", texts(), any::<[bool; 3]>());
     (interval, kinds).prop_map(|(time, (kind, text, args, [tls, skip, redirects]))| {
         let mut settings = CheckSettings {

@@ -1,5 +1,5 @@
-//! Tests that the log survives `kill -9` and a full disk, and detects a corrupt file. The child
-//! processes run this same test binary.
+//! Tests that the log survives `kill -9` and a failed write, and detects a corrupt file. Some tests
+//! write the log from a child process, which runs this same test binary.
 
 #![expect(clippy::print_stdout, reason = "the parent reads the child's output")]
 

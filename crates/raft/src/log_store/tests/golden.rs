@@ -21,6 +21,7 @@ fn path() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/1.redb.gz")
 }
 
+/// Returns the entries that were appended to the golden log.
 fn entries() -> Vec<EntryOf<Types>> {
     let blank = EntryOf::<Types> {
         log_id: make_log_id(2, 11),

@@ -350,7 +350,8 @@ impl LogStore {
         Self::open_with_cache_size(dir_lock, max_recent_bytes, tasks)
     }
 
-    /// Returns the stored snapshot record.
+    /// Returns the metadata value `snapshot`, which is part of the file format although only tests
+    /// write it.
     fn snapshot_record(&self) -> Option<Bytes> {
         self.shared()
             .with_window(|log| log.metadata.snapshot.clone())

@@ -300,6 +300,8 @@ async fn connections_with_made_up_ids_do_not_lock_out_members() {
     // 32 is the limit for one address outside the cluster.
     assert!(connections.len() <= 32, "{}", connections.len());
     fixture.wait_for_rejection(RejectReason::Crowded).await;
+    // From now on the follower treats the callers' IP address as that of a cluster member. Members
+    // have a separate connection limit.
     *fixture.node.is_member.lock() = true;
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;

@@ -68,7 +68,8 @@ struct MockNode {
     appends_started: watch::Sender<usize>,
     installed: Mutex<Option<Vec<u8>>>,
     position: Mutex<LogPosition>,
-    /// The term reported to an outdated leader.
+    /// The term in the "higher vote" response, which tells the sender that it is no longer the
+    /// leader.
     higher_term: Mutex<u64>,
     /// Whether the node treats every caller's IP address as that of a cluster member.
     is_member: Mutex<bool>,
@@ -394,6 +395,7 @@ async fn every_request_gets_its_response() {
 #[tokio::test]
 async fn followers_forward_writes_and_reads() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    // The mock node plays the leader here, although its id is `FOLLOWER`.
     let forwarder = fixture.network.peer_client();
     // Together, the two large commands do not fit in one message.
     let large = command(14_000);
@@ -415,6 +417,7 @@ async fn followers_forward_writes_and_reads() {
             applied(length)
         ]
     );
+    // `MockNode` returns index 42 for a default read, and an error for a consistent one.
     let read = |consistency| forwarder.read_index(FOLLOWER, fixture.address, consistency);
     assert_eq!(read(Consistency::Default).await, Ok(Ok(Index(42))));
     let consistent = read(Consistency::Consistent).await;
@@ -597,6 +600,7 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
         network: other,
         ..fixture
     };
+    // It also reports that it is in a cluster, so that no other cluster tries to add it.
     let forwarder = other.network.peer_client();
     assert!(forwarder.is_in_cluster(other.address).await.unwrap());
     let mut client = other.client().await;

@@ -1,4 +1,5 @@
-//! Tests, with paused time, of snapshot transfers that stall while the peer stays connected.
+//! Tests, with paused time, of peers that stay connected but make no progress: snapshot transfers
+//! that stall, and a peer that only pings.
 
 use tokio::io::DuplexStream;
 

@@ -201,7 +201,8 @@ async fn server_far_behind_can_catch_up() {
             term + (1 << 32),
             index + (1 << 40),
         ),
-        // The leader is very far ahead, but a server with an empty log has no state to protect.
+        // This leader is more than 2^32 terms ahead, which is normally rejected. But a server with
+        // an empty log has no state to protect.
         (LogPosition::default(), term, 1 << 40),
     ] {
         let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;

@@ -32,7 +32,7 @@ const MAX_LOCAL_BATCHES: usize = 1;
 /// Maximum batches in flight to a remote leader. It is more than one, so that the next batch has
 /// already arrived when the leader is ready for it.
 const MAX_REMOTE_BATCHES: usize = 4;
-/// After another server has applied a command, the maximum wait for it to be applied locally.
+/// After a remote leader has applied a command, the maximum wait for this server to apply it too.
 pub const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Outcomes = Vec<Result<Outcome, SubmitError>>;
@@ -188,7 +188,8 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
     }
 }
 
-/// Sends a batch to the leader, and returns the outcomes of forwarded commands to their followers.
+/// Sends a batch to the leader. Responds to the followers that forwarded commands, and returns the
+/// outcomes for this server's own callers.
 async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes {
     let destination = core.destination();
     // Leader-only commands, such as those of the leader's background tasks, are valid only while
@@ -262,15 +263,16 @@ async fn submit_to(
     }
 }
 
-/// Converts a remote leader's result. An error is retried only if it shows that the command was not
-/// applied.
+/// Converts a remote leader's result. Errors that show that the command was not applied become
+/// `NotLeader`, which makes the proposer retry.
 fn from_remote_result(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
         ProposeError::NoLeader
         | ProposeError::Busy { .. }
         | ProposeError::Backlog { .. }
         | ProposeError::DiskFull => SubmitError::NotLeader,
-        // This server has already validated the size, so the leader must have a different limit.
+        // `TooLarge` is unexpected: this server has already validated the size, so the leader must
+        // have a different limit.
         ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,
     })
 }

@@ -95,8 +95,8 @@ impl SnapshotStore {
                 remove(&path);
                 continue;
             }
-            // Loading a state takes seconds and memory for a whole catalog, so load only the
-            // latest.
+            // Loading a snapshot's state takes seconds, and memory for a whole catalog. So load the
+            // state of only the latest valid snapshot, and just the header of an older one.
             let read = if newest.is_some() {
                 image.read_header().map(|meta| (meta, None))
             } else {

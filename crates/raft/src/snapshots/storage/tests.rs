@@ -88,7 +88,7 @@ fn truncated_snapshot_is_skipped() {
 fn unfinished_snapshot_leaves_nothing_behind() {
     let directory = TempDir::new();
     let (store, _) = directory.open();
-    // `false`: the sender is not the leader, so it cannot preempt another transfer.
+    // `false`: the sender is not the leader. Only the leader can preempt another transfer.
     let mut incoming = store.begin_receive(false).unwrap();
     incoming.write_all(b"half").unwrap();
     assert!(
@@ -169,7 +169,7 @@ fn verified_snapshot_is_cached_for_one_installation() {
         .unwrap()
     };
     assert!(store.verify(&meta(9), &image(9)).is_ok());
-    // Even a mismatch empties the cache.
+    // Asking for a different snapshot returns nothing, but still empties the cache.
     assert!(store.take_verified(&meta(8)).is_none());
     store.verify(&meta(9), &image(9)).unwrap();
     assert_eq!(store.take_verified(&meta(9)).unwrap().meta, meta(9));

@@ -8,7 +8,7 @@
 use super::*;
 use crate::serve::CallTransport;
 
-/// Opens a multiplexed (yamux) connection and sends `requests` on its first stream.
+/// Opens a yamux session (a mux) and sends `requests` on its first stream.
 async fn open_mux(listener: &TestListener, requests: &[u8]) -> TcpStream {
     let mut stream = listener.connect(&[protocol::MUX]).await;
     stream.write_all(&frame(0, SYN, 1, requests)).await.unwrap();

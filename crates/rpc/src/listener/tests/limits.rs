@@ -140,8 +140,8 @@ async fn call_on_half_closed_connection_runs_until_timeout() {
 async fn responses_over_the_per_peer_quota_become_errors() {
     let listener = TestListener::start(config());
     let mut plain = listener.connect(&[protocol::RPC]).await;
-    // These three responses of 16 MiB each are left unread. A fourth would exceed the peer's quota
-    // of 64 MiB.
+    // These three responses, each slightly larger than 16 MiB, are left unread. A fourth would
+    // exceed the peer's quota of 64 MiB.
     let mut waiting = Vec::new();
     for _ in 0..3 {
         let mut stream = listener.connect(&[protocol::RPC]).await;

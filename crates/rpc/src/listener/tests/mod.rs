@@ -17,7 +17,7 @@ use crate::{Call, CallResult, ServiceError, protocol};
 /// Timeout for things that should happen immediately.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The recorded server's response to `Status.Leader`.
+/// The response to `Status.Leader` that was recorded from a Consul server.
 const LEADER: &[u8] = b"\xb0127.0.0.81:27300";
 
 /// A service with one method for each way a call can end.

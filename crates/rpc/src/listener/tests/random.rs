@@ -47,7 +47,8 @@ fn arbitrary_input_affects_no_other_connection_or_stream() {
                 let _ = stream.write_all(part).await;
             }
             listener.assert_responsive().await;
-            // Send the same input on one stream of a mux. A second stream must still be served.
+            // Send the same input on one stream of a yamux session (a mux). A second stream must
+            // still be served.
             let mut mux = listener.connect(&[protocol::MUX]).await;
             let bytes = parts.concat();
             mux.write_all(&frame(0, SYN, 1, &bytes)).await.unwrap();

@@ -1,5 +1,6 @@
 //! The state machine of a yamux session (a mux), without I/O: it handles frames and stream
-//! operations, and decides which frames to send.
+//! operations, and decides which frames to send. The driver is the task that does the I/O. An
+//! opener is a handle with which streams are opened.
 //!
 //! **Invariant**: a stream stays in the table while it has a handle or a frame to send. After that
 //! it stays only if it is waiting for the peer's FIN, and at most [`MAX_LINGERING_STREAMS`] such

@@ -1,4 +1,5 @@
 //! Collects the output of a yamux session: control frames, then stream frames in round-robin order.
+//! The driver is the task that writes this output to the connection.
 
 use std::task::Waker;
 

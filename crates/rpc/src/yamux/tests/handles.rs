@@ -1,4 +1,5 @@
-//! Tests of operations on stream handles, and of the frames that the peer sees as a result.
+//! Tests of operations on the stream handles of a mux (a yamux session), and of the frames that the
+//! peer sees as a result.
 //!
 //! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. `data` and
 //! `Frame::data` take its flags, stream ID and payload.

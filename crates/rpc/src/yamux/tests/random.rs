@@ -1,4 +1,5 @@
-//! Property tests that feed arbitrary bytes and frames to both sides.
+//! Property tests that feed arbitrary bytes and frames to a mux (a yamux session), both to the side
+//! that accepts streams and to the side that opens them.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,5 @@
-//! Tests of two herald muxes connected to each other.
+//! Tests in which herald's yamux implementation runs at both ends of a connection. Each end is
+//! called a mux.
 
 use proptest::prelude::*;
 use tokio::io::{ReadHalf, WriteHalf, split};

@@ -1,5 +1,5 @@
-//! Replays connections recorded with Consul. In the cases where Consul closes a whole mux because
-//! of one stream, herald's mux stays open.
+//! Replays connections recorded with Consul. In the cases where Consul closes a whole mux (a yamux
+//! session) because of one stream, herald's mux stays open.
 
 use std::collections::BTreeMap;
 use std::path::Path;

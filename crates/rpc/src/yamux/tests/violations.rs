@@ -1,4 +1,4 @@
-//! Tests of peers that violate the protocol or exceed limits.
+//! Tests of a mux (a yamux session) whose peer violates the protocol or exceeds limits.
 //!
 //! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. `data` and
 //! `Frame::data` take its flags, stream ID and payload. In a go-away frame, a length of 1 means a

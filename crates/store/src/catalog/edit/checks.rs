@@ -1,4 +1,7 @@
 //! Adding, replacing and removing the checks of instances and nodes.
+//!
+//! In this file, an index is always a Raft index. The `touch_*` methods advance the indexes of the
+//! affected reads, and record which blocking queries to wake.
 
 use std::sync::Arc;
 
@@ -35,11 +38,12 @@ impl Editor<'_> {
                 return Ok(());
             }
         }
-        // An agent's checks tend to have the same passthrough fields, so share them.
+        // Passthrough fields are registration fields that herald stores without interpreting them.
+        // They tend to be the same for all checks of an agent, so share their allocation.
         let sibling = old.as_ref().or_else(|| entry.checks().next());
         let known = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, known);
-        // `since` tracks the status, so a new output alone does not reset it.
+        // `since` is the time of the last status change, so a new output alone does not reset it.
         let same_status = old.as_ref().filter(|old| old.check.status == check.status);
         let new = Arc::new(CheckEntry {
             since: same_status.map_or(self.changes.time, |old| old.since),
@@ -78,7 +82,8 @@ impl Editor<'_> {
         {
             self.emit_check_lost(node, &old.check.id);
         }
-        // The history records status changes only, not new output.
+        // Record the change for the catalog's change history, but only if the status differs. New
+        // output alone is not recorded.
         if old.map(|it| it.check.status) != new.map(|it| it.check.status) {
             let (entry, versions) = (self.node(node)?, Versions::new(old, new));
             let owner = versions.latest().and_then(|check| entry.owner_of(check));
@@ -93,10 +98,8 @@ impl Editor<'_> {
             (old.filter(is_node_check), new.filter(is_node_check));
         replace_in(&mut entry.own_checks, old_node_check, new_node_check);
         let instances = entry.replace_in_instances(old, new)?;
-        // The `touch_*` methods advance the indexes of the affected reads, and record which
-        // blocking queries to wake.
         self.touch_check_keys(node);
-        // The service entries share these instances and must point to the new copies.
+        // Each instance is also listed in its service's entry, which must point to the new copy.
         for (old, new) in instances {
             self.replace_in_service(Some(&old), Some(&new), Affects::CHECKS)?;
         }
@@ -106,7 +109,8 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Updates the health of all instances on a node after one of its own checks changed.
+    /// Updates the health of all instances on a node after a node check (one without a service)
+    /// changed.
     fn own_checks_changed(&mut self, node: &NodeName) -> EditResult {
         let entry = self.node_mut(node)?;
         let summary = CheckSummary::from_checks(entry.node_checks());
@@ -116,8 +120,9 @@ impl Editor<'_> {
         let mut yielder = Yielder::default();
         for instance in node_instances {
             yielder.step();
-            // Health reads include the node's checks in full, so they see every change. DNS only
-            // sees the summary.
+            // Health reads include the node's checks in full, so they see every change. DNS answers
+            // depend only on the summary, so the instance's DNS data is marked dirty only if the
+            // summary changed.
             self.touch_service(&instance.service.name, Affects::HEALTH)?;
             if summary_changed {
                 self.mark_dirty(&instance);

@@ -35,7 +35,8 @@ impl Editor<'_> {
             modify_index: self.index,
             service: Arc::new(service),
         });
-        // Reads of checks include the name and tags of the service, so they see a change of either.
+        // Reads of checks include the name and tags of the service, so those reads are affected if
+        // the name or the tags change.
         let affects_checks = previous.is_some_and(|old| {
             let same = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
@@ -102,7 +103,8 @@ impl Editor<'_> {
         let versions = Versions::new(None, Some(&new.service));
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
-        // Most checks start out critical without a reason, which is not worth a history entry.
+        // Most checks start out critical and without a reason (an output or a maintenance note).
+        // Such a check is not worth an entry in the catalog's change history.
         for check in new.checks.iter().filter(|it| !it.check.reason().is_empty()) {
             let (owner, versions) = (Arc::clone(&new.service), Versions::new(None, Some(check)));
             self.record(Transition::Check(new.node.clone(), Some(owner), versions));
@@ -148,8 +150,9 @@ impl Editor<'_> {
             self.remove_from_service(old, new, affects)?;
         }
         if affects.instances {
+            // For each table, this holds the Raft index of its last change.
             let tables = &mut self.state.indexes;
-            // Several changes at one index become visible together, so count them once.
+            // Several changes at one Raft index become visible together, so count them once.
             if tables.services != self.index {
                 tables.instance_changes += 1;
             }
@@ -165,8 +168,8 @@ impl Editor<'_> {
         let (services, totals) = (&mut self.state.services, &mut self.state.totals);
         let entry = services.entry(name.clone()).or_insert_with(|| {
             totals.count_service(name, true);
-            // Reuse the published slot (the cell that holds the service's DNS view), because DNS
-            // workers may have cached it.
+            // Each service has a slot, a cell that holds the data from which DNS answers are built.
+            // Reuse the slot from the last published state, because DNS workers may have cached it.
             let known = published.services.get(name);
             let slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
             Arc::new(ServiceEntry::new(name.clone(), slot, index))
@@ -230,7 +233,8 @@ impl Editor<'_> {
         if entry.is_empty() {
             self.state.totals.count_service(name, false);
             self.state.services.remove(name);
-            // Reads of a missing service return this index, so it does not go backwards.
+            // Reads of a missing service return this Raft index, so that the index that a blocking
+            // query sees does not go backwards.
             self.state.indexes.service_extinction = self.index;
             // All reads of the service now fall back to that index, including those of its checks.
             self.add_watch_keys(name, Affects::instances(true));

@@ -1,7 +1,9 @@
 //! Changes the catalog one entry at a time and keeps everything derived from it consistent: the
-//! node and service sets, the address and tag indexes, and the last-change indexes.
+//! node and service sets, the lookup tables for addresses and tags, and the Raft indexes of the
+//! last changes.
 //!
-//! This module maintains the invariants of `state`; `apply` decides what a command means.
+//! This module maintains the invariants of the module `state`; the module `apply` decides what a
+//! command means.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ pub(super) use crate::change::InvariantViolation;
 /// The result of an edit, which only fails if the catalog is inconsistent.
 type EditResult<T = ()> = Result<T, InvariantViolation>;
 
-/// What a batch has touched. Everything else equals the published state.
+/// What a batch of commands has touched. Everything else equals the published state, which readers
+/// see.
 #[derive(Debug, Default)]
 pub struct Changes {
     /// Events of the last operation, which the other tables have yet to react to.
@@ -31,7 +34,7 @@ pub struct Changes {
     pub(crate) time: Timestamp,
     /// Changes of the last operation that the history has yet to record.
     pub(crate) transitions: Vec<Transition>,
-    /// The watch keys that may have changed, possibly with duplicates.
+    /// The keys of the blocking queries whose results may have changed, possibly with duplicates.
     pub(crate) watch_keys: Vec<WatchKey>,
     pub(crate) dirty: DirtySet,
 }
@@ -39,7 +42,8 @@ pub struct Changes {
 /// Identifies a service instance by its node and its ID.
 pub(crate) type InstanceKey = (NodeName, ServiceId);
 
-/// The nodes and instances whose DNS views may have changed.
+/// The nodes and instances whose DNS views (the data from which answers are built) may have
+/// changed.
 #[derive(Debug, Default)]
 pub(crate) struct DirtySet {
     /// Nodes added, changed or removed.

@@ -18,8 +18,8 @@ impl Editor<'_> {
     pub(crate) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
         self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
-        // Reads of the node's checks get a new index too: until now they returned the index for a
-        // missing node.
+        // Reads of the node's checks get a new Raft index too: until now they returned the index
+        // that all missing nodes share.
         self.touch_key(WatchKey::NodeChecks(name));
     }
 
@@ -27,7 +27,8 @@ impl Editor<'_> {
     pub(crate) fn replace_node(&mut self, node: Node) -> EditResult {
         let name = node.name.clone();
         let entry = self.node(&name)?;
-        // Every registration repeats its node, which must not wake blocking queries.
+        // Every registration includes its node, and an unchanged node must not wake blocking
+        // queries.
         if *entry.node == node {
             return Ok(());
         }
@@ -36,8 +37,8 @@ impl Editor<'_> {
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         self.insert_node(Some(&before), entry);
-        // Reads of a service include the node's fields, and the DNS views of instances point to the
-        // node's view.
+        // Reads of a service include the node's fields. Also, the DNS view of an instance (the data
+        // from which its answers are built) points to the DNS view of its node.
         for instance in node_instances {
             self.touch_service(&instance.service.name, Affects::instances(false))?;
             self.mark_dirty(&instance);
@@ -53,7 +54,8 @@ impl Editor<'_> {
         let (name, name_changed) = (node.name.clone(), node.name != *old);
         self.state.nodes.remove(old);
         self.unindex_node(&entry.node);
-        // A change of case alone keeps the slot, because slots are keyed by the lowercase name.
+        // The slot is the cell that holds the node's DNS view. A change of case alone keeps it,
+        // because slots are keyed by the lowercase name.
         if name_changed {
             self.retire_name(old);
             entry.slot = self.slot_of(&name);
@@ -94,8 +96,9 @@ impl Editor<'_> {
         // The checks of the instances were removed with them.
         for check in entry.node_checks() {
             self.state.totals.count_check(check, false);
-            // Record in the history that the member left. The removal of other checks is not
-            // recorded, because it would look like the end of a maintenance.
+            // Record the removal of `serfHealth`, which the catalog's change history shows as the
+            // member leaving. The removal of other checks is not recorded, because it would look
+            // like the end of a maintenance.
             if check.check.is_serf_health() {
                 let versions = Versions::new(Some(check), None);
                 self.record(Transition::Check(entry.node.name.clone(), None, versions));
@@ -115,8 +118,9 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Sets or clears the unreachable mark of an existing node, which means that the servers cannot
-    /// reach it although gossip has not declared it dead. Only health reads are affected.
+    /// Sets or clears the unreachable mark of an existing node. The mark means that the servers
+    /// cannot reach the node although gossip has not declared it dead. Of the API's reads, only
+    /// health reads are affected.
     pub(crate) fn set_unreachable(&mut self, name: &NodeName, unreachable: bool) -> EditResult {
         if self.node(name)?.unreachable == unreachable {
             return Ok(());
@@ -145,8 +149,8 @@ impl Editor<'_> {
         known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
 
-    /// Stores and indexes `entry`, and records the change. `before` is the node that it replaces,
-    /// if any.
+    /// Stores `entry`, adds it to the lookup tables, and records the change. `before` is the node
+    /// that it replaces, if any.
     fn insert_node(&mut self, before: Option<&Arc<Node>>, entry: NodeEntry) {
         let node = Arc::clone(&entry.node);
         self.record(Transition::Node(Versions::new(before, Some(&node))));
@@ -157,7 +161,7 @@ impl Editor<'_> {
         self.touch_node(&node.name);
     }
 
-    /// Removes a node from the totals and from the ID, address and suffix indexes.
+    /// Removes a node from the totals and from the lookup tables by ID, address and name suffix.
     fn unindex_node(&mut self, node: &Node) {
         self.state.totals.count_node(node, false);
         if let Some(id) = node.id {
@@ -189,7 +193,7 @@ impl NodeEntry {
 }
 
 impl Catalog {
-    /// Adds a node to the totals and to the ID, address and suffix indexes.
+    /// Adds a node to the totals and to the lookup tables by ID, address and name suffix.
     pub(in crate::catalog) fn index_node(&mut self, node: &Node) {
         self.totals.count_node(node, true);
         if let Some(id) = node.id {
@@ -212,7 +216,8 @@ fn with_node_name(old: &Instance, node: &NodeName) -> Arc<Instance> {
     })
 }
 
-/// Returns the name reversed and in ASCII lower case, if it contains a dot.
+/// Returns the name reversed and in ASCII lower case, if it contains a dot. Reversed names with a
+/// common suffix sort next to each other.
 fn reversed_if_dotted(name: &NodeName) -> Option<Box<[u8]>> {
     let mut folded = name.folded();
     folded.reverse();

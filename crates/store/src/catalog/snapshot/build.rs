@@ -1,8 +1,9 @@
 //! Builds a catalog from the entries of a snapshot, which arrive in order and with their original
-//! indexes.
+//! Raft indexes.
 //!
 //! Derived data is rebuilt by the same rules as after a change, so the result equals the state that
-//! the log produces. The slots, in which DNS views are published, are new and empty.
+//! replaying the Raft log produces. Each node and service gets a new, empty slot, which is the cell
+//! that will hold its data for DNS answers.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ pub(super) struct NodeBuilder {
     checks: Vec<CheckEntry>,
 }
 
-/// A node whose checks are attached to their instances. It does not depend on the rest of the
+/// A node whose checks have been grouped by instance. It is built without access to the rest of the
 /// catalog.
 #[derive(Debug)]
 pub(crate) struct DecodedNode {
@@ -188,7 +189,8 @@ fn attach_checks(
             }
             instance_checks = per_instance.get_mut(position);
         }
-        // The checks of one agent tend to have the same passthrough fields, so share them.
+        // Passthrough fields are registration fields that herald stores without interpreting them.
+        // They tend to be the same for all checks of an agent, so share their allocation.
         let previous = all.last();
         let known = previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, known);

@@ -1,7 +1,8 @@
-//! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with its instances and
-//! checks.
+//! Writes and reads the catalog's part of a snapshot. Section 1 has the Raft indexes of the tables,
+//! section 2 has all services, and section 3 has each node with its instances and checks.
 //!
-//! Coordinates are stored with their nodes, where earlier builds expect them: see [`NodeExtension`].
+//! Network coordinates are not part of the catalog, but each is stored with its node, where earlier
+//! builds expect it: see [`NodeExtension`].
 
 mod build;
 mod rows;
@@ -30,7 +31,8 @@ pub(crate) fn reads_section(section: Section) -> bool {
 }
 
 /// Returns the state with its counter of instance changes reset, for comparison between servers.
-/// The counter can differ, because each server started counting when it was upgraded.
+/// The counter can differ, because each server started counting when it was upgraded to a release
+/// that has the counter.
 pub(crate) fn normalize(state: &State) -> State {
     let mut state = state.clone();
     Arc::make_mut(&mut state.catalog).indexes.instance_changes = 0;

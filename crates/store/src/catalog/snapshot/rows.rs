@@ -1,5 +1,10 @@
-//! The encoding of the catalog's snapshot entries: nodes, services and checks, each with its log
-//! indexes. It must never change: see the invariants of `stored`.
+//! The encoding of the catalog's snapshot entries: nodes, services, instances and checks, each with
+//! its Raft indexes. Existing fields must never change or move: see the invariants of the module
+//! `stored`.
+//!
+//! A value written with `required` is always present. One written with `field` is optional, and
+//! decodes as its default if the record has ended. The string passed to `record` is the error text
+//! for unknown bytes after the last field.
 
 use std::sync::Arc;
 
@@ -22,7 +27,8 @@ pub(crate) trait NodeExtension {
     fn decode_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
 }
 
-/// Header of a snapshot: the applied index and the indexes of whole tables.
+/// Header of a snapshot: the last applied Raft index, and the Raft index at which each table last
+/// changed.
 #[derive(Debug)]
 pub(crate) struct SnapshotHeader {
     pub(super) applied: Index,
@@ -92,7 +98,8 @@ pub(super) fn encode_service(service: &ServiceEntry, fields: &mut Record<'_>) {
 
 pub(super) fn decode_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
     from.record("bytes after the last index of a service", |fields| {
-        // The arguments are the name, an empty DNS slot, and `instances_index`.
+        // The arguments are the name, an empty cell for the service's DNS data, and
+        // `instances_index`.
         let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
         entry.checks_index = fields.required()?;
         entry.health_index = fields.required()?;
@@ -171,7 +178,7 @@ fn decode_node(
     fields: &mut Decoder<'_>,
     extension: &mut impl NodeExtension,
 ) -> Result<NodeEntry, StoredError> {
-    // The arguments are the node, an empty DNS slot (nothing is published yet), and `create_index`.
+    // The arguments are the node, an empty cell for the node's DNS data, and `create_index`.
     let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
     entry.modify_index = fields.required()?;
     entry.services_index = fields.required()?;

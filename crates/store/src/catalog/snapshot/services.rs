@@ -47,6 +47,7 @@ impl ServiceBuilders {
             return Err(InvariantViolation("services are not in order"));
         }
         self.positions.insert(entry.name.clone(), self.all.len());
+        // In the `count_*` methods of `Totals`, `true` means that the entry is added, not removed.
         self.totals.count_service(&entry.name, true);
         self.all.push(ServiceBuilder {
             entry,
@@ -56,8 +57,8 @@ impl ServiceBuilders {
         Ok(())
     }
 
-    /// Adds the instance that `make` builds from `service`, after sharing its strings with the
-    /// service entry. It must sort after the service's earlier instances.
+    /// Adds the instance that `make` builds from `service`, after sharing the strings of `service`
+    /// with the service entry. The instance must sort after the service's earlier instances.
     pub(super) fn add_instance(
         &mut self,
         mut service: Service,
@@ -90,7 +91,8 @@ impl ServiceBuilders {
         }
         state.tags = self.tags;
         state.totals.add(self.totals);
-        // The address index is one large sort, so build it alongside the per-service sets.
+        // Building the lookup table by address is one large sort, so it runs on another thread
+        // while the instance set of each service is built.
         let (addresses, sets) = thread::scope(|scope| {
             let build_addresses = || Multiset::from_sorted(addresses(&self.all));
             let spawned = thread::Builder::new().spawn_scoped(scope, build_addresses);

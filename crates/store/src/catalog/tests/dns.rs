@@ -1,5 +1,6 @@
-//! Tests of the DNS index. Each service or node name has a slot, which holds the current view: an
-//! immutable copy of the data that DNS answers are built from.
+//! Tests of the DNS index, the lookup by name that DNS queries use. Each service or node name has a
+//! slot, which holds the current view: an immutable copy of the data that DNS answers are built
+//! from. A service's view has one subset with all of its instances, and one for each tag.
 //!
 //! The builders come from the parent module: `service(id, name, tags, address)` and
 //! `check(id, service_id, status)`. `eligible(false)` returns the instances that DNS may answer
@@ -104,6 +105,7 @@ fn excluded_instances_are_counted_once() {
     let web = view(&catalog, "web");
     for subset in [&web.all, web.tagged(b"x").unwrap()] {
         assert_eq!(ids(subset), ["ok"]);
+        // An instance that is both critical and in maintenance counts only as in maintenance.
         let counts = (subset.critical, subset.maintenance, subset.unencodable);
         assert_eq!(counts, (1, 1, 1));
         assert_eq!(subset.registered(), 4);
@@ -128,6 +130,8 @@ fn service_with_only_failing_instances_keeps_its_tags() {
 }
 
 #[test]
+// An empty non-terminal is a DNS name that has no records but has names below it, such as `n1` for
+// the node `rack.a.n1`.
 fn dotted_names_have_empty_non_terminals() {
     let mut catalog = TestStore::new();
     let entry = Some(service("a", "web", &["V1.2.b"], ""));
@@ -170,6 +174,7 @@ fn equal_addresses_count_as_duplicates() {
 fn instance_without_address_uses_node_address() {
     let web = view(&store_with_instance("", &[], "10.0.0.1"), "web");
     let instance = &web.all.eligible(false).instances()[0];
+    // `target` is what the instance's SRV record points to.
     assert_eq!(instance.target, Target::Node);
     assert_eq!(instance.v4, Some([10, 0, 0, 1].into()));
     assert_eq!(instance.any(), Some([10, 0, 0, 1].into()));
@@ -202,7 +207,7 @@ fn tagged_addresses_override_the_address() {
 }
 
 #[test]
-fn mapped_addresses_are_ipv4() {
+fn ipv4_mapped_addresses_count_as_ipv4() {
     let web = view(
         &store_with_instance("::ffff:10.0.0.1", &[], "10.0.0.9"),
         "web",
@@ -247,7 +252,7 @@ fn slot_lives_until_its_name_is_removed() {
 }
 
 #[test]
-fn check_output_change_publishes_no_new_view() {
+fn changing_only_the_output_of_a_check_publishes_no_new_view() {
     let mut catalog = TestStore::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
     let entry = Some(service("a", "web", &[], ""));
@@ -260,7 +265,7 @@ fn check_output_change_publishes_no_new_view() {
 }
 
 #[test]
-fn node_view_has_metadata_and_tracks_node_changes() {
+fn node_view_includes_metadata_and_follows_changes_of_the_node() {
     let mut catalog = TestStore::new();
     let mut entry = node("N1", "10.0.0.1");
     entry.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);

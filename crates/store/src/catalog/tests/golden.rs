@@ -89,10 +89,11 @@ fn commands() -> Vec<(&'static str, Command)> {
         .collect()
 }
 
-/// Like `commands`, for the kinds of operation that were added to the format later.
+/// Like `commands`, for operations that were added to the format later.
 fn later_commands() -> Vec<(&'static str, Command)> {
     let (mut service, mut check) = (full_service(), full_check());
-    // Passthrough fields are MessagePack: `{"Tags": []}` and `{"Interval": "10s"}`.
+    // Passthrough fields are registration fields that herald stores without interpreting them.
+    // These are the MessagePack encodings of `{"Tags": []}` and `{"Interval": "10s"}`.
     service.passthrough = PassthroughFields::new(*b"\x81\xa4Tags\x90");
     check.passthrough = PassthroughFields::new(*b"\x81\xa8Interval\xa310s");
     let registration = registration(full_node(), Some(service), vec![check]);
@@ -153,7 +154,7 @@ fn golden_snapshot_round_trips() {
     let text = |catalog: &TestStore| format!("{:?}", catalog.reader.state());
     assert_eq!(text(&restored), text(&expected));
     assert_eq!(snapshot_bytes(), bytes);
-    // The digest must be stable too, since servers compare it.
+    // The state's digest (a hash) must be stable too, since servers compare their digests.
     let digest = restored.reader.state().digest();
     assert_eq!(digest, 0x9532_5949_0b6e_d017);
 }

@@ -1,12 +1,18 @@
-//! Tests of which blocking query indexes each change advances, and therefore which watchers it
-//! wakes.
+//! Tests of which reads get a new Raft index (the index that blocking queries wait on) after each
+//! change, and therefore which watchers the change wakes.
+//!
+//! The builders come from the parent module: `service(id, name, tags, address)` and
+//! `check(id, service_id, status)`. `register_on` registers on a node without updating the node
+//! itself.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use super::*;
 
-/// Returns the watch keys under test, each with the label that the tests use for it.
+/// Returns the watch keys under test, each with the label that the tests use for it. A watch key
+/// (`Scope`) identifies the data that one read depends on. The "location" labels stand for network
+/// coordinates.
 fn keys() -> Vec<(&'static str, Scope)> {
     vec![
         ("nodes", Scope::Catalog(Key::Nodes)),
@@ -99,7 +105,7 @@ fn instance_change_advances_its_service_and_node() {
 }
 
 #[test]
-fn check_change_advances_only_its_own_service() {
+fn changing_a_check_advances_indexes_of_its_own_service_only() {
     let mut catalog = catalog();
     let expected = ["checks", "checks n1", "checks web", "health web"];
     let change = register_on(
@@ -262,7 +268,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
 }
 
 #[test]
-fn missing_service_has_index_of_last_service_removal_or_else_of_table() {
+fn missing_service_reports_index_of_last_service_removal_or_else_of_services_table() {
     let mut catalog = TestStore::new();
     let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
     assert_eq!(catalog.index(&missing), Index(1));

@@ -1,4 +1,5 @@
-//! Tests of the catalog through its public interface: a writer, a reader and the DNS views.
+//! Tests of the catalog through its public interface: a writer, a reader, and the data that is
+//! published for DNS answers.
 
 mod dns;
 mod golden;
@@ -51,6 +52,7 @@ impl TestStore {
         }
     }
 
+    /// Returns the Raft index that a blocking query on `key` would report.
     fn index(&self, key: &Scope) -> Index {
         self.reader.state().index_of(key)
     }

@@ -1,6 +1,6 @@
 //! Property tests that apply random command sequences to both the catalog and a naive model, and
-//! compare the results. They also compare the incrementally updated DNS views with views built from
-//! scratch.
+//! compare the results. They also compare the incrementally updated DNS views (the data from which
+//! DNS answers are built) with views built from scratch.
 //!
 //! Long, because the model, the generators and the comparisons are only useful together.
 
@@ -145,7 +145,7 @@ impl Model {
     }
 
     /// Returns whether registering `node` would rename an existing node to a name that is in use.
-    /// If the rename is allowed, the previous holder of that name is removed.
+    /// If the rename is allowed, the node that had this name is removed.
     fn is_taken_over(&self, node: &Node) -> bool {
         let has_other_name =
             |entry: &ModelNode| entry.node.id == node.id && entry.node.name != node.name;
@@ -260,7 +260,8 @@ impl ModelNode {
     }
 }
 
-/// Returns every watch key that the generated commands can affect.
+/// Returns every watch key that the generated commands can affect. A watch key (`Scope`) identifies
+/// the data that one read depends on.
 pub(super) fn keys() -> Vec<Scope> {
     let mut keys = vec![
         Scope::Catalog(Key::Nodes),
@@ -556,7 +557,8 @@ pub(super) fn check_views(catalog: &TestStore) {
     }
 }
 
-/// Checks order, ranges and duplicates against a full scan.
+/// Checks the order, ranges and duplicate count of `subset` against a full scan. A subset holds the
+/// instances that one DNS name selects: all of a service, or those with one tag.
 fn check_subset(subset: &Subset) {
     let all: Vec<_> = subset.eligible(false).instances().iter().collect();
     assert!(all.windows(2).all(|pair| pair[0].compare(pair[1]).is_lt()));
@@ -581,15 +583,16 @@ fn check_subset(subset: &Subset) {
             .any(|before| share_address(before, view))
     };
     let duplicates = all.iter().enumerate().filter(is_duplicate).count();
-    // With dual-stack instances, `duplicates` is not exact, but it must not miss that there are
-    // any.
+    // With dual-stack instances, `duplicates()` is not exact, but it must be above zero if there
+    // are any duplicates.
     assert!(duplicates == 0 || subset.eligible(false).duplicates() > 0);
     if !all.iter().any(|view| view.family() == Family::Both) {
         assert_eq!(subset.eligible(false).duplicates(), duplicates);
     }
 }
 
-/// Applies `operations` as one command, and checks that each index advances when its data changes.
+/// Applies `operations` as one command, and checks that the Raft index of each watch key advances
+/// when its data changes.
 fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) {
     let keys = keys();
     let (old, old_model) = (catalog.reader.state(), model.clone());

@@ -181,7 +181,7 @@ fn identical_registration_changes_nothing() {
 }
 
 #[test]
-fn check_without_its_service_rejects_the_whole_command() {
+fn whole_command_is_rejected_if_a_check_refers_to_a_missing_service() {
     let mut catalog = TestStore::new();
     let bad = vec![check("c", Some("missing"), Status::Passing)];
     let outcome = catalog.apply(vec![
@@ -294,7 +294,7 @@ fn check_can_move_to_another_service() {
 }
 
 #[test]
-fn reverse_lookup_finds_the_first_node_by_name_or_else_a_service() {
+fn address_lookup_finds_the_first_node_in_name_order_or_else_a_service() {
     let mut catalog = TestStore::new();
     let shared = [10, 0, 0, 1].into();
     for node_name in ["n2", "n1"] {

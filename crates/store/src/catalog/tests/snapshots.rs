@@ -1,5 +1,8 @@
 //! Tests that restoring a snapshot produces the same state as replaying the log, and tests of what
 //! readers see when a snapshot is installed.
+//!
+//! For DNS, each service or node name has a slot. The slot holds the name's current view, which is
+//! an immutable copy of the data that answers are built from.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -351,7 +354,7 @@ fn cached_slots_see_an_installed_snapshot() {
     let view = unchanged.load().clone().unwrap();
     catalog.writer.install(restored(&new)).unwrap();
 
-    // The DNS index still has the same slot for `web`, and that slot holds the new view.
+    // A DNS lookup of `web` still finds the same slot, and that slot holds the new view.
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
     assert!(Arc::ptr_eq(
         &slot,
@@ -366,7 +369,8 @@ fn cached_slots_see_an_installed_snapshot() {
         .map(|i| i.node.name.clone())
         .collect();
     assert_eq!(nodes, [name::<NodeName>("n2")]);
-    // The slot of a removed name is emptied and leaves the DNS index. An added name gets a slot.
+    // The slot of a removed name is emptied, and lookups no longer find it. An added name gets a
+    // slot.
     assert!(removed.load().is_none());
     assert!(dns.node(b"n1").is_none());
     assert!(dns.service(b"db").unwrap().load().is_some());
@@ -434,6 +438,8 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
 
 #[test]
 fn older_or_conflicting_snapshot_is_rejected() {
+    // `older` is at a lower Raft index than `catalog`. `different` is at the same index but has
+    // other content.
     let mut catalog = web();
     let same = snapshot_bytes(&catalog.reader.state());
     let mut older = TestStore::new();

@@ -218,8 +218,8 @@ fn debug_string(value: &dyn std::fmt::Debug) -> String {
 }
 
 /// Wraps a command body in a valid frame: format, kind, length, body and checksum. The current
-/// format is 1. A kind is the number of an operation: 1 registers, 2 deregisters and 3 sets
-/// coordinates.
+/// format is 1. A kind is the number that identifies a type of operation: 1 registers, 2
+/// deregisters and 3 sets coordinates. The frame carries the highest kind in its body.
 fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = format.to_le_bytes().to_vec();
     bytes.extend(kind.to_le_bytes());
@@ -336,8 +336,8 @@ fn frame_matches_documented_layout() {
         request: 0x0102,
         operations: vec![deregister_node("web")],
     });
-    // The 16-byte request ID, little endian. Then kind 2, the record's length, tag 0 (a node), and
-    // the name with its length.
+    // The body starts with the 16-byte request ID, little endian. Then come kind 2, the record's
+    // length, variant number 0 (deregister a node), and the name with its length.
     let body = [&[2, 1], &[0; 14][..], &[2, 5, 0, 3, b'w', b'e', b'b']].concat();
     assert_eq!(bytes, framed(1, 2, &body));
     assert_eq!(bytes[..8], [1, 0, 2, 0, 23, 0, 0, 0]);
@@ -360,8 +360,8 @@ fn data_from_a_later_release_is_rejected() {
         Err(StoredError::Newer { what, number }) => (what, number),
         other => panic!("{other:?}"),
     };
-    // A deregistration of node `a`: tag 0, then the name with its length. The cases below vary one
-    // part of it.
+    // A deregistration of node `a`: variant number 0, then the name with its length. Each case
+    // below varies one part of it.
     let plain = body(2, &[0, 1, b'a']);
     assert!(decode(&framed(1, 2, &plain)).is_ok());
     let zero = decode(&framed(0, 2, &plain));
@@ -388,8 +388,8 @@ fn data_from_a_later_release_is_rejected() {
 #[test]
 fn declared_lengths_are_not_trusted() {
     let max_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-    // The records have a tag that is far too large, a name that claims 256 MiB, and a name that
-    // claims one byte too many.
+    // The first record has a variant number that is far too large. The second has a name that
+    // claims 256 MiB, and the third a name that claims one byte too many.
     for record in [&max_varint[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
         let read = decode(&framed(1, 2, &body(2, record)));
         assert!(
@@ -424,6 +424,7 @@ fn errors_say_what_and_where() {
 fn downgrade_drops_optional_operations_and_fails_on_required_ones() {
     let mark = Operation::Catalog(Change::SetUnreachable(name("n1"), true));
     let command = Command::new(0, [mark, set_coordinate("n1", 1)]);
+    // `downgrade_to(n)` adapts a command to servers that know only the kinds up to `n`.
     // `SetUnreachable` is kind 6 and optional. Setting coordinates is kind 3 and required.
     assert_eq!(command.clone().downgrade_to(6).as_ref(), Ok(&command));
     assert_eq!(

@@ -68,7 +68,7 @@ fn update_with_coordinate(change: impl FnOnce(&mut CoordinateRecord)) -> Coordin
 }
 
 #[test]
-fn update_names_a_node_and_optionally_a_datacenter() {
+fn valid_update_has_a_node_and_an_optional_datacenter() {
     let (datacenter, location) = valid_update().validate().unwrap();
     assert_eq!(datacenter, Some("dc1".parse().unwrap()));
     assert_eq!(location.node.as_str(), "n1");

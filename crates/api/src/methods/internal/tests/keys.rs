@@ -72,7 +72,7 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
 }
 
 #[tokio::test]
-async fn key_changes_query_both_pools_and_report_failures() {
+async fn changing_a_key_queries_both_pools_and_reports_failures() {
     let fixture = Fixture::new().await;
     for operation in ["install", "use", "remove"] {
         // The key is valid: 16 bytes, in base64.

@@ -77,7 +77,7 @@ fn meta(key: &str, value: &str) -> Meta {
     Meta::from_pairs(pairs)
 }
 
-/// Applies a registration and returns the index of the write.
+/// Applies a registration and returns the Raft index of the write.
 async fn register(fixture: &Fixture, registration: Registration) -> u64 {
     let operation = Operation::Register(Box::new(registration));
     fixture.write(operation).await.0
@@ -249,7 +249,7 @@ async fn empty_dumps_are_nil() {
 }
 
 #[tokio::test]
-async fn dump_of_another_service_kind_is_empty() {
+async fn service_dump_for_a_mesh_or_unknown_kind_is_empty() {
     let fixture = Fixture::new().await;
     register(&fixture, full_registration("a")).await;
     for (kind, use_kind, count) in [
@@ -303,7 +303,7 @@ async fn is_pending_after_poll<F: Future>(mut future: Pin<&mut F>) -> bool {
 }
 
 #[tokio::test]
-async fn blocking_dumps_wake_when_a_node_service_or_check_changes() {
+async fn blocking_dumps_wake_on_changes_to_nodes_services_or_checks() {
     let fixture = Fixture::new().await;
     let mut changes = vec![
         bare_registration("a"),

@@ -1,8 +1,11 @@
-//! Selects instances: a uniform shuffle of the eligible ones, drawn lazily without replacement, so
-//! that the cost depends on the size of the answer and not of the service.
+//! Selects the instances of a DNS answer: a uniform shuffle of the eligible ones, drawn lazily
+//! without replacement, so that the cost depends on the size of the answer and not of the service.
 //!
 //! Duplicate records are drawn only once: drawing an instance removes all that would produce the
-//! same record. Those are adjacent, so they are removed as one interval.
+//! same record. The instances are sorted, so those are adjacent, and are removed as one interval.
+//!
+//! A position is an instance's place among all eligible instances. An index is its place among
+//! those that the selection draws from.
 //!
 //! Long, since the ways of drawing share one scratch space.
 
@@ -69,7 +72,8 @@ impl Spans {
             RecordKind::V6 => &[Family::Both, Family::V6],
             RecordKind::Any => &[Family::V4, Family::Both, Family::V6],
             RecordKind::Host => &[Family::Host],
-            // Without a filter every instance has an SRV record, so one range covers them all.
+            // Without `only_passing` every instance has an SRV record, so one range covers them
+            // all.
             RecordKind::Target if !only_passing => {
                 spans.add(0, 0..eligible.instances().len());
                 return spans;

@@ -22,7 +22,7 @@ fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
 /// Calls `action` with the instances of `web` that may appear in answers.
 fn with_eligible<R>(fixture: &Fixture, action: impl FnOnce(&Eligible) -> R) -> R {
     let slot = fixture.sources.catalog.dns().service(b"web").unwrap();
-    // `false`: `only_passing` is off, here and in the calls of `Spans::for_kind` below.
+    // `false` means that `only_passing` is off, here and in the calls of `Spans::for_kind` below.
     action(slot.load().as_ref().unwrap().all.eligible(false))
 }
 

@@ -1,6 +1,8 @@
-//! Limits log lines about partial answers to one per hour for each service.
+//! Limits log lines about partial answers (DNS answers that omit some of a service's instances) to
+//! one per hour for each service.
 //!
-//! **Invariant**: a worker consults the shared table only occasionally, and never blocks.
+//! **Invariant**: a worker (a thread that answers queries) never blocks, and only occasionally
+//! consults the table of logged services that all workers share.
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -23,8 +25,8 @@ const WAYS: usize = 4;
 /// A worker checks whether a log line is due only once per this many partial answers.
 const CHECK_EVERY: u32 = 64;
 
-/// Number of partial answers after a worker starts for which it always checks whether a log line is
-/// due.
+/// Number of partial answers, counted from the start of a worker, that are exempt from
+/// `CHECK_EVERY`: the worker checks each of them.
 const INITIAL_CHECKS: u32 = 1024;
 
 /// The services whose partial answers were logged in the last hour, shared by all workers of an
