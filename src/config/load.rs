@@ -151,7 +151,7 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
     }
-    let is_definition = |entry: &Entry| has_key_in(entry, &DEFINITION_KEYS);
+    let is_definition = |entry: &Entry| entry.has_key_in(&DEFINITION_KEYS);
     let defaults = if tree.entries().iter().all(is_definition) {
         // Services, checks and watches alone say nothing about the agent. Assume a loopback
         // address, so that the result does not depend on this machine's addresses.
@@ -163,11 +163,6 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
     };
     // The file's own values override the assumed ones.
     Ok(Node::parse("assumed defaults", defaults)?.merge(tree))
-}
-
-/// Returns whether the entry's key is one of `keys`, ignoring case.
-pub(super) fn has_key_in(entry: &Entry, keys: &[&str]) -> bool {
-    keys.iter().any(|key| key.eq_ignore_ascii_case(&entry.key))
 }
 
 /// Normalises a file for merging, and appends its warnings to `warnings`.
@@ -273,7 +268,7 @@ pub fn read_services_to_remove(path: &Path) -> Result<ServiceFile, ConfigError> 
 fn read_service_file(path: &Path) -> Result<Node, ConfigError> {
     let node = read(path, Format::from_extension(path).unwrap_or(Format::Json))?;
 
-    let is_unexpected = |entry: &&Entry| !has_key_in(entry, &SERVICE_KEYS);
+    let is_unexpected = |entry: &&Entry| !entry.has_key_in(&SERVICE_KEYS);
     if let Some(Entry { key, location, .. }) = node.entries().iter().find(is_unexpected) {
         let message = format!("invalid config key {key}, expected service or services");
         return Err(Problem::at(location.clone(), message).into());

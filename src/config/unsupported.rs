@@ -5,8 +5,6 @@
 use herald_base::document::keys::{UNSUPPORTED, is_no_op};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
 
-use super::load::has_key_in;
-
 /// The unsupported settings, by section.
 const UNSUPPORTED_KEYS: [(&str, &[&str]); 12] = [
     ("", &TOP_LEVEL),
@@ -224,7 +222,7 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
 /// Returns a warning for each top-level setting in `tree` that requests an effect but has none.
 pub(super) fn ignored_warnings(tree: &Node) -> Vec<Problem> {
     let entries = tree.entries().iter().filter(|entry| {
-        has_key_in(entry, &IGNORED_WITH_WARNING) && !is_no_op(&entry.key, &entry.node.value)
+        entry.has_key_in(&IGNORED_WITH_WARNING) && !is_no_op(&entry.key, &entry.node.value)
     });
     entries
         .map(|entry| Problem::at(entry.location.clone(), "has no effect").with_parent(&entry.key))

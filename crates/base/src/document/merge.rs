@@ -15,6 +15,11 @@ const FREE_FORM_OBJECTS: [&str; 3] = ["node_meta", "service_ttl", "response_head
 const REPEATABLE_KEYS: [&str; 5] = ["check", "checks", "service", "services", "watches"];
 
 impl Entry {
+    /// Returns whether the entry's key is one of `keys`, ignoring case.
+    pub fn has_key_in(&self, keys: &[&str]) -> bool {
+        keys.iter().any(|key| key.eq_ignore_ascii_case(&self.key))
+    }
+
     /// Creates an object member. If the value is a list of one object, the list is unwrapped,
     /// because tools that convert HCL to JSON write objects that way. The value of a repeatable key
     /// is left as it is.

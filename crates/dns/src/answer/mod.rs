@@ -20,6 +20,7 @@ pub(crate) mod prepared;
 pub(crate) mod query_name;
 pub(crate) mod records;
 mod remote;
+mod sources;
 mod staleness;
 pub(crate) mod state;
 
@@ -27,21 +28,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use prometheus_client::metrics::counter::Counter;
 
-use herald_store::Reader;
 use herald_types::Datacenter;
 
-use self::partial_answer_log::PartialAnswerLog;
 use self::prepared::PreparedQuestion;
 use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
+pub use self::sources::Sources;
 use self::staleness::Staleness;
 use self::state::{ClientKind, Context, Outcome, WhenEmpty, WorkerState};
 use super::handler::{self, Action, Handler, ReceivedQuery, Transport};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::freshness::Freshness;
-use crate::upstream::remote_dc::{Datacenters, RemoteStates};
+use crate::upstream::remote_dc::RemoteStates;
 use crate::upstream::{LookupMiss, UpstreamResults};
 use crate::wire::compress::NameParts;
 use crate::wire::edns::{EdeCode, EdeText, Edns};
@@ -58,24 +57,6 @@ const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of instances that a worker scans for one answer, at about 20 per microsecond.
 /// Longer scans go to the slow path, so that no name delays the others.
 const MAX_SCAN: usize = 512;
-
-/// The state shared by all responders of one agent. Clones are cheap.
-#[derive(Clone, Debug)]
-pub struct Sources {
-    /// The catalog.
-    pub catalog: Reader,
-    /// The remote datacenters.
-    pub datacenters: Datacenters,
-    /// The current settings, replaced on reload.
-    pub settings: Arc<ArcSwap<Settings>>,
-    /// How far the catalog may lag behind the leader.
-    pub freshness: Arc<Freshness>,
-    /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
-    pub unencodable: Counter,
-    /// Rate-limits log lines about partial answers (answers that omit instances). With `None`, as
-    /// for `explain`, nothing is logged.
-    pub partial_answer_log: Option<Arc<PartialAnswerLog>>,
-}
 
 /// Answers the queries of one worker or connection. It is cheap to create, and owns what it needs
 /// to answer without locking or allocating: caches of catalog lookups, a random generator and

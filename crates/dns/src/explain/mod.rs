@@ -45,8 +45,8 @@ const NOT_LOADED: &str = "the catalog is not loaded yet: queries that need it fa
 
 /// The note for a client agent, whose catalog is only a cache of the names that have been queried.
 /// The index in its explanations is the version number of that cache, not the servers' Raft index.
-const PARTIAL_CATALOG_NOTE: &str = "this client agent caches the names that have been queried, under \
-                       an index of its own; it asks a server for others";
+const PARTIAL_CATALOG_NOTE: &str = "this client agent caches the names that have been queried, and \
+    asks a server for other names; the index shown is that of its cache, not a Raft index";
 
 /// Explains answers. Clones are cheap and see configuration reloads.
 #[derive(Clone)]

@@ -60,6 +60,28 @@ struct Chain {
     has_catalog: bool,
 }
 
+impl SlowPathSources {
+    /// Forwards a query to the recursors ([`Action::Forward`]) or follows the CNAME at the end of
+    /// an answer ([`Action::Alias`]), and returns the complete answer.
+    pub async fn complete(
+        &self,
+        memory: &dyn InMemoryResolver,
+        action: Action,
+        message: &[u8],
+        received: &ReceivedQuery,
+    ) -> Option<Vec<u8>> {
+        let settings = self.settings.load_full();
+        let resolver = AliasResolver {
+            memory,
+            sources: self,
+            settings: &settings,
+            received,
+        };
+        // Boxed, so that the tasks of other queries stay small.
+        Box::pin(resolver.complete(action, message)).await
+    }
+}
+
 impl AliasResolver<'_> {
     /// Performs `action` and returns the complete answer. `message` is the query for
     /// [`Action::Forward`], and the answer so far for [`Action::Alias`]. Returns `None` if a

@@ -27,7 +27,6 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store as store;
 
-use super::aliases::AliasResolver;
 use super::config::SlowPathConfig;
 use super::handler_pool::InMemoryResolver;
 use super::metrics::{DnsMetrics, RowCounter};
@@ -95,26 +94,6 @@ pub struct SlowPathSources {
 }
 
 impl SlowPathSources {
-    /// Forwards a query to the recursors ([`Action::Forward`]) or follows the CNAME at the end of
-    /// an answer ([`Action::Alias`]), and returns the complete answer.
-    pub async fn complete(
-        &self,
-        memory: &dyn InMemoryResolver,
-        action: Action,
-        message: &[u8],
-        received: &ReceivedQuery,
-    ) -> Option<Vec<u8>> {
-        let settings = self.settings.load_full();
-        let resolver = AliasResolver {
-            memory,
-            sources: self,
-            settings: &settings,
-            received,
-        };
-        // Boxed, so that the tasks of other queries stay small.
-        Box::pin(resolver.complete(action, message)).await
-    }
-
     /// Passes a secondary's request to the primary, and returns the stream of response messages.
     pub async fn transfer(
         &self,

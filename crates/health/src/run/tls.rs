@@ -106,7 +106,7 @@ impl CheckTls {
         let trust = if options.skip_verify {
             Trust::AnyCertificate
         } else {
-            Trust::Named(Arc::new(self.root_store()?))
+            Trust::MatchingName(Arc::new(self.root_store()?))
         };
         let config = trust.client_config(None);
         let mut config = config.map_err(|error| format!("tls: {error}"))?;

@@ -168,10 +168,10 @@ fn member_lifecycle_is_recorded() {
     for (operation, expected) in [
         (health(Status::Passing), &["membership n >alive"][..]),
         // The history calls an unreachable node `doubted`.
-        (mark(true), &["membership n reachable>doubted"]),
+        (set_unreachable(true), &["membership n reachable>doubted"]),
         (health(Status::Critical), &["membership n alive>failed"]),
         // Clearing the unreachable mark of a failed node is not recorded.
-        (mark(false), &[]),
+        (set_unreachable(false), &[]),
         (
             put(
                 None,

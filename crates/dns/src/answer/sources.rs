@@ -1,0 +1,31 @@
+//! The data from which an agent answers DNS queries without waiting.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use prometheus_client::metrics::counter::Counter;
+
+use herald_store::Reader;
+
+use super::partial_answer_log::PartialAnswerLog;
+use crate::config::settings::Settings;
+use crate::upstream::freshness::Freshness;
+use crate::upstream::remote_dc::Datacenters;
+
+/// The state shared by all responders of one agent. Clones are cheap.
+#[derive(Clone, Debug)]
+pub struct Sources {
+    /// The catalog.
+    pub catalog: Reader,
+    /// The remote datacenters.
+    pub datacenters: Datacenters,
+    /// The current settings, replaced on reload.
+    pub settings: Arc<ArcSwap<Settings>>,
+    /// How far the catalog may lag behind the leader.
+    pub freshness: Arc<Freshness>,
+    /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
+    pub unencodable: Counter,
+    /// Rate-limits log lines about partial answers (answers that omit instances). With `None`, as
+    /// for `explain`, nothing is logged.
+    pub partial_answer_log: Option<Arc<PartialAnswerLog>>,
+}
