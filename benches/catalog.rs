@@ -95,6 +95,7 @@ fn check_change(criterion: &mut Criterion) {
     // The arguments are the number of nodes, of services, and of instances per service.
     let (mut writer, _reader) = filled_catalog(nodes, 1, nodes);
     // Service 1 is the small one. Its instance numbers follow those of the large service.
+    // `support::register` takes the numbers of the node, the service and the instance.
     let small = (0..10).map(|node| support::register(node, 1, nodes + node, Status::Passing));
     support::apply(&mut writer, small);
     for instances in [10, nodes] {
@@ -180,6 +181,7 @@ fn node_fails(criterion: &mut Criterion) {
 /// instance, or 0 if there is none.
 fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
     let view = slot.load();
+    // `false` turns `only_passing` off, so instances with a warning count too.
     let instances = view
         .as_ref()
         .map(|view| view.all.eligible(false).instances());

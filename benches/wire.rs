@@ -126,8 +126,8 @@ fn packets(criterion: &mut Criterion) {
         ("compound/compressed", compound(), true, false),
         ("compound/encrypted", compound(), false, true),
     ] {
-        let pool = Arc::new(ArcSwapOption::new(encrypt.then(keyring)));
-        let mut codec = PacketCodec::new(settings(compress), pool);
+        let shared_keyring = Arc::new(ArcSwapOption::new(encrypt.then(keyring)));
+        let mut codec = PacketCodec::new(settings(compress), shared_keyring);
         let mut datagram = Vec::new();
         let bytes = Throughput::Bytes(payload.len() as u64);
         let mut group = criterion.benchmark_group("wire/seal");

@@ -75,7 +75,8 @@ impl Agent {
             format!("-client={ip}"),
             format!("-config-file={}", config_file.display()),
         ]);
-        // With a data directory, `-dev` would write its registrations to the disk.
+        // A `-dev` agent gets no data directory, because it would then write its registrations to
+        // the disk.
         if !launch.flags.iter().any(|flag| flag == "-dev") {
             command.push(format!("-data-dir={}", data_directory.display()));
         }
@@ -210,6 +211,7 @@ pub(crate) fn total_cpu(agents: &[Agent]) -> Result<Duration> {
 
 /// Waits until the agents have finished their deferred work, and returns their total CPU time.
 pub(crate) async fn wait_until_idle(agents: &[Agent]) -> Result<Duration> {
+    // The second value applies in a smoke run, which only checks that the measurement works.
     let window = Duration::from_millis(full_or_smoke(500, 200));
     let limit = scaled(window.mul_f64(IDLE_SHARE * agents.len() as f64));
     let is_idle = async || {
@@ -239,8 +241,8 @@ fn config(bench: &Bench, program: &Program) -> Value {
         config["performance"] = json!({"raft_multiplier": 1});
         config["disable_update_check"] = json!(true);
         if bench.smoke {
-            // A smoke run only checks that the measurement works, and must be quick. With the
-            // default timers, Consul would take seven seconds to detect each dead agent.
+            // A smoke run must be quick. With the default timers, Consul would take seven seconds
+            // to detect each dead agent.
             config["gossip_lan"] = json!({"probe_interval": "400ms", "probe_timeout": "250ms"});
         }
     } else if is_scaled() {

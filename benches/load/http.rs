@@ -87,6 +87,7 @@ impl Connection {
             );
             Ok(Response::from_parts(head, body))
         };
+        // `scaled` multiplies the timeout by the environment variable `HERALD_TIME_SCALE`.
         let result = tokio::time::timeout(scaled(timeout), exchange).await;
         let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
         result.with_context(|| format!("{method} {}{path}", self.address))

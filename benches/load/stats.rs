@@ -41,7 +41,7 @@ impl fmt::Display for Latencies {
     }
 }
 
-/// The results of one program, one for each round.
+/// The results of one of the programs being compared, one result for each round.
 pub(crate) struct Samples<T>(pub(crate) Vec<T>);
 
 impl<T> Samples<T> {

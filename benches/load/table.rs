@@ -1,4 +1,4 @@
-//! Markdown tables with a row for each metric and a column for each program.
+//! Markdown tables with a row for each metric and a column for each of the programs being compared.
 
 use std::fmt::Display;
 

@@ -45,7 +45,7 @@ pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
     }
 }
 
-/// Opens a catalog and fills it as [`fill`] does.
+/// Opens a catalog, fills it as [`fill`] does, and returns the handles for writing and reading it.
 pub(crate) fn filled_catalog(nodes: usize, services: usize, instances: usize) -> (Writer, Reader) {
     let (mut writer, reader) = open_server();
     fill(&mut writer, nodes, services, instances);
@@ -65,8 +65,8 @@ pub(crate) fn node_name(number: usize) -> NodeName {
 }
 
 /// Fills an empty catalog: instance `i` of service `s` is on node
-/// `(s * instances_per_service + i) % nodes`, at an address and port of its own. Each has an id of
-/// 20 bytes, one tag, one metadata pair, and one passing check with 40 bytes of output.
+/// `(s * instances_per_service + i) % nodes`, at an address and port of its own. Each instance has
+/// an ID of 20 bytes, one tag, one metadata pair, and one passing check with 40 bytes of output.
 pub(crate) fn fill(
     writer: &mut Writer,
     nodes: usize,

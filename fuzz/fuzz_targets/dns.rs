@@ -61,8 +61,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 
     let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
     let mut reply = responder.handle(&received, &mut buffer);
-    // `SlowPath` means that the query needs data from another server. Answer it with an empty set
-    // of such results.
+    // `SlowPath` means that the query needs data from another server. Handle the query again,
+    // without supplying any such data.
     if reply == Action::SlowPath {
         reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamResults::default());
     }

@@ -74,7 +74,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         drop(tags::Server::from_member(&member));
     }
     let mut state = Vec::new();
-    // Not a join (`false`), and with the full state (`true`).
+    // Write a push/pull that is not a join (`false`) and that has the full state (`true`).
     pool.write_push_pull(false, true, &mut state);
     StreamMessage::decode(&state).expect("a peer accepts the pool's state");
     for (_, _, payload) in actions.packets() {
@@ -108,6 +108,8 @@ fn packet(input: &[u8], codec: &mut PacketCodec, deliver: &mut dyn FnMut(Input<'
         && let Ok(sent) = Message::decode(&last)
     {
         let mut datagram = Vec::new();
+        // `seal` encodes the message for the network, with a checksum (`true`), and `open` reverses
+        // that.
         codec.seal(&last, true, &mut datagram);
         let opened = codec.open(&datagram, &mut |message| assert_eq!(message, sent));
         assert_eq!(opened, Ok(()));

@@ -31,6 +31,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         // Check that re-encoding the re-encoded value changes nothing.
         assert_stable(reencode, input);
     }
+    // Each codec decodes one type of RPC message and encodes it again.
     for codec in CODECS {
         assert_stable(codec, input);
     }

@@ -11,8 +11,8 @@ use herald_rpc as rpc;
 
 use crate::config::Config;
 
-/// A total connection limit below this counts as low: a single client address could use up all
-/// connections without exceeding the default per-address limit.
+/// If a component's total connection limit is below this, it counts as low: a single client address
+/// could use up all connections without exceeding the default per-address limit.
 const LOW_CONNECTION_LIMIT: usize = 2_048;
 
 /// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if

@@ -27,7 +27,7 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
                 Err(_) => return,
             }
             let payload = lan.name().as_bytes();
-            // `false`: do not coalesce this event with others of the same name.
+            // `false` means that this event is not coalesced with others of the same name.
             if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, false).await {
                 tracing::warn!(target: "herald::agent", "cannot announce the new leader: {error}");
             }

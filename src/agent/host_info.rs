@@ -173,7 +173,7 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
         "total": bytes(stat.blocks()),
         "free": free,
         "used": used,
-        // Relative to the space available to programs, since some is reserved for the system.
+        // This is relative to the space available to programs, since some is reserved for root.
         "usedPercent": percent(used, used.saturating_add(free)),
         "inodesTotal": stat.files(),
         "inodesUsed": inodes_used,

@@ -55,7 +55,7 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
         if join.start.is_empty() {
             continue;
         }
-        // `true`: ignore the user events from before the join.
+        // `true` means that the user events from before the join are ignored.
         let JoinOutcome { reached, failed } = pool.join(&join.start, true).await;
         if reached == 0 {
             return Err(JoinError { pool: name, failed });

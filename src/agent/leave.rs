@@ -139,8 +139,8 @@ impl LeaveCoordinator {
     /// still know it and can be queried about it.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {
-            // The leader will ask this server to confirm the leave that it learns of through
-            // gossip.
+            // The leader will learn of the leave through gossip, and will then ask this server to
+            // confirm it.
             raft_membership.raft.announce_leave();
             raft_membership.transfer_leadership().await;
         }

@@ -34,8 +34,8 @@ const MAX_LIBRARY_LEVEL: EventLevel = EventLevel::WARN;
 /// `trace` level.
 const OPENRAFT_TARGET: &str = "openraft";
 
-/// The log writer. Lines go to the log file immediately. For standard output they are buffered
-/// until `open` is called. Clones share the same writer.
+/// The log writer. Lines go to the log file immediately. For standard output it acts as a gate:
+/// lines are buffered until `open` is called. Clones share the same writer.
 #[derive(Clone, Debug, Default)]
 pub struct LogGate(Arc<Mutex<Output>>);
 

@@ -34,7 +34,7 @@
 //!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
 //!
-//! Long, since the start order and its errors are best read in one place.
+//! This file is long because the start order and its errors are best read in one place.
 
 mod banner;
 mod client;
@@ -99,8 +99,8 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
     None => "",
 };
 
-/// How long the front layer (see `Layers`) may take to finish its requests and queries in flight
-/// when the agent stops.
+/// How long the tasks that serve clients (the front layer of `Layers`) may take to finish their
+/// requests and queries in flight when the agent stops.
 const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// Timeout for transferring leadership to another server.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);

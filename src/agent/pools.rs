@@ -116,7 +116,8 @@ fn agent_tags(identity: &Identity, tls: bool) -> tags::AgentTags {
         bootstrap: identity.bootstrap || identity.development,
         expect: identity.bootstrap_expect,
         tls,
-        // The newest kind of Raft log operation that this version can apply.
+        // The kinds of Raft log operation are numbered. This is the newest kind that this version
+        // can apply.
         max_command_kind: store::LATEST_KIND,
     };
     tags::AgentTags {

@@ -98,7 +98,7 @@ mod tests {
                 assert!(sample.value >= 0.0, "{} {}", family.name, sample.value);
             }
         }
-        // The build information and seven process metrics.
+        // The families are the build information and seven process metrics.
         assert_eq!(metrics.families().len(), 8);
         assert!(from_stat(|stat| stat.rss_bytes().get()) > 100_000.0);
         let now = herald_base::clock::since_epoch().as_secs_f64();

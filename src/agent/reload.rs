@@ -50,7 +50,7 @@ pub(super) struct Reloader {
     /// The handles of HTTP and of the watches. These components start last, so this is unset until
     /// they are running.
     front: OnceLock<(http::Handle, Watches)>,
-    /// The values that the settings which need a restart had at startup.
+    /// The values at startup of the settings that cannot change without a restart.
     initial_values: RestartKeys,
     /// The configuration that is currently in effect.
     running: Mutex<Config>,

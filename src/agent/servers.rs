@@ -186,8 +186,8 @@ mod tests {
     fn new_server_has_state_once_caught_up() {
         // A server "has state" if it holds a copy of the replicated state, even an outdated one.
         let has_state = |status: &Status| status.has_state(ServerId(1));
-        // A learner that has applied the log up to index 7. `log_incomplete` is true from a start
-        // without a log until the server has caught up.
+        // This builds a learner that has applied the log up to index 7. `log_incomplete` is true if
+        // the server started without a log and has not caught up yet.
         let learner = |log_incomplete, committed| Status {
             log_incomplete,
             committed: Index(committed),
@@ -196,7 +196,7 @@ mod tests {
         assert!(!has_state(&Status::default()));
         assert!(!has_state(&learner(true, 7)));
         assert!(!has_state(&learner(false, 8)));
-        // The server need not be a voter. Voters are kept at an odd number, so a fourth server
+        // The server need not be a voter. The number of voters is kept odd, so a fourth server
         // stays a learner until a fifth arrives.
         assert!(has_state(&learner(false, 7)));
         assert!(!has_state(&status(Role::Follower, true, 0)));

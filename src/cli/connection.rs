@@ -71,6 +71,8 @@ impl ConnectionFlags {
     pub(super) fn client(&self) -> Result<HttpClient> {
         let address = self.address()?;
         let mut client = HttpClient::new(address.clone(), self.read_token()?, REQUEST_TIMEOUT);
+        // `value`, `variable` and `switch` read the environment variable `HERALD_<name>` or
+        // `CONSUL_<name>`. `switch` parses it as a boolean.
         if let Some(credentials) = value("HTTP_AUTH") {
             // The form is `user` or `user:password`.
             let (user, password) = credentials.split_once(':').unwrap_or((&credentials, ""));
@@ -108,8 +110,6 @@ impl ConnectionFlags {
 
     /// Returns the TLS settings. Each comes from its flag, or else from its environment variable.
     fn tls(&self) -> Result<TlsSettings> {
-        // `value` and `switch` read the environment variable `HERALD_<name>` or `CONSUL_<name>`, as
-        // a string and as a boolean.
         let path =
             |flag: &Option<PathBuf>, name| flag.clone().or_else(|| value(name).map(PathBuf::from));
         // If `-ca-file` or `-ca-path` is given, both environment variables are ignored, so that CAs
@@ -149,7 +149,8 @@ impl ConnectionFlags {
 
     fn read_token(&self) -> Result<Option<String>> {
         let file = self.token_file.clone();
-        // Precedence: `-token`, `-token-file`, the token file variable, the token variable.
+        // The order of precedence is `-token`, `-token-file`, the token file variable, and the
+        // token variable.
         let explicit = self.token.clone().filter(|token| !token.is_empty());
         if explicit.is_some() {
             return Ok(explicit);

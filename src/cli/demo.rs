@@ -41,7 +41,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
 }
 
 async fn demonstrate(stay: bool) -> Result<()> {
-    // Port 0 everywhere, so that the demo can run next to a real agent.
+    // Use port 0 everywhere, so that the demo can run next to a real agent.
     let any_port = |flag, key| Setting {
         flag,
         key,

@@ -233,8 +233,8 @@ impl Options {
                     keys.get(&key, None).await?.content
                 };
                 progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
-                // An agent sends a heartbeat every `-wait` while it runs the command, so wait twice
-                // as long while any agent is still running it.
+                // While an agent runs the command, it sends a heartbeat at the interval that
+                // `-wait` sets. So wait twice as long while any agent is still running the command.
                 let is_running = progress.codes.len() < progress.outputs.len();
                 deadline = clock::now() + self.wait * if is_running { 2 } else { 1 };
             }

@@ -38,7 +38,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
             show(&explanation);
         }
         "json" => {
-            // Decoded as a plain value, so that fields unknown to this version are preserved.
+            // Decode into a plain value, so that fields unknown to this version are preserved.
             let explanation: Value = block_on(client.get(&path))?.context(error)?;
             print(&format!("{explanation:#}\n"));
         }

@@ -125,7 +125,8 @@ impl Member {
 
     /// Returns the sort key: servers first, then by segment, then by name.
     fn sort_key(&self) -> (&str, &str) {
-        // Relies on `label_segment`: `<all>` sorts before `<default>`.
+        // This order relies on the names that `label_segment` gives: `<all>` sorts before
+        // `<default>`.
         (self.tag("segment"), &self.name)
     }
 

@@ -279,7 +279,7 @@ fn print(text: &str) {
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
 }
 
-/// Runs a client command's future on a single-threaded runtime.
+/// Runs the future of a command that talks to an agent, on a single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -39,11 +39,13 @@ fn cli_reference_is_current() {
         ("variables", variables(&leaves)),
     ];
     parts.extend(common.map(|(name, rows)| (name, table(["flag", "meaning"], rows))));
-    // Compares the generated sections with the page, and returns the text of the page.
+    // `assert_sections` compares the generated sections with the page, and returns the text of the
+    // page.
     let page = assert_sections("cli.md", &parts);
 
     // Environment variables that have no flag are documented by hand. Check that the page mentions
-    // every variable that the source code reads.
+    // every variable that the source code reads. The code names each variable without its prefix,
+    // `HERALD_` or `CONSUL_`.
     let variable_lookup =
         Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
     let code = [sources("src/cli"), sources("src/cli/agent")]

@@ -49,7 +49,7 @@ struct Overview {
     services: HealthCounts,
     instances: HealthCounts,
     nodes: HealthCounts,
-    /// The total number of causes, of which `causes` may list only some.
+    /// The total number of causes (reasons why instances are down). `causes` may list fewer.
     cause_count: usize,
     causes: Vec<Cause>,
     /// The services that are down or degraded.
@@ -140,8 +140,8 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         loop {
             let (index, text) = match response {
                 Ok((index, response)) => (index, describe(&response, format)?.1),
-                // Later errors are shown and retried. Index 0 makes the next read return
-                // immediately.
+                // Later errors are shown and retried. An index of 0 makes the next read
+                // non-blocking.
                 Err(error) => (0, describe_error(&error, format)),
             };
             // The query also returns on a timeout, or for a change that the output does not show.
@@ -191,7 +191,8 @@ fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
 impl Overview {
     fn summary(&self) -> String {
         let (services, instances, nodes) = (&self.services, &self.instances, &self.nodes);
-        // Without a leader, health in the catalog is frozen. Node liveness still comes from gossip.
+        // Without a leader, the health of instances in the catalog cannot change. Whether a node is
+        // up is still known from gossip.
         let (instances, staleness_note) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
             let staleness_note = " (as of the last leader)";

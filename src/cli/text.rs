@@ -91,7 +91,8 @@ impl StreamEscaper {
             let invalid = chunk.invalid();
             let unfinished = std::str::from_utf8(invalid)
                 .is_err_and(|error| error.error_len().is_none() && !invalid.is_empty());
-            // Only an incomplete sequence at the very end can be completed by the next chunk.
+            // Only an incomplete sequence at the very end of the buffer can be completed by the
+            // next call.
             if unfinished && chunks.peek().is_none() && invalid.len() < MAX_UTF8_BYTES {
                 self.partial = invalid.to_vec();
             } else if !invalid.is_empty() {

@@ -42,7 +42,8 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
     // Position 0 is taken by `-h`.
     let ordered = arguments.into_iter().zip(1..);
     ordered.fold(named, |named, (argument, position)| {
-        // Redeclared as a plain switch, so that completions do not offer a value after it.
+        // A boolean flag is declared again as a plain switch, so that completions do not offer a
+        // value after it.
         let argument = if is_boolean(argument) {
             Arg::new(argument.get_id().clone())
                 .action(ArgAction::SetTrue)

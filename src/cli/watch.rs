@@ -94,8 +94,8 @@ impl Options {
             datacenter: self.read.datacenter.clone(),
             stale: self.read.stale,
         };
-        // The argument `-` is put before option names in error messages, so that they read as
-        // flags.
+        // `validate` puts its argument before each option name in an error message. With `-`, the
+        // names read as flags.
         selection.validate("-").map_err(anyhow::Error::msg)
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
 pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
     let expected = "a name or address with an optional port as a string";
     let lists = field.list(|it| it.parse(expected, read_targets))?;
-    // A single template may match nothing, but then some other entry must yield a target.
+    // An individual template may match no address, as long as another entry yields a target.
     if !lists.is_empty() && lists.iter().all(Vec::is_empty) {
         return field.reject(format!("address template: {NO_ADDRESS}"));
     }
@@ -70,8 +70,8 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
 
 const NO_ADDRESS: &str = "no address of this machine matches";
 
-/// Expands the address templates in `text` for this machine. A single template may yield nothing,
-/// but it is an error if the whole result is empty.
+/// Expands the address templates in `text` for this machine. An individual template may yield
+/// nothing, but it is an error if the whole result is empty.
 pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
     match expand_or_empty(text)? {
         Cow::Owned(addresses) if addresses.is_empty() => {

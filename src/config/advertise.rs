@@ -47,7 +47,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
         .iter()
         .filter(|(address, _)| address.is_private() || is_shared(*address))
         .collect();
-    // Sorted for `dedup_by_key`, and so that the message is deterministic.
+    // Sort, because `dedup_by_key` needs that, and so that the message is deterministic.
     private.sort();
     // One address on several interfaces is still a single candidate.
     private.dedup_by_key(|(address, _)| *address);
@@ -76,7 +76,7 @@ fn list<'a>(candidates: impl Iterator<Item = &'a Candidate>) -> String {
 /// Returns whether `address` is in the shared address space (RFC 6598), which counts as private.
 fn is_shared(address: Ipv4Addr) -> bool {
     let [first, second, ..] = address.octets();
-    // 100.64.0.0/10.
+    // The shared address space is 100.64.0.0/10.
     first == 100 && (64..128).contains(&second)
 }
 

@@ -16,6 +16,11 @@ use super::addresses::{ip, ip_list, port};
 use super::error::ConfigError;
 use super::{advertise, node_id};
 
+// In `keys!`, each field is `name: Type = default => how it is read`. `key`, `key_with`, `integer`
+// and `port` read the named setting, and `derived()` means that the field is computed from other
+// settings. `shown` and `shown_as` give the field's name in `/v1/agent/self`, and `reloads()` lets
+// a reload change it. A `fn new` after the struct declares a constructor, whose arguments the
+// defaults may use.
 keys! {
     /// Settings that do not map directly to a component's field. A port of -1 means disabled, and 0
     /// lets the system choose.

@@ -22,6 +22,8 @@ pub enum Level {
     Trace,
 }
 
+// This macro defines how a `Level` is read from a configuration value. An empty string counts as
+// unset.
 from_field! {
     Level => |field| field.non_empty()?.parse("a log level as a string", parse),
 }

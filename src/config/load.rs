@@ -146,8 +146,8 @@ const DEFINITION_KEYS: [&str; 5] = ["service", "services", "check", "checks", "w
 /// Fills in settings that an agent would get from other files or flags, so that `tree` can be
 /// validated alone.
 pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
-    // Nothing to fill in: either the tree has `data_dir`, or it is empty, which validation should
-    // reject.
+    // There is nothing to fill in if the tree has `data_dir`, or if it is empty, which validation
+    // should reject.
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
     }

@@ -22,6 +22,10 @@ use super::addresses::targets;
 use super::error::describe_io_error;
 use super::identity::{HostSettings, Identity};
 
+// In `keys!`, each field is `name: Type = default => how it is read`. `nested()` means that the
+// field's type declares settings of its own, and `derived()` means that the field is computed from
+// other settings. The `fn new` after a struct declares a constructor, whose arguments the defaults
+// may use.
 keys! {
     /// Settings of an agent's gossip pools.
     #[derive(Clone, Debug)]

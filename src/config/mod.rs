@@ -104,6 +104,10 @@ pub use membership::{Gossip, Join, Pool};
 pub use node_id::NodeIdFileError;
 pub use restart_keys::RestartKeys;
 
+// Each field is `name: Type = default => how it is read`. `key` and `integer` read the named
+// setting, `nested()` means that the field's type declares settings of its own, and `derived()`
+// means that the field is computed from other settings. The `fn new` after the struct declares a
+// constructor, whose arguments the defaults may use.
 keys! {
     /// The validated configuration of an agent.
     #[derive(Clone, Debug)]

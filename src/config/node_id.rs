@@ -55,8 +55,8 @@ pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
             .recursive(true)
             .mode(0o700)
             .create(data_dir)?;
-        // Write and rename, because a partial ID after a crash would prevent the agent from
-        // starting.
+        // Write a temporary file and rename it, because a half-written ID after a crash would
+        // prevent the agent from starting.
         let temporary = path.with_extension("new");
         let mut file = fs::File::create(&temporary)?;
         file.write_all(id.as_bytes())?;

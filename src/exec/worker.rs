@@ -47,6 +47,7 @@ const NOT_STARTED: i32 = 255;
 /// The exit code of a program killed by a signal.
 const SIGNALLED: i32 = -1;
 
+// Each row is `field: Type[labels] = "metric name", "help text"`.
 metrics! {
     /// Metrics of `herald exec` jobs.
     struct ExecMetrics {

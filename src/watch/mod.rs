@@ -31,6 +31,7 @@ pub use definition::WatchDefinition;
 pub(crate) use subject::{ReadError, Subject, WatchOptions};
 pub(crate) use view::{INDEX_ENV_VAR, WatchUpdate, Watcher};
 
+// Each row is `field: Type[labels] = "metric name", "help text"`.
 metrics! {
     /// Metrics of an agent's watches.
     struct WatchMetrics {

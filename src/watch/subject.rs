@@ -177,8 +177,8 @@ impl Subject {
         Ok(Indexed { index, content })
     }
 
-    /// Reads an API path, with a blocking query unless `index` is 0. Returns the index of the
-    /// response and its JSON.
+    /// Reads an API path, with a blocking query unless `index` is 0. Returns the response's
+    /// `X-Consul-Index` and its JSON.
     async fn read_path(
         &self,
         client: &HttpClient,

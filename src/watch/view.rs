@@ -16,7 +16,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum backoff.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The input of one handler run: one newline-terminated line of JSON, and the index.
+/// The input of one handler run: one newline-terminated line of JSON, and the `X-Consul-Index` of
+/// the response.
 pub(crate) type WatchUpdate = Indexed<String>;
 
 /// Polls a subject, and remembers its last result.
@@ -52,10 +53,10 @@ impl Watcher {
                 Ok(Some(change)) => return change,
                 Ok(None) => failures = 0,
                 Err(error) => {
-                    // These two errors are transient: a server without a leader rejects a read
-                    // immediately and cheaply, and a stopping agent was healthy until then. The
-                    // backoff does not grow for them, because that would delay changes by up to a
-                    // minute.
+                    // Two errors are transient: the server has no leader, or the agent is stopping.
+                    // The backoff does not grow for them, because that would delay changes by up to
+                    // a minute. Retrying is cheap, since a server without a leader rejects a read
+                    // immediately.
                     let message = error.to_string();
                     if message.contains("No cluster leader")
                         || message.contains("agent is stopping")
@@ -90,7 +91,7 @@ impl Watcher {
         // Event handlers receive only the new events; all others receive the whole state.
         let update = match &self.last {
             Some(last) if self.subject.is_events() => match new_events(last, &content)? {
-                // The agent has only dropped old events.
+                // No event is new: the list changed only because the agent dropped old events.
                 none if none == "[]" => return Ok(None),
                 events => events,
             },

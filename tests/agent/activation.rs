@@ -100,7 +100,7 @@ fn assert_found(answer: &[u8]) {
 
 #[tokio::test]
 #[ignore = "needs python3"]
-async fn requests_sent_between_agents_are_served_by_the_next_agent() {
+async fn requests_sent_while_no_agent_runs_are_served_by_the_next_agent() {
     let mut parent = Parent::start().await;
     // Run two agents, one after the other, on the same sockets.
     for _ in 0..2 {

@@ -172,7 +172,7 @@ mod dns {
     }
 
     #[tokio::test]
-    async fn catalog_names_wait_then_fail_as_not_ready() {
+    async fn queries_for_catalog_names_wait_and_then_fail_as_not_ready() {
         let agent = start().await;
         agent.register(json!({"Name": "web", "Port": 80})).await;
         for question in [
@@ -228,7 +228,7 @@ mod dns {
     }
 
     #[tokio::test]
-    async fn explain_reports_the_same_failure() {
+    async fn explain_endpoint_reports_that_no_server_has_been_reached() {
         let agent = start().await;
         let path = "/v1/dns/explain?name=web.service.consul";
         let explanation = get(agent.http_address(), path).await.json();

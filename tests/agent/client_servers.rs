@@ -334,7 +334,7 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
         assert!(woken.index() > index, "{path}");
         assert!(woken.text().contains("new"), "{path}: {}", woken.text());
     }
-    // Without a change, the query times out and returns the same result.
+    // Without a change, the query times out and returns the unchanged, empty list.
     let index = pair.get_from_client("health/service/quiet").await.index();
     let path = format!("health/service/quiet?index={}&wait=100ms", index + 1_000);
     assert_eq!(pair.get_from_client(&path).await.json(), json!([]));

@@ -398,7 +398,7 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
 }
 
 #[tokio::test]
-async fn low_file_limit_caps_connections_per_client() {
+async fn low_limit_on_open_files_lowers_the_connection_limits_per_client() {
     let limits = "-hcl=limits { http_max_conns_per_client = 0 rpc_max_conns_per_client = 0 }";
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limits]);
     // Start the server through a shell that limits it to 1,024 file descriptors.

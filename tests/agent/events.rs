@@ -1,7 +1,7 @@
 //! User events: which gossiped events an agent retains, and the endpoints that list and fire them.
 //!
-//! `Node` is a part of an agent that runs in this process and serves the HTTP API. `TestAgent` is a
-//! whole agent. Both are named `n1` by default.
+//! Both kinds of test agent run in this process, and are named `n1` by default. A `TestAgent` is a
+//! whole agent. A `Node` has only some of an agent's components, including the HTTP API.
 
 use serde_json::json;
 

@@ -130,7 +130,7 @@ async fn client_rejoins_after_all_known_servers_are_replaced() {
     // address before it starts.
     let replacement_address = std::net::TcpListener::bind("127.0.0.1:0");
     let replacement_address = replacement_address.unwrap().local_addr().unwrap();
-    // Short probe timers, so that the client quickly notices that the first server is gone.
+    // Shorten the probe timers, so that the client quickly notices that the first server is gone.
     let timing = r#"{"gossip_lan": {"probe_interval": "100ms", "probe_timeout": "100ms"}}"#;
     let timing = directory.write("timing.json", timing);
     let join = format!("-retry-join={replacement_address}");
@@ -156,6 +156,7 @@ async fn healthy_client_agent_logs_no_warnings() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let process = client(&agent, &directory.0, &[]).await;
     eventually(async || agent.query("c1.node.consul A").await.data() == ["127.0.0.1"]).await;
+    // `banner` holds the lines printed during startup, and `stop_with` returns the later lines.
     let before = process.banner.clone();
     let (_, _, after) = process.stop_with("TERM").await;
     let warnings = before.iter().chain(&after);

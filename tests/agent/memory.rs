@@ -92,7 +92,7 @@ async fn unread_responses_use_bounded_memory() {
     config.max_response_bytes = 2 << 20;
     // `false` turns development mode off.
     let api = InProcessApi::start_with(config, false).await;
-    // Store 8 MiB in total, which is more than the client's and the server's socket can buffer.
+    // Store 8 MiB in total, which is more than the sockets of the client and the server can buffer.
     let value = "v".repeat(524_288);
     for key in 0..16 {
         put(api.address, &format!("/v1/kv/{key}"), &value).await;

@@ -126,7 +126,7 @@ mod metrics {
     }
 
     #[tokio::test]
-    async fn requests_are_counted_by_group_method_and_status() {
+    async fn requests_are_counted_by_method_status_and_endpoint_group() {
         let agent = TestAgent::start().await;
         agent.get("/v1/catalog/nodes").await;
         agent.get("/v1/catalog/nodes?index=0").await;
@@ -270,7 +270,7 @@ mod metrics {
     }
 
     #[tokio::test]
-    async fn prometheus_can_be_disabled_and_names_prefixed_and_filtered() {
+    async fn prometheus_can_be_disabled_and_metric_names_can_be_prefixed_and_filtered() {
         let agent = TestAgent::with_config(
             r#"{"telemetry": {"prometheus_retention_time": "0s", "metrics_prefix": "own",
                 "prefix_filter": ["-own.dns"]}}"#,

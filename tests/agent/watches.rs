@@ -174,6 +174,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
 async fn an_http_handler_gets_the_change_as_a_request() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
+    // `identity` is the TLS certificate and key of the handler's server.
     let identity = Identity::new("nobody.example", b"http/1.1");
     // The handler's HTTP server accepts the first request, in which the key is missing (`null`),
     // and responds to later requests with 500.

@@ -54,6 +54,7 @@ pub(super) fn acking_a_ping_does_not_allocate() {
     };
     let (serf, swim) = (serf::SerfConfig::default(), swim::SwimConfig::lan());
     let (admission, no_saved_state) = (Arc::new(AdmitAll), SavedState::default());
+    // The last two arguments are the random seed and the current time.
     let pool = Serf::new(
         serf,
         swim,
@@ -207,7 +208,8 @@ pub(super) fn push_pull_header_does_not_preallocate() {
     assert!(change.bytes_allocated < 1_000, "{}", change.bytes_allocated);
 }
 
-/// Uses a compound message, so that the buffers of nested layers are exercised too.
+/// Encodes and decodes a compound message, so that the buffers of the nested encoding layers are
+/// used too.
 pub(super) fn compound_does_not_allocate() {
     let mut nack = Vec::new();
     Message::Nack { sequence: 1 }.encode(&mut nack);

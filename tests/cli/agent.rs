@@ -786,7 +786,7 @@ async fn binary_linked_as_consul_still_calls_itself_herald() {
 }
 
 #[tokio::test]
-async fn demo_verifies_its_own_output() {
+async fn demo_succeeds_and_prints_its_dns_answers() {
     let finished = herald(&["demo"]).await;
     assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     for part in [
@@ -805,7 +805,7 @@ async fn demo_verifies_its_own_output() {
 }
 
 #[tokio::test]
-async fn demo_stay_keeps_running_and_prints_example_commands() {
+async fn demo_with_the_stay_flag_keeps_running_and_prints_example_commands() {
     let mut child = command(program(), &["demo", "-stay"])
         .stdout(Stdio::piped())
         .spawn()

@@ -14,8 +14,8 @@ use super::{PROCESS_TIMEOUT, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// Command prefixes that run a script in the foreground. The shell gets the path of the herald
-/// binary in `$HERALD`.
+/// Command prefixes for `herald lock`, `watch` and `container`, each of which runs the script that
+/// follows as its child. The shell gets the path of the herald binary in `$HERALD`.
 const LOCK: &str = "$HERALD lock p";
 const WATCH: &str = "$HERALD watch -type=key -key=k";
 const CONTAINER: &str = "$HERALD container sh -c";
@@ -102,7 +102,7 @@ impl Shell {
 }
 
 #[tokio::test]
-async fn daemon_that_a_handler_check_or_exec_started_can_write_after_the_agent_stops() {
+async fn daemon_started_by_a_watch_handler_or_check_or_exec_can_write_after_the_agent_stops() {
     let directory = Directory::new();
     // The daemon waits for the file `running`, and later for `stopped`. Each time, it writes more
     // to stdout than a pipe holds and then records the step in the file named by `$1`. It exits
@@ -206,8 +206,9 @@ async fn child_keeps_ignoring_sighup_and_has_no_signals_blocked() {
             // hexadecimal mask.
             .map(|line| u64::from_str_radix(&line[8..], 16).unwrap());
         let masks: Vec<u64> = masks.collect();
-        // The masks are the blocked and the ignored signals. SIGHUP (bit 0) must stay ignored.
-        // SIGPIPE (bit 12) must not be ignored, although herald itself ignores it.
+        // The first mask holds the blocked signals, and the second the ignored signals. `nohup`
+        // ignores SIGHUP (bit 0), and the child must keep ignoring it. The child must not ignore
+        // SIGPIPE (bit 12), although herald itself does.
         assert_eq!((masks[0], masks[1] & 0x1001), (0, 1), "{runner}: {output}");
     }
     agent.stop().await;
@@ -337,8 +338,9 @@ async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
 #[ignore = "needs script of util-linux"]
 async fn child_gets_the_terminal_even_if_its_wrapper_is_never_suspended() {
     let agent = TestAgent::start_registered().await;
-    // The wrapper is `timeout`. It ignores the signals that suspend its child when the child uses
-    // the terminal from the background.
+    // The wrapper is `timeout`. When a background process uses the terminal, its whole process
+    // group gets a signal that suspends it. `timeout` ignores that signal, so only its child is
+    // suspended.
     let line = format!("{LOCK} 'exec timeout --foreground 600 sh -c \"$SCRIPT\"'; true");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
     shell.expect("asking").await;

@@ -67,7 +67,7 @@ a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 }
 
 #[tokio::test]
-async fn join_counts_the_addresses_it_reached() {
+async fn join_reports_how_many_addresses_it_reached() {
     let failure = status(
         "500 Internal Server Error",
         "1 error occurred:\n\t* Failed to join x: no\n\n",

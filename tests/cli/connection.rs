@@ -9,7 +9,8 @@ use crate::support::agent::TestAgent;
 use crate::support::proxy::{Proxy, TestCa};
 use crate::support::script::{ScriptedServer, status};
 
-/// Returns the expected output of `members` for a test agent.
+/// Returns the expected output of `herald members` for a test agent, whose node name is always
+/// `n1`.
 fn members_output(agent: &TestAgent) -> String {
     let address = agent.lan().to_string();
     format!(
@@ -120,7 +121,7 @@ async fn environment_variables_are_equivalent_to_flags() {
             ("HTTP_ADDR", address.clone()),
             ("HTTP_SSL", "true".to_owned()),
             ("CACERT", path(&authority, "ca.pem")),
-            // Ignored, because the CA file takes precedence.
+            // This variable is ignored, because the CA file takes precedence.
             ("CAPATH", "/nowhere".to_owned()),
             ("CLIENT_CERT", path(&client_ca, "operator.pem")),
             ("CLIENT_KEY", path(&client_ca, "operator.key")),
@@ -250,8 +251,8 @@ async fn credentials_are_sent_in_headers() {
 async fn legacy_rpc_addr_flag_falls_back_to_http() {
     let agent = TestAgent::start().await;
     // The command ignores the port in `-rpc-addr` and always connects to port 8500. To avoid a
-    // conflict with other processes, listen on a loopback address that is derived from the process
-    // ID.
+    // conflict with other processes, the proxy listens on a loopback address that is derived from
+    // the process ID.
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = std::net::Ipv4Addr::new(127, 84, high, low.clamp(1, 254));
     let listen = SocketAddr::from((host, 8500));
@@ -264,7 +265,7 @@ async fn legacy_rpc_addr_flag_falls_back_to_http() {
     herald(&["members", &flag])
         .await
         .assert_output(0, &members_output(&agent), &notice);
-    // The flag overrides the environment variable.
+    // The flag overrides the agent address that `run_cli` sets in the environment.
     let finished = run_cli(&agent, &format!("catalog datacenters {flag}")).await;
     finished.assert_output(0, "dc1\n", &notice);
     let conflict_error = "Specify either -http-addr or -rpc-addr, not both.\n";

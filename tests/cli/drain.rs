@@ -35,7 +35,7 @@ async fn is_in_dns(agent: &TestAgent) -> bool {
 }
 
 #[tokio::test]
-async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
+async fn drain_lasts_until_it_is_undone_or_the_id_is_registered_with_another_port() {
     let agent = start().await;
     for _attempt in 0..2 {
         run_cli(&agent, "services drain web/1")
@@ -55,7 +55,8 @@ async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
     run_cli(&agent, "services drain web/1 -wait 30s")
         .await
         .assert_output(0, DRAINED, "");
-    // Registering again with the same port keeps the drain, but a different port ends it.
+    // Registering again with the same port keeps the drain, because its minimum duration
+    // (`drain_hold_time`) has not passed. Registering with a different port ends it.
     register(&agent).await;
     assert!(!is_in_dns(&agent).await);
     let moved = json!({"Name": "web", "ID": "web/1", "Port": 81});
@@ -65,7 +66,7 @@ async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
 }
 
 #[tokio::test]
-async fn reregistered_instance_returns_after_the_hold_time() {
+async fn drained_instance_that_registers_again_returns_to_dns_after_drain_hold_time() {
     // Registering a drained instance again ends the drain, but no sooner than `drain_hold_time`
     // after the drain began.
     let agent = TestAgent::with_config(r#"{"drain_hold_time": "500ms"}"#).await;
@@ -145,7 +146,8 @@ async fn bad_input_is_rejected_and_drains_nothing() {
         let reply = put(agent.http_address(), &path, "").await;
         assert!(reply.status == 400 && reply.text().contains(text), "{tail}");
     }
-    // The check ID that represents a drain is reserved.
+    // The agent represents a drain as a check with the ID `_service_drain:` plus the service ID.
+    // Users cannot register such a check.
     let forged = r#"{"ID": "_service_drain:web/1", "Name": "x", "TTL": "1m"}"#;
     let reply = put(agent.http_address(), "/v1/agent/check/register", forged).await;
     assert_eq!(reply.status, 400);

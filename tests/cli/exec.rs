@@ -77,7 +77,7 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
 }
 
 #[tokio::test]
-async fn heartbeats_extend_the_wait_and_output_is_limited() {
+async fn silent_command_may_outlast_the_wait_flag_and_output_is_cut_at_4_mib() {
     let agent = agent_with_remote_exec().await;
     // The command prints nothing for longer than `-wait`, so only the agent's heartbeats keep
     // `herald exec` waiting.

@@ -106,7 +106,8 @@ async fn there_is_a_manual_page_for_each_command() {
     for page in &pages {
         let text = std::fs::read_to_string(man_dir.join(page)).unwrap();
         assert!(!text.contains(r"\-\-"), "{page}: a flag with two dashes");
-        // The apostrophe macro `Aq` is defined only once. Its definition has two branches.
+        // A page must define the apostrophe string `Aq` only once. That definition is an if-else,
+        // so it contains `.ds Aq` twice.
         assert_eq!(text.matches(".ds Aq").count(), 2, "{page}");
     }
     let text = std::fs::read_to_string(man_dir.join("herald-maint.1")).unwrap();

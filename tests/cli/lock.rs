@@ -29,7 +29,7 @@ pub(crate) const HOLD: &str = "echo held; cat";
 /// stays open until both processes have exited.
 const LINGER: &str = "sleep 60 & echo held; wait";
 
-/// Builds a `lock` command for the prefix `p`.
+/// Builds a `herald lock` command that runs `script` while it holds the lock on the KV prefix `p`.
 pub(crate) fn lock(program: &Path, agent: SocketAddr, flags: &str, script: &str) -> Command {
     let mut command = command(program, &["lock", &format!("-http-addr={agent}")]);
     command.args(flags.split_whitespace()).args(["p", script]);
@@ -101,7 +101,7 @@ async fn assert_cleaned_up_and_stop(agent: TestAgent) {
 }
 
 #[tokio::test]
-async fn program_runs_under_the_lock_which_is_then_cleaned_up() {
+async fn program_runs_under_the_lock_and_leaves_no_key_or_session_behind() {
     let agent = TestAgent::start_registered().await;
     for (flags, setup_line) in [
         ("-verbose", "lock at path: p/.lock"),
@@ -197,7 +197,7 @@ async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
     let address = agent.http_address();
     let first = holder(address, "", HOLD).await;
     let entry = get(address, "/v1/kv/p/.lock").await.json()[0].clone();
-    // This is the flags value with which Consul marks a key as a lock.
+    // Consul marks a key as a lock by setting its `Flags` field to this number.
     assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
     assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
     // `-try` is another name for `-timeout`.
@@ -323,7 +323,7 @@ async fn lock_is_lost_once_retries_to_the_agent_are_exhausted() {
 }
 
 #[tokio::test]
-async fn renewals_keep_a_session_until_it_is_destroyed_or_the_agent_is_unreachable_for_a_ttl() {
+async fn keep_alive_renews_a_session_until_it_is_destroyed_or_the_agent_is_unreachable_for_a_ttl() {
     let agent = TestAgent::with_config(r#"{"session_ttl_min": "1s"}"#).await;
     let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
     let through_proxy = HttpClient::new(
@@ -345,11 +345,13 @@ async fn renewals_keep_a_session_until_it_is_destroyed_or_the_agent_is_unreachab
     let expire_then_destroy = async {
         let Err(loss) = partitioned.keep_alive(&orphan).await;
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
-        // The partitioned client gives up before the servers expire its session, so all three
-        // sessions still exist: `renewed`, `orphan`, and the one that `eventually` created above.
+        // The partitioned client gives up after one TTL, but the server expires a session only
+        // after two. So all three sessions still exist: `renewed`, `orphan`, and the one that
+        // `eventually` created above.
         assert_eq!(sessions(&agent).await.len(), 3);
         eventually(async || sessions(&agent).await.len() == 1).await;
         assert_eq!(sessions(&agent).await[0]["ID"], renewed.id);
+        // Only `renewed` is left. Destroying it ends its `keep_alive` call below.
         direct.destroy(&renewed.id).await.unwrap();
     };
     let (Err(loss), ()) = tokio::join!(direct.keep_alive(&renewed), expire_then_destroy);

@@ -161,8 +161,8 @@ async fn log_of_a_real_agent_is_streamed_at_the_requested_level() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    // Registering this service name logs a warning. The monitor may not have subscribed yet, so
-    // repeat the registration until the monitor prints the warning.
+    // The name `a_b.c` is not a valid host name, so registering it logs a warning. The monitor may
+    // not have subscribed yet, so repeat the registration until the monitor prints the warning.
     let line = tokio::time::timeout(PROCESS_TIMEOUT, async {
         loop {
             let name = "-name=a_b.c";

@@ -145,7 +145,7 @@ async fn services_are_registered_listed_and_deregistered() {
 async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let agent = TestAgent::start().await;
     run_cli(&agent, "services register -name web -id front-1").await;
-    // The first argument is the service's name instead of its ID, and the second is a misspelt ID.
+    // `web` is the service's name instead of its ID, and `fornt-1` is a misspelt ID.
     for id in ["web", "fornt-1"] {
         let text = format!("This agent has no service with ID {id:?}, did you mean \"front-1\"?\n");
         run_cli(&agent, &format!("services deregister -id {id}"))
@@ -313,7 +313,7 @@ async fn services_are_registered_from_an_hcl_file() {
     let file = directory.write(
         "web.hcl",
         r#"
-        # Two that an agent's own files could hold.
+        # Two services, written as in an agent's configuration.
         service "web" {
           id   = "w1"
           port = 80

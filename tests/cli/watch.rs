@@ -136,8 +136,8 @@ async fn key_watches_print_and_track_changes() {
 
 #[tokio::test]
 async fn handler_gets_each_event_once() {
-    // `indexed` builds a response with an `X-Consul-Index` and a body. The indexes of event lists
-    // are not monotonic, and old events drop out of the list.
+    // `indexed` builds a response with an `X-Consul-Index` and a body. For a list of events, that
+    // index may go down as well as up. Old events drop out of the list.
     let mut script = ScriptedServer::start(vec![
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(10, r#"[{"ID":"a"}]"#),
@@ -196,7 +196,8 @@ async fn watch_restarts_when_the_index_goes_backwards() {
         "",
         "?index=10&wait=300s",
         "?index=11&wait=300s",
-        // The index went back from 11 to 5, so this request starts over without one.
+        // `X-Consul-Index` went back from 11 to 5, so this request starts over without an `index`
+        // parameter.
         "",
         "?index=5&wait=300s",
     ] {
@@ -228,7 +229,7 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
     let command_words = ["test $CONSUL_INDEX", "= 10"];
     let finished =
         herald(&[&["watch", &address, "-type=services"], &command_words[..]].concat()).await;
-    // The backoff does not grow while there is no leader.
+    // The retry delay stays at 1 s, because the error `No cluster leader` does not increase it.
     let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); retrying \
                  in 1s\n";
     let failure = "Error executing handler: exit status: 1\n";

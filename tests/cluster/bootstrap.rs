@@ -34,19 +34,22 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
         cluster.wait_for_addresses(&service, &[server.ip]).await;
     }
     for server in &cluster.servers {
+        // No DNS answer carries an extended DNS error (RFC 8914), such as "Stale Answer".
         assert_eq!(server.extended_errors("one").await, [] as [u16; 0]);
     }
     cluster.wait_for_same_catalog().await;
 }
 
 #[tokio::test]
-async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_first_server_waits() {
+async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_other_servers_start_late() {
+    // `SLOW_SUSPICION` is a flag that keeps gossip from declaring any member dead.
     let (mut cluster, flags) = (
         TestCluster::empty(),
         ["-bootstrap-expect=3", SLOW_SUSPICION],
     );
     let first = cluster.add(1, &flags);
-    // Let the first server run alone until it has failed to sync for lack of a leader.
+    // Let the first server run alone until it has failed, for lack of a leader, to sync its local
+    // state to the catalog.
     wait_until(async || first.metric("herald_local_sync_failures_total").await > Some(0)).await;
     cluster.add(2, &flags);
     cluster.add(3, &flags);
@@ -63,7 +66,7 @@ async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_first_server_waits()
 }
 
 #[tokio::test]
-async fn commands_from_common_guides_form_a_cluster_with_a_client() {
+async fn command_lines_from_common_setup_guides_start_three_servers_and_a_client_agent() {
     let ip = |number| loopback(number);
     let spawn = |number: u8, server: bool, extra_flag: String| {
         let (name, directory) = (format!("guide{number}"), Directory::new());
@@ -118,7 +121,8 @@ async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
     for server in &cluster.servers {
         assert_eq!(server.leader().await, "");
         assert_eq!(server.voters().await, []);
-        // No state was ever loaded, so the extended DNS error is 14, "Not Ready" (RFC 8914 §4.15).
+        // The server has never loaded a catalog, so its DNS answer carries the extended error 14,
+        // "Not Ready" (RFC 8914 §4.15).
         assert_eq!(server.extended_errors("web").await, [14]);
     }
 }

@@ -45,6 +45,8 @@ async fn check(agent: &Server) -> Option<(String, String)> {
 async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut cluster = TestCluster::start(3).await;
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
+    // `wait_for_progress` waits until the servers at the given positions in `cluster.servers` have
+    // acknowledged more writes.
     let load = Load::start(&cluster).await;
     // Start two client agents. The second argument is the last byte of the agent's IP address.
     let (mut first, second) = (cluster.client("c1", 11), cluster.client("c2", 12));
@@ -74,9 +76,9 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     first.kill();
     cluster.wait_for_addresses("web", &[second.ip]).await;
     wait_for_web(&[&second], &[second.ip]).await;
-    // So far the servers may only have marked the node as unreachable, which they do before gossip
-    // declares it dead. Wait until `serfHealth` is critical too, or that failure could be recorded
-    // after the agent has restarted.
+    // So far the servers may only have marked the node as unreachable, which removes its instances
+    // from answers before gossip declares it dead. Wait until the node's `serfHealth` check is
+    // critical too. Otherwise that check could turn critical after the agent has restarted.
     wait_until(async || {
         let critical = second.get("/v1/health/state/critical").await;
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
@@ -224,8 +226,8 @@ async fn client_switches_away_from_a_partitioned_server() {
         wait_until(async || other.register("web", new).await.is_ok()).await;
         let started = clock::now();
         wait_for_web(&[&client], &[new]).await;
-        // If the client stayed with the partitioned server, its blocking query would wait for a
-        // minute.
+        // If the client stayed with the partitioned server, it would see the change only when its
+        // blocking query to that server timed out, after a minute.
         assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
         network.heal(index);
         cluster.wait_for_addresses("web", &[new]).await;

@@ -70,6 +70,8 @@ async fn wall_clock_jumps_have_no_effect() {
         cluster.wait_for_addresses(&name, &[server.ip]).await;
     }
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
+    // `wait_for_progress` waits until the servers at the given positions in `cluster.servers` have
+    // acknowledged more writes.
     let load = Load::start(&cluster).await;
     let term = cluster.servers[leader].metric("herald_raft_term").await;
     for index in [leader, (leader + 1) % 3] {

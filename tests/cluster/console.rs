@@ -27,7 +27,8 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let old_leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(old_leader + 1) % 3];
     for (status, output) in [("passing", ""), ("critical", "refused")] {
-        // An instance of `web` on the node `a`, with one check.
+        // `instance` builds the registration of `web` at 10.0.0.1:80 on the node `a`, with one
+        // check.
         let registration = instance("web", "a", status, output);
         follower
             .put("/v1/catalog/register", &registration)
@@ -57,7 +58,8 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
                 .iter()
                 .all(|name| leaders.contains(&name.as_str().into()))
         );
-        // Retry, because a client agent has to fetch the check's `Since` time from a server.
+        // Retry, because a client agent has to fetch `Since`, the time of the check's last status
+        // change, from a server.
         wait_until(async || {
             let explained = agent.get("/v1/dns/explain?name=web.service.consul").await;
             let check = &explained.unwrap()["Instances"]["List"][0]["Check"];

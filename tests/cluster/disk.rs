@@ -71,7 +71,7 @@ async fn register_large(server: &Server, name: &str) {
     let meta: serde_json::Map<_, _> = pairs.collect();
     let body = json!({"Node": name, "Address": "10.0.0.1",
         "Service": {"Service": name, "Meta": meta}});
-    // Some of these writes fail on a leader change or a full disk.
+    // Ignore the result, because the write fails if the leader changes or the disk is full.
     drop(server.put("/v1/catalog/register", &body).await);
 }
 
@@ -104,8 +104,9 @@ async fn run_full_disk_scenario(victim: Victim) {
         cluster.servers.push(server);
     }
     let leader = cluster.wait_for_leader().await;
-    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost. It
-    // also registers the service `steady`.
+    // `Load` registers the service `steady`, writes and reads in the background, and checks in
+    // `finish` that nothing was lost. `wait_for_progress` waits until the servers at the given
+    // positions in `cluster.servers` have acknowledged more writes.
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
     let full_index = match victim {
@@ -299,8 +300,8 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     drop(disk);
 }
 
-/// Restarts the server at index `target`, whose data was damaged. Returns true if the server
-/// recovers by itself.
+/// Restarts `cluster.servers[target]`, whose data was damaged. Returns true if the server recovers
+/// by itself.
 ///
 /// If it refuses to start, asserts that its error advises moving the Raft directory aside. Then
 /// moves the directory, starts the server again, and returns false.
@@ -413,8 +414,8 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
         .directory
         .0
         .join("data/raft/snapshots");
-    // A file that starts with the magic bytes of a snapshot, as if a crash had interrupted its
-    // writing.
+    // Simulate a crash in the middle of writing a snapshot. `hrldsnap` is the magic bytes with
+    // which a snapshot file starts.
     let unfinished = directory.join("7.partial");
     fs::write(&unfinished, "hrldsnap and no more").unwrap();
     assert!(
@@ -441,7 +442,8 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     let cluster = cluster_with_snapshot_threshold(50).await;
     let leader = cluster.wait_for_leader().await;
     let (leader, follower) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
-    // Keeps writing to the leader until `condition` holds. The writes make snapshots due.
+    // This closure keeps writing to the leader until `condition` holds. Every 50 writes trigger a
+    // snapshot.
     let write_until = async |condition: &dyn Fn() -> bool| {
         wait_until(async || {
             for _ in 0..10 {

@@ -76,9 +76,10 @@ async fn starting_and_ending_a_drain_both_survive_an_agent_crash() {
         client.start();
         wait_until(async || client.get("/v1/agent/checks").await.is_ok()).await;
         let checks = client.get("/v1/agent/checks").await.unwrap();
+        // The agent represents the drain as a check with this ID.
         assert_eq!(checks.get("_service_drain:web").is_some(), is_drained);
-        // With a `drain_hold_time` (the minimum duration of a drain) of 0, registering again ends
-        // the drain at once.
+        // `drain_hold_time`, the minimum duration of a drain, is 0 here. So registering again ends
+        // the drain at once, and the second iteration finds no drain.
         register(&client).await;
     }
     cluster.wait_for_addresses("web", &[client.ip]).await;

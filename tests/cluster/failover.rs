@@ -144,7 +144,8 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    // A server persists a write before acknowledging it, so the write survives an immediate kill.
+    // A server persists a write before acknowledging it, so the write survives even if the server
+    // is killed immediately.
     register(&cluster.servers[0], "web").await;
     let index_before = index(&cluster.servers[0], "?stale").await;
     cluster.servers.iter_mut().for_each(Server::kill);
@@ -153,7 +154,7 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     wait_until(async || survivor.try_addresses("web").await == Some(vec!["10.0.0.1".to_owned()]))
         .await;
     assert!(Some(first_index(survivor, "?stale").await) >= index_before);
-    // The answer is marked as Stale Answer (RFC 8914 §4.4).
+    // The DNS answer carries the extended error 3, "Stale Answer" (RFC 8914 §4.4).
     assert_eq!(survivor.extended_errors("web").await, [3]);
     let acknowledged = load.acknowledged_by(0);
     let before = clock::now();

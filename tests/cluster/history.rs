@@ -43,14 +43,15 @@ use crate::support::network::{Network, Partition};
 const KEYS: usize = 4;
 /// Number of clients per key, and also the number of clients that contend for the lock.
 const CLIENTS: usize = 4;
-/// Timeout of most requests. It is longer than the time for which a server without a leader delays
-/// a request before failing it.
+/// Timeout of nine requests in ten. A server that has no leader delays a request before failing it,
+/// and this timeout is longer than that delay.
 const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one request in ten. Such a request may still be applied after its client has given
 /// up.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Executes an operation on the server at `ip`.
+/// Executes an operation on the server at `ip`. `Read` is a consistent read, and `ReadLeased` is a
+/// read in the default mode, which relies on the leader's lease.
 async fn execute(
     ip: Ipv4Addr,
     timeout: Duration,
@@ -342,7 +343,8 @@ async fn checker_detects_a_stale_read() {
         .await;
     };
     record(&cluster.servers[leader], Operation::Register(1)).await;
-    // Appending the next entry makes each server persist that the previous one is committed.
+    // A server persists that a Raft entry is committed only when it appends the next entry, so
+    // write once more.
     let later = cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST);
     later.await.unwrap();
     cluster.wait_for_same_catalog().await;
@@ -404,7 +406,7 @@ fn linearizable_histories_are_accepted() {
         (Read, Saw(Some(2)), 2, 3),
         (Read, Saw(Some(1)), 4, 5),
     ]);
-    // The argument of `check` says whether leased reads are included.
+    // The argument of `check` says whether leased reads (default-mode reads) are included.
     reversed.check(true).unwrap();
     // A write with an unknown outcome may be applied late, or never.
     let late = history([
@@ -443,7 +445,7 @@ fn non_linearizable_histories_are_rejected() {
 }
 
 #[test]
-fn leased_reads_can_be_excluded_and_violations_are_shrunk() {
+fn leased_reads_can_be_excluded_and_a_violation_report_omits_irrelevant_operations() {
     use {Operation::*, OperationOutcome::*};
     let history = history([
         (Register(1), Done, 0, 1),
@@ -452,7 +454,7 @@ fn leased_reads_can_be_excluded_and_violations_are_shrunk() {
         (ReadLeased, Saw(Some(1)), 6, 7),
         (Deregister, Done, 8, 9),
     ]);
-    // The argument of `check` says whether leased reads are included.
+    // The argument of `check` says whether leased reads (default-mode reads) are included.
     history.check(false).unwrap();
     let report = history.check(true).unwrap_err().to_string();
     let expected = "   0 client 0 calls Register(1) (#0)\n   \

@@ -40,7 +40,8 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
             .await
             .json();
         assert_eq!(results["Results"][1]["KV"]["Value"], "dg==");
-        // A `cas` without an index fails, because the key exists.
+        // `kv_op` sets no `Index`, so this `cas` may only create the key. It fails, because the key
+        // exists.
         assert_eq!(transact(address, &[kv_op("cas", name)]).await.status, 409);
         assert_eq!(
             transact(address, &[kv_op("get", name)]).await.json()["KnownLeader"],
@@ -68,8 +69,8 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
             rejected.starts_with("500 ") && rejected.contains("invalid session"),
             "{rejected}"
         );
-        // Destroying the holder's session has started a lock delay, which the response reports to a
-        // new session.
+        // Destroying the holder's session has started a lock delay. When a new session tries to
+        // acquire the lock, a response header reports that delay.
         let acquire_request = format!(
             "PUT kv/{name}?acquire={}",
             create_session(address, json!({})).await
@@ -117,8 +118,8 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
         )
         .await
     };
-    // These two sessions have no TTL. Destroying `holder` starts the lock delay that `next` waits
-    // for.
+    // These two sessions have no TTL. Destroying `holder` starts a lock delay, and `next` cannot
+    // acquire the lock until that delay has passed.
     let (holder, next) = (create("").await, create("").await);
     assert!(try_acquire(address, "k", &holder).await);
     send(address, &format!("PUT session/destroy/{holder}"), "").await;
@@ -153,7 +154,7 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
         clock::now() - killed
     };
     let times = tokio::join!(expires, lock_freed);
-    // A session expires after twice its TTL, so both timers take 4 s if the new leader restarts
-    // them.
+    // The lock delay is 4 s, and the session with a TTL of 2 s expires after twice that TTL. So
+    // both timers run for another 4 s if the new leader restarts them.
     assert!(times.0.min(times.1) >= Duration::from_secs(4), "{times:?}");
 }

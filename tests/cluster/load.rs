@@ -39,8 +39,9 @@ async fn cluster_survives_repeated_leader_kills() {
     let kills = std::env::var("HERALD_LEADER_KILLS").ok();
     let kills = kills.map_or(KILLS, |kills| kills.parse().unwrap());
     let mut cluster = TestCluster::start(3).await;
-    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost. It
-    // also registers the service `steady`.
+    // `Load` registers the service `steady`, writes and reads in the background, and checks in
+    // `finish` that nothing was lost. `wait_for_progress` waits until the servers at the given
+    // positions in `cluster.servers` have acknowledged more writes.
     let load = Load::start(&cluster).await;
     let mut downtimes = Vec::new();
     for number in 0..kills {
@@ -154,8 +155,8 @@ async fn server_behind_the_compacted_log_receives_a_snapshot() {
     let node = json!({"Node": "node-gone"});
     let deregistered = cluster.servers[leader].put("/v1/catalog/deregister", &node);
     deregistered.await.unwrap();
-    // Wait for two more snapshots, so that the entries that the killed server needs next have been
-    // compacted away.
+    // Wait until the running servers have taken two more snapshots, at 30 entries each. By then
+    // they have discarded the log entries that the killed server needs next.
     wait_until(async || {
         let mut running = cluster.running();
         running.all(|server| newest_snapshot(server).is_some_and(|index| index > last_applied + 60))

@@ -96,8 +96,9 @@ impl Specification for Lock {
             Request::Acquire(..) | Request::Release(..) => (Outcome::Rejected, key),
             Request::Write(value) => (Outcome::Done, Some((value, holder))),
             Request::Read => (Outcome::Saw(key), key),
-            // Odd-numbered sessions have the behaviour `delete`, so invalidating one deletes the
-            // key that it holds.
+            // The test gives odd-numbered sessions the behaviour `delete`, so invalidating one
+            // deletes the key that it holds. Invalidating an even-numbered session only releases
+            // the lock.
             Request::Invalidate(session) if holder == Some(session) => (
                 Outcome::Done,
                 key.filter(|_| session % 2 == 0)
@@ -125,7 +126,8 @@ struct Round {
     /// sent. A session's number is its position in this list.
     sessions: Vec<(String, Instant)>,
     calls: Vec<Call>,
-    /// The last value that a client chose for a request. Each request gets a new value.
+    /// The most recent value that a client has chosen to write. Each request gets the next number
+    /// as its value.
     values: usize,
 }
 
@@ -192,7 +194,7 @@ impl Locks {
         mut random: StdRng,
         keep_running: impl Fn() -> bool,
     ) {
-        // The number of a round, and the number of this client's session in that round.
+        // This holds the number of a round, and the number of this client's session in that round.
         let mut current_session = None;
         while keep_running() {
             tokio::time::sleep(Duration::from_millis(random.random_range(0..50))).await;
@@ -219,7 +221,7 @@ impl Locks {
                 32..38 => Request::Renew(session),
                 38 => Request::Invalidate(session),
                 _ => {
-                    // Long enough for the session to expire.
+                    // Sleep long enough for the session to expire.
                     tokio::time::sleep(TTL * 5 / 2).await;
                     Request::Renew(session)
                 }

@@ -239,14 +239,15 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
     let flags = "-hcl=ports { serf_wan = -1 } performance { leave_drain_time = \"1s\" }";
     let mut cluster = TestCluster::start_with(3, &[flags]).await;
     let load = Load::start(&cluster).await;
-    // The original positions of the remaining servers, by which `load` still knows them after a
-    // server is removed from `cluster.servers`.
+    // `load` identifies each server by its original position in `cluster.servers`. `targets` holds
+    // the original positions of the servers that have not left yet.
     let mut targets = vec![0, 1, 2];
     // Each service is named after the number of servers that remain.
     for service in ["two", "one"] {
         let leader = cluster.wait_for_leader().await;
         let mut server = cluster.servers.remove(leader);
         targets.remove(leader);
+        // Tell `load` that this server is expected to stop answering.
         server.mark_down();
         server.put("/v1/agent/leave", &Value::Null).await.unwrap();
         server.wait_for_exit().await;
@@ -264,6 +265,8 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
 async fn leaving_learner_does_not_log_a_missing_leader() {
     let mut cluster = TestCluster::start(1).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
+    // The second server stays a learner (a non-voting Raft member), which keeps the number of
+    // voters odd.
     cluster.add(2, &[]);
     cluster.wait_for_addresses("web", &[WEB]).await;
     let mut learner = cluster.servers.remove(1);
@@ -292,7 +295,7 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
     let path = format!("/v1/operator/raft/peer?address={address}");
     let mut interrupted = false;
     wait_until(async || {
-        // Only two voters are running, so the leader briefly loses its lease if either of them
+        // Only two voters are running, so the leader briefly loses its quorum if either of them
         // stalls. Retry in that case.
         let leader = &cluster.servers[cluster.wait_for_leader().await];
         let Err(error) = leader

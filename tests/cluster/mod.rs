@@ -38,7 +38,8 @@ struct Member {
     wan: Option<gossip::Node>,
 }
 
-/// Starts a pool member `name` on 127.0.77.`host`, with short gossip timers.
+/// Starts a gossip pool member called `name`, with short gossip timers. `host` is the last byte of
+/// its address, which is in 127.0.77.0/24.
 fn pool(name: &str, host: u8, keyring: Option<&Keyring>) -> gossip::Node {
     let mut setup = gossip::setup(name, host);
     setup.config.bind = SocketAddr::from(([127, 0, 77, host], 0));
@@ -198,10 +199,11 @@ async fn datacenter_is_listed_until_its_servers_have_left() {
     let wan = member.wan.as_ref().unwrap();
     wan.wait_for_status("n1.dc2", MemberStatus::Failed).await;
     assert_eq!(datacenters().await, json!(["dc1", "dc2"]));
-    // Without `?wan=1`, the API does not find a member of another datacenter.
+    // Without `?wan=1`, `force-leave` does not find a member of another datacenter.
     let left = member.put("/v1/agent/force-leave/n1.dc2", "").await;
     assert_eq!(left.status, 500);
-    // Mark the member as left in the pool itself. `false` means that it is not pruned.
+    // Mark the member as left directly in the WAN pool, bypassing the API. `false` means that the
+    // member is not pruned.
     wan.pool.force_leave("n1.dc2", false).await.unwrap();
     eventually(async || datacenters().await == json!(["dc1"])).await;
     member.kill().await;
@@ -268,7 +270,7 @@ async fn events_reach_matching_agents() {
         assert!(listed[0]["LTime"].as_u64().unwrap() > 0);
         assert_eq!(listed.as_array().unwrap().len(), 1);
     }
-    // The pool rejects an event that is one byte too long after encoding.
+    // With this payload, the encoded event is one byte longer than the gossip pool allows.
     let long = "x".repeat(430);
     let reply = first.put("/v1/event/fire/deploy", &long).await;
     let text = "1 error occurred:\n\t* error broadcasting event to segment \"\": user event \

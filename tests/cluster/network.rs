@@ -22,7 +22,8 @@ fn others(cluster: &TestCluster, index: usize) -> Vec<usize> {
         .collect()
 }
 
-/// Waits until all servers except the one at index `old` report a leader other than that server.
+/// Waits until every server other than `cluster.servers[old]` reports a leader, and that leader is
+/// not the old one.
 async fn wait_for_new_leader(cluster: &TestCluster, old: usize) {
     let address = format!("{}:8300", cluster.servers[old].ip);
     wait_until(async || {
@@ -58,11 +59,13 @@ async fn assert_only_others_progress(cluster: &TestCluster, load: &Load, partiti
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
-    // A private network of three machines. The name only keeps it apart from those of other tests.
+    // Create a private network of three machines. Its name only keeps it apart from the networks of
+    // other tests.
     let network = Network::new("minority", 3);
     let cluster = network.cluster().await;
-    // `Load` writes and reads in the background, and checks in `finish` that nothing was lost. It
-    // also registers the service `steady`.
+    // `Load` registers the service `steady`, writes and reads in the background, and checks in
+    // `finish` that nothing was lost. `wait_for_progress` waits until the servers at the given
+    // positions in `cluster.servers` have acknowledged more writes.
     let load = Load::start(&cluster).await;
     let old = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -213,7 +216,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         network.partition(index, Partition::Full);
     }
     network.heal(survivor);
-    // The surviving server serves a name that the client has not cached.
+    // The client has not cached `early`, so it must fetch that name from the surviving server.
     wait_until(async || resolves("early").await).await;
     for _ in 0..5 {
         let answer = client.query("late.service.consul A").await;
@@ -225,7 +228,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         cluster.servers[index].start();
     }
     wait_until(async || resolves("late").await).await;
-    // A negative answer is trusted from servers that have a leader.
+    // The client trusts a negative answer again once the servers have a leader.
     wait_until(async || {
         client.query("never.service.consul A").await.code() == ResponseCode::NXDomain
     })
@@ -242,8 +245,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     let old = cluster.wait_for_leader().await;
     let (returning, third) = ((old + 1) % 3, (old + 2) % 3);
-    // Cut off only the gossip of `returning`. It keeps a complete Raft log, but marks all other
-    // members as failed.
+    // `returning` will become the next leader. Cut off only its gossip, so that it keeps a complete
+    // Raft log, but considers all other members failed.
     network.partition(returning, Partition::Gossip);
     wait_until(async || {
         let members = cluster.servers[returning].get("/v1/agent/members").await;

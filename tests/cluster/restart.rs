@@ -40,7 +40,8 @@ async fn state(server: &Server) -> Vec<Value> {
 
 #[tokio::test]
 async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
-    // On a busy machine, a restart may take longer than the shortened gossip timers allow.
+    // `SLOW_SUSPICION` keeps gossip from declaring the client agent dead. On a busy machine, a
+    // restart could otherwise outlast the short gossip timers that tests use.
     let cluster = TestCluster::start_with(1, &[SLOW_SUSPICION]).await;
     let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
@@ -48,8 +49,9 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // This session is also invalidated if the service's check is ever critical or missing.
     let session = json!({"Checks": ["serfHealth", "service:web"]});
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
-    // Allow many retries: the restarts follow each other so closely that the lock holder may fail
-    // to reach the agent many times in a row.
+    // Run `herald lock` on the prefix `p`, with a script that prints `held` and keeps running.
+    // Allow many retries: the restarts follow each other so closely that the command may fail to
+    // reach the agent many times in a row.
     let address = SocketAddr::from((client.ip, 8500));
     let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
     let holder = holder.wait_for_line("held").await;

@@ -1,6 +1,6 @@
-//! Which instances are returned by lookups after an agent has died, but before gossip has declared
-//! it dead. During that time the servers mark the agent's node as unreachable, which excludes its
-//! instances unless their service has no others.
+//! Lookups after an agent has died, but before gossip has declared it dead. During that time the
+//! servers mark the agent's node as unreachable. Lookups then omit the node's instances, unless a
+//! service has no other instances.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -32,6 +32,8 @@ async fn nodes(agent: &Server, path: &str) -> Vec<String> {
 #[tokio::test]
 async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_restart() {
     let cluster = TestCluster::with_slow_suspicion().await;
+    // `SLOW_SUSPICION` keeps gossip from declaring any member dead. 11 is the last byte of the
+    // agent's IP address.
     let mut first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
     let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
     register(&first, "web").await;
@@ -49,7 +51,7 @@ async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_resta
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     for agent in cluster.running().chain([&second]) {
         assert_eq!(nodes(agent, "/v1/health/service/web?passing").await, ["c2"]);
-        // An unfiltered read still lists the node, since it has not been declared dead.
+        // A read without `?passing` still lists the node, since it has not been declared dead.
         assert_eq!(nodes(agent, "/v1/health/service/web").await.len(), 2);
         let members = agent.get("/v1/agent/members").await.unwrap();
         let members = members.as_array().cloned().unwrap_or_default();
@@ -197,8 +199,8 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
-    // If only gossip is partitioned, the leader keeps its quorum, so it would be able to mark nodes
-    // as unreachable in the catalog.
+    // If only gossip is partitioned, the leader keeps its quorum. It could then write to the
+    // catalog that the other nodes are unreachable, but must not do so.
     for partition in [Partition::Full, Partition::Gossip] {
         let network = Network::new("lonely", 5);
         let cluster = network.cluster_of(3).await;

@@ -2,7 +2,8 @@
 //! write.
 //!
 //! [`Watchers`] records writes and blocking queries during the fault-injection tests in
-//! `history.rs`. The tests in this file each cover one way of losing a server.
+//! `history.rs`. The tests in this file each cover one way of losing a server. They use the flag
+//! `SLOW_SUSPICION` where gossip must not declare that server dead.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -171,7 +172,8 @@ fn with_fault<T>(
 
 #[tokio::test]
 async fn blocking_queries_fail_when_their_server_loses_quorum() {
-    // Use a long `rpc_hold_timeout`, so that the test fails if a read waits for that timeout.
+    // `rpc_hold_timeout` is how long a request waits for a leader. Set it high, so that the test
+    // fails if a read waits that long.
     let hold = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
     // Test with the leader as the surviving server, and then with a follower.
     for offset in [0, 1] {

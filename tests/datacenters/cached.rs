@@ -103,7 +103,8 @@ async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_ind
     for number in 0..500 {
         read(&client, &path(number)).await;
     }
-    // A blocking query for another service evicts no entry, so its response is not cached.
+    // The cache is full, and a blocking query may not evict an entry. So the response to this query
+    // for another service is not cached.
     read(&client, &format!("{}&index=1&wait=1ms", path(500))).await;
     assert_eq!(read(&client, &path(500)).await.0, "MISS");
 }

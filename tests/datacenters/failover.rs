@@ -1,5 +1,6 @@
-//! Failover of DNS names and prepared queries to other datacenters. A service's name fails over to
-//! the datacenters listed in its `dns-failover` metadata.
+//! Failover of DNS names and prepared queries to other datacenters. If a service has no healthy
+//! local instance, its DNS name is answered from the datacenters listed in its `dns-failover`
+//! metadata.
 
 use hyper::Method;
 
@@ -14,8 +15,8 @@ async fn three_datacenters() -> [TestCluster; 3] {
     all
 }
 
-/// Waits until each agent resolves `web` to the instance in datacenter `number`. Asserts that every
-/// answer in the meantime contains an address.
+/// Waits until each agent resolves `web` to 10.N.0.1, the instance in the datacenter whose number N
+/// is `number`. Asserts that every answer in the meantime contains an address.
 async fn wait_for_failover_to(agents: [&Server; 2], number: u8) {
     for agent in agents {
         wait_until(async || {
@@ -149,7 +150,8 @@ async fn prepared_query_tries_datacenters_in_order() {
         .send_json(Method::POST, "/v1/query", &query)
         .await
         .unwrap();
-    // Executes the prepared query, and returns "INSTANCES in DATACENTER after FAILOVERS".
+    // This closure executes the prepared query, and returns a summary of the form "{number of
+    // instances} in {datacenter} after {number of failovers}".
     let execute_query = async || {
         let result = client.get("/v1/query/q/execute").await.unwrap();
         let nodes = result["Nodes"].as_array().unwrap().len();

@@ -52,7 +52,7 @@ async fn remote_read_retries_on_the_next_server() {
 }
 
 #[tokio::test]
-async fn call_does_not_loop_when_another_datacenter_took_over_the_address() {
+async fn forwarded_write_does_not_loop_if_the_remote_address_now_belongs_to_another_datacenter() {
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     dc2.servers[0].kill();
@@ -95,9 +95,11 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
     let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
+    // `put_web(server, 2, ..)` registers `web` on the node `vm2`, at 10.2.0.1.
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
-    // Register and deregister the service `gone`. It then has no instances, but its `dns-failover`
-    // value (the datacenters to fail over to) outlives them, so its answer still depends on dc2.
+    // Register and deregister the service `gone`. Its `dns-failover` metadata (the datacenters to
+    // fail over to) is kept after its last instance is removed, so the DNS answer for `gone` still
+    // depends on dc2.
     let gone = json!({"Node": "vm", "Address": "10.1.0.1",
         "Service": {"Service": "gone", "Meta": {"dns-failover": "dc2"}}});
     client.put("/v1/catalog/register", &gone).await.unwrap();
@@ -200,7 +202,8 @@ async fn failed_datacenter_is_remembered_across_restarts_until_force_leave() {
     let force = "/v1/agent/force-leave/s21.dc2?wan=1";
     dc1.servers[0].put(force, &Value::Null).await.unwrap();
     restart(&mut dc1).await;
-    // Just after the election the answer is still marked as stale.
+    // Retry, because just after the election the answer still carries the extended error for stale
+    // data.
     wait_until(async || query_summary(&dc1.servers[0], NAMES[0]).await == "NXDOMAIN").await;
 }
 
@@ -234,7 +237,8 @@ async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_t
     let lines = [
         saved("recent", 71),
         saved("expired", 73),
-        // No tags: the datacenter comes from the name's suffix.
+        // This line has no tags, so the datacenter `bare` comes from the suffix of the member's
+        // name.
         "alive: s.bare 127.0.0.1:1\n".to_owned(),
     ];
     server

@@ -220,8 +220,9 @@ async fn cnames_resolve_across_datacenters() {
     let (client, local, remote) = (client(&dc1, &[]).await, &dc1.servers[0], &dc2.servers[0]);
     put_web(remote, 2, "passing", Value::Null).await;
     put_web(local, 1, "critical", json!({"dns-failover": "dc2"})).await;
-    // Each node's address is a host name, which is answered as a CNAME: to a remote service, to a
-    // service that has failed over, and from dc2 back to a node in dc1.
+    // Each node's address is a host name, which DNS returns as a CNAME. `far` points to a remote
+    // service, `spare` to a service that has failed over to dc2, and `back` from dc2 to a node in
+    // dc1.
     for (server, name, host) in [
         (local, "far", "web.service.dc2.consul"),
         (local, "spare", "web.service.consul"),

@@ -13,8 +13,8 @@ use herald_client::dns::Answer;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 
-/// Starts the datacenter `dc{number}` with `count` servers, and waits for a leader. The servers are
-/// numbered from `10 * number + 1`: those of dc2 are s21, s22 and so on.
+/// Starts the datacenter `dc{number}` with `count` servers, and waits for a leader. The servers'
+/// numbers start at `10 * number + 1`: those of dc2 are s21, s22 and so on.
 async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
     let datacenter_flags = [

@@ -31,6 +31,7 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
     );
 
     join(&[&dc1, &dc2]).await;
+    // `put_web(server, 2, ..)` registers `web` on the node `vm2`, at 10.2.0.1.
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     assert_eq!(
         query_summary(server, "web.service.dc2.consul A").await,
@@ -45,7 +46,8 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
         .await;
     wait_until(async || query_summary(server, "web.service.dc2.consul A").await == "NXDOMAIN")
         .await;
-    // The server no longer caches the records of any name in a remote datacenter.
+    // This metric counts the server's cached copies of data from remote datacenters. None may be
+    // left.
     wait_until(async || server.metric("herald_views_remote").await == Some(0)).await;
 }
 

@@ -108,7 +108,7 @@ async fn static_cname_resolves_into_the_catalog() {
 }
 
 #[tokio::test]
-async fn address_that_is_a_host_name_resolves_through_static_zones_prepared_queries_and_services() {
+async fn host_name_address_may_point_to_a_static_zone_a_prepared_query_or_a_service() {
     let hosts = [
         ("static", "www.corp"),
         ("query", "web.query.consul"),
@@ -141,8 +141,8 @@ async fn address_that_is_a_host_name_resolves_through_static_zones_prepared_quer
 #[tokio::test]
 async fn srv_target_is_the_nodes_host_name() {
     let agent = agent(json!({}), &[]).await;
-    // The service has either no address or one that is its own DNS name. In both cases the target
-    // is the node's address.
+    // The service has either no address, or its own DNS name as its address. In both cases the SRV
+    // target is the node's address, which is a host name.
     for (name, address) in [("db", ""), ("own", "own.service.consul")] {
         let service = json!({"Service": name, "Address": address, "Port": 1});
         let node = json!({"Node": "ext", "Address": "www.corp", "Service": service});
@@ -198,7 +198,7 @@ async fn limits_on_the_number_of_records_apply_to_a_service_behind_a_cname() {
 }
 
 #[tokio::test]
-async fn cname_chains_cross_to_recursors_and_back() {
+async fn cname_chain_may_lead_to_a_recursor_or_from_a_recursor_into_the_catalog() {
     // `scripted` starts a fake recursor that responds with the closure's result, or not at all for
     // `None`.
     let recursor = scripted(|query| {

@@ -240,8 +240,8 @@ mod rfc8020 {
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
         eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
-        // A resolver's search list turns `web` into `web.consul`. That name lacks a label such as
-        // `service`, so it cannot exist, whatever the catalog holds.
+        // A resolver with the search domain `consul` turns `web` into `web.consul`. That name lacks
+        // a label such as `service`, so it cannot exist, whatever the catalog holds.
         eventually(async || is_nxdomain(&client.query("web.consul A").await)).await;
         server.stop().await;
         // Once the client's cached list of datacenters is too stale, names in unknown datacenters
@@ -559,7 +559,8 @@ async fn dns_worker_threads_get_higher_priority_where_permitted() {
     } else {
         base_niceness
     };
-    // Other tests run agents in this process too, but none of them uses this priority.
+    // Other tests run agents in this process too, but none of them sets a `worker_priority` of 3.
+    // So a thread with the raised priority belongs to this agent.
     let agent = TestAgent::with_config(r#"{"dns_config": {"worker_priority": 3}}"#).await;
     eventually(async || {
         let mut tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();

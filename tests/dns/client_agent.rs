@@ -33,7 +33,7 @@ impl Pair {
         let path = format!("/v1/agent/join/{}", server.lan());
         let joined = put(client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
-        // Wait for the client's own node, which appears last.
+        // Wait until the client resolves its own node, which is the last step of joining.
         eventually(async || client.query("c1.node.consul A").await.data().len() == 1).await;
         Self { server, client }
     }
@@ -275,9 +275,9 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     }
     assert!(nxdomain_count > 4_200, "{nxdomain_count}");
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    // The negative cache (`herald_views_missing`) stays within its limit, and the flood added no
-    // cached copies of catalog data (`herald_views`). The trailing space excludes metrics with
-    // longer names.
+    // The negative cache (`herald_views_missing`) stays within its limit of 4,096 names, and the
+    // flood added no cached copies of catalog data (`herald_views`). The space after `herald_views`
+    // keeps it from matching metrics with longer names.
     assert!(pair.metric("herald_views_missing").await <= 4_096.0);
     assert!(pair.metric("herald_views ").await < 10.0);
     pair.stop().await;

@@ -1,6 +1,6 @@
 //! DNS `explain`: it reports why each instance is in or out of an answer, and never disagrees with
-//! the DNS server. It also reports the name's rule, which is the form of the name: service, tag,
-//! node, reverse and so on.
+//! the DNS server. Its `rule` field tells which form the queried name has: a service name, a tagged
+//! service name, a node name, a reverse name and so on.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -351,7 +351,8 @@ mod limits {
         let mut fixture = Fixture::new();
         fixture.populate(100);
         let explanation = fixture.explain("web.service.consul A").await;
-        // Each text begins with the number of records that were left out.
+        // Each text begins with the number of records that were left out. For example, "97 of 100"
+        // means that 3 records were sent.
         assert_eq!(
             limits(&explanation),
             [
@@ -563,7 +564,8 @@ www.example A | static zone | SERVFAIL | zone example.
         let note = "records that cannot be encoded were omitted".to_owned();
         assert!(explanation.notes.contains(&note), "{:?}", explanation.notes);
         assert_eq!(fixture.sources.unencodable.get(), 0);
-        // The same question is counted when it arrives as a query.
+        // When the same question arrives as a real DNS query, the `unencodable` counter does
+        // increase.
         let mut query = Message::query();
         query.add_query(Query::query(name.parse().unwrap(), RecordType::SRV));
         let mut buffer = query.to_vec().unwrap();
@@ -631,6 +633,7 @@ async fn explanations_agree_with_what_dns_answers() {
     ] {
         let explained = explain(&agent, question).await;
         let answer = agent.query(question).await;
+        // The second entry of `Answers` is for UDP with EDNS, which is how `agent.query` asks.
         let edns_answer = &explained["Answers"][1];
         let code = herald_client::dig::mnemonic(answer.code());
         assert_eq!(edns_answer["Status"], json!(code), "{question}");
@@ -772,7 +775,7 @@ fn mask_variable_parts(text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_prints_tables() {
+async fn explain_command_prints_tables() {
     let agent = agent().await;
     let (code, out, err) = run_explain(&agent, &["v1.web.service.consul"]).await;
     assert_eq!((code, err.as_str()), (0, ""));
@@ -823,7 +826,7 @@ service.consul.\t\t0\tIN\tSOA\tns.consul. hostmaster.consul. TIME 3600 600 86400
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_prints_json_and_errors() {
+async fn explain_command_prints_json_and_errors() {
     let agent = agent().await;
     let (code, out, _) = run_explain(&agent, &["-format=json", "web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
@@ -860,7 +863,8 @@ mod without_a_catalog {
     #[tokio::test]
     async fn catalog_names_are_servfail_until_a_server_is_reached() {
         let mut fixture = Fixture::new();
-        // A new `Freshness` has never had contact with a server.
+        // A new `Freshness` says that this agent has never had contact with a server, so it has no
+        // catalog yet.
         fixture.sources.freshness = Arc::new(Freshness::new());
         for (question, rule) in [
             ("web.service.consul A", "service"),

@@ -26,8 +26,8 @@ use crate::support::recursor::{
     DAY, addresses, delayed, empty, name_starts_with, nxdomain, query, receive, scripted, send,
 };
 
-/// The address that `internal_recursor` returns. A test that receives it knows that the public
-/// recursor, which returns NXDOMAIN, did not answer.
+/// The address that `internal_recursor` returns. `public_recursor` returns NXDOMAIN instead, so a
+/// test can tell from the answer which of the two was used.
 const INTERNAL_ADDRESS: [&str; 1] = ["10.0.0.1"];
 
 async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
@@ -269,7 +269,8 @@ async fn dnssec_query_is_not_retried_without_edns_after_servfail() {
 #[tokio::test]
 async fn a_response_to_another_query_is_ignored() {
     let mut count = 0;
-    // The responses alternate between a wrong name and a wrong ID.
+    // The recursor's responses alternate between having the wrong question name and having the
+    // wrong message ID.
     let forged = scripted(move |query| {
         let mut response = addresses(query, &["192.0.2.66"]);
         count += 1;

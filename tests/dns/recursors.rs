@@ -316,11 +316,13 @@ async fn queries_waiting_for_a_dead_recursor_are_bounded_and_do_not_block_local_
 }
 
 #[tokio::test]
-async fn client_forwards_without_servers_but_needs_them_for_reverse_names() {
+async fn client_agent_uses_recursors_before_joining_and_forwards_reverse_names_after_joining() {
     let upstream = recursor("192.0.2.7").await;
     let config = json!({"server": false, "recursors": [upstream.dns()]}).to_string();
     let client = TestAgent::try_named("c1", &config).await.unwrap();
     assert_eq!(client.query("www.example A").await.data(), ["192.0.2.7"]);
+    // The client agent must ask a server whether an address is in the catalog before it forwards a
+    // reverse name. The agent that acts as the recursor is also a server, so join it.
     client
         .put(&format!("/v1/agent/join/{}", upstream.lan()), Value::Null)
         .await;

@@ -111,7 +111,8 @@ async fn soa_in_a_negative_answer_has_the_negative_ttl() {
         "www.example MX",
         "to-missing.example A",
     ] {
-        // 60 is the last field of the zone's SOA record.
+        // The negative TTL is the minimum field of the zone's SOA record, which is 60. The record's
+        // own TTL is 300.
         assert_eq!(agent.query(question).await.message.authorities[0].ttl, 60);
     }
     assert_eq!(agent.query("example SOA").await.message.answers[0].ttl, 300);
@@ -194,7 +195,8 @@ fn normalised(answer: Answer) -> String {
         // they send.
         message.take_all_sections().for_each(drop);
     }
-    // NSD adds the zone's own NS records and their addresses to a positive answer; that is optional.
+    // NSD adds the zone's own NS records and their addresses to a positive answer; that is
+    // optional.
     let is_apex_ns = |record: &Record| {
         record.record_type() == RecordType::NS && record.name.to_ascii() == "example."
     };
@@ -273,7 +275,7 @@ async fn answers_match_nsd() {
             }
         }
     }
-    // Unlike SIGKILL, this also ends NSD's children.
+    // Stop NSD with SIGTERM, because SIGKILL would leave its child processes running.
     process.signal(Signal::SIGTERM).unwrap();
     eventually(async || process.exit_status().unwrap().is_some()).await;
     assert!(

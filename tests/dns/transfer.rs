@@ -110,7 +110,7 @@ async fn reload_raises_the_serial_above_that_of_a_secondary_and_applies_soa_sett
         let dns = json!({"soa": {"refresh": refresh}, "transfer": {"notify": [secondary.dns()]}});
         directory.write("c.json", &json!({"dns_config": dns}).to_string());
         agent.put("/v1/agent/reload", Value::Null).await;
-        // The end of the SOA record: refresh, retry, expire and minimum TTL.
+        // This is the end of the SOA record: its refresh, retry, expire and minimum TTL fields.
         let timers = format!(" {refresh} 5 2419200 0");
         eventually(async || transfer(&agent).await.to_string().contains(&timers)).await;
         assert!((secondary_serial + 1..secondary_serial + 10).contains(&serial(&agent).await));

@@ -22,7 +22,8 @@ fn base64(byte: u8) -> String {
     ring(byte).primary().to_base64()
 }
 
-/// Runs a keyring operation on all members, with a relay factor of 0, and returns their responses.
+/// Runs a keyring operation on all members, and returns their responses. The relay factor is 0, so
+/// each member responds directly and no other member relays its response.
 async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
     node.pool.keyring_operation(operation, 0).await.unwrap()
 }

@@ -16,7 +16,7 @@ struct Noise(u64);
 
 impl Noise {
     fn next(&mut self) -> u64 {
-        // Xorshift: good enough to hit every branch of a decoder.
+        // Xorshift is random enough to reach every branch of a decoder.
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -101,11 +101,12 @@ async fn random_packets_and_streams_change_nothing() {
 async fn undecodable_stream_gets_an_error_response() {
     let node = setup("a", 115).start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
-    // A message type that is not valid on a stream.
+    // The first byte, 0x63, is not a valid message type for a stream.
     stream.write_all(&[0x63, 1, 2, 3]).await.unwrap();
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
-    // Message type 9 is a compressed message. This node compresses everything that it sends.
+    // The error response has message type 9, a compressed message, because this node compresses
+    // everything that it sends.
     assert_eq!(response.first(), Some(&9), "{response:?}");
     node.kill().await;
 }

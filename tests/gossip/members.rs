@@ -1,5 +1,5 @@
-//! Membership: joining, leaving, failure detection and admission (the rules on which nodes may
-//! share a pool).
+//! Membership: joining, leaving, failure detection and admission (the policy that decides which
+//! nodes may share a pool).
 //!
 //! The number passed to `setup` or `Node::cluster` is the last byte of the (first) node's IP
 //! address.
@@ -81,8 +81,8 @@ async fn restarted_member_is_alive_again() {
     restarted.config.own.tags = tags(&[("of", "again")]);
     let restarted = restarted.start();
     restarted.join(&other).await;
-    // The restarted node begins at incarnation 1. That does not override the other node's record of
-    // its failure, so the restarted node must refute that record with a higher incarnation.
+    // The restarted node begins at incarnation 1, which is too low to override the other node's
+    // record of its failure. So it must refute that record with a higher incarnation.
     other.wait_for_status("a", Alive).await;
     eventually(async || *other.pool.members()[0].tags == tags(&[("of", "again")])).await;
     restarted.wait_for_status("b", Alive).await;
@@ -164,7 +164,7 @@ fn herald_server(name: &str, host: u8) -> super::Setup {
 }
 
 #[tokio::test]
-async fn consul_server_keeps_herald_servers_from_joining_only_while_it_responds() {
+async fn herald_server_can_join_a_pool_with_a_consul_server_only_once_that_server_is_dead() {
     let mut consul = setup("consul", 43);
     consul.config.own.tags = tags(&[("role", "consul"), ("dc", "dc1"), ("build", "1.8.7:")]);
     let mut client = setup("client", 44);
@@ -189,8 +189,9 @@ async fn consul_server_keeps_herald_servers_from_joining_only_while_it_responds(
 }
 
 #[tokio::test]
-async fn renamed_node_need_not_wait_for_its_old_name_to_fail() {
-    // Configures a node that has the same node ID under any name.
+async fn renamed_node_can_join_while_its_old_name_is_still_listed_as_alive() {
+    // This closure configures a node with a fixed node ID, so `old` and `new` count as the same
+    // node.
     let named = |name: &str, host| {
         let mut setup = setup(name, host);
         setup.config.own.tags = tags(&[("id", "11111111-2222-3333-4444-555555555555")]);

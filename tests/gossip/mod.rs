@@ -118,7 +118,8 @@ impl Node {
     /// Joins the pool of `other`.
     pub(crate) async fn join(&self, other: &Self) {
         let target = other.address().to_string();
-        // `false` is `ignore_old`: user events from before the join are still delivered.
+        // The second argument, `ignore_old`, is false, so user events from before the join are
+        // still delivered.
         let joined = self.pool.join(&[target], false).await;
         assert_eq!((joined.reached, joined.failed), (1, Vec::new()));
     }

@@ -322,7 +322,7 @@ async fn keys_are_rotated_from_either_side() {
         KeyOperation::Remove(key(2).as_bytes().to_vec()),
         KeyOperation::List,
     ] {
-        // 0 is the relay factor.
+        // The second argument is the relay factor. With 0, no other member relays a response.
         let report = node.pool.keyring_operation(operation, 0).await.unwrap();
         assert_eq!(
             (report.members, report.responses.len()),

@@ -108,7 +108,7 @@ async fn output_of_the_first_failed_run_reaches_the_catalog() {
 async fn http_check_with_only_a_path_uses_the_address_of_its_service() {
     let agent = TestAgent::start().await;
     let (peer, _, _) = switchable_server().await;
-    // Quarkus registers its checks this way.
+    // Quarkus, a Java framework, registers its checks with a path instead of a URL.
     agent
         .register(json!({
             "Name": "web", "Address": "127.0.0.1", "Port": peer.address.port(),
@@ -149,7 +149,7 @@ async fn services_whose_checks_share_an_id_are_checked_independently() {
 }
 
 #[tokio::test]
-async fn status_changes_only_after_consecutive_results() {
+async fn status_changes_only_after_the_configured_number_of_consecutive_results() {
     let agent = TestAgent::start().await;
     let (peer, up, requests) = switchable_server().await;
     let url = format!("http://{}/", peer.address);

@@ -157,7 +157,7 @@ async fn hanging_scripts_do_not_block_other_checks() {
     node.register_check("web", |settings| settings.http = url)
         .await;
     eventually(async || node.status("web") == Status::Passing).await;
-    // `waits` has never run, so it still has its initial status.
+    // The check `waits` has never run, so it still has its initial status, which is critical.
     assert_eq!(node.status("waits"), Status::Critical);
     assert!(node.tasks.stop(Duration::from_secs(10)).await);
 }

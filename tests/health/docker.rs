@@ -1,7 +1,7 @@
 //! Docker checks, against a fake Docker Engine and against a real one.
 //!
-//! `run` runs a check once, with at most 4,096 bytes of output. `summary` formats the result as its
-//! status, a space and its output.
+//! `run` runs a check once against the engine at a given socket, with at most 4,096 bytes of
+//! output. `summary` formats the result as its status, a space and its output.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -34,8 +34,9 @@ async fn run(socket: &Path, settings: CheckSettings) -> CheckResult {
     run_with(config, settings).await
 }
 
-/// A fake Docker Engine with one container, `web`. It simulates a command `[output, code]`: the
-/// command prints `output` to stdout and `!` to stderr, and exits with `code`.
+/// A fake Docker Engine with one container, `web`. It treats the two arguments of a check's command
+/// as `output` and `code`. The simulated command prints `output` to stdout and `!` to stderr, and
+/// exits with `code`.
 struct FakeEngine {
     tasks: Tasks,
     socket: PathBuf,
@@ -78,8 +79,8 @@ fn reply(request: &str) -> Vec<u8> {
     match (method, path) {
         ("POST", "/containers/web/exec") => {
             let body: serde_json::Value = serde_json::from_str(body).unwrap();
-            // The exec ID is `output-code`, so that later requests can be answered without keeping
-            // state.
+            // The exec ID is `{output}-{code}`, so that later requests can be answered without
+            // keeping state.
             let id = format!("{}-{}", body["Cmd"][0], body["Cmd"][1]).replace('"', "");
             http_response("201 Created", &format!("{{\"Id\":\"{id}\"}}")).into()
         }

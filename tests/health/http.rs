@@ -244,7 +244,8 @@ mod tls {
 
     #[tokio::test]
     async fn untrusted_certificate_is_critical_unless_verification_is_skipped() {
-        // A self-signed certificate for `web.example`, offered with the ALPN protocol `http/1.1`.
+        // The peer has a self-signed certificate for `web.example`, and offers the ALPN protocol
+        // `http/1.1`.
         let identity = Identity::new("web.example", b"http/1.1");
         let peer = Peer::http(Some(&identity), |_| http_response("200 OK", "secret")).await;
         assert_critical(&run(https(&peer)).await, "tls: ");

@@ -48,8 +48,8 @@ async fn serve_health(stream: Accepted) {
                     let mut body = respond
                         .send_response(head.body(()).unwrap(), false)
                         .unwrap();
-                    // The gRPC prefix (not compressed, 2 bytes long), then the tag of protobuf
-                    // field 1 and its value.
+                    // The message is the gRPC prefix (not compressed, payload of 2 bytes), then the
+                    // tag of protobuf field 1, and then the status as that field's value.
                     let message = vec![0, 0, 0, 0, 2, 8, status];
                     body.send_data(Bytes::from(message), false).unwrap();
                     trailers.insert("grpc-status", "0".parse().unwrap());

@@ -1,7 +1,8 @@
 //! The `/v1/agent` endpoints.
 //!
-//! The tests use `Node`, an in-process server named `n1`. It has no DNS sockets and is in no gossip
-//! pool: its member list is fixed, and a request to leave always fails.
+//! The tests use `Node`, an in-process server named `n1`. It is in no gossip pool, so its member
+//! list is fixed and a request to leave always fails. It has no DNS sockets either;
+//! `eligible_count` gives the number of a service's instances that DNS would return.
 
 use serde_json::{Value, json};
 
@@ -40,7 +41,6 @@ mod services {
             "Address": "10.0.0.1", "Check": {"TTL": "60s", "Status": "passing"},
         }))
         .await;
-        // `eligible_count` is the number of the service's instances that DNS would return.
         assert_eq!(node.eligible_count("web"), 1);
         let weights = json!({"Passing": 1, "Warning": 1});
         let tagged = json!({"Address": "10.0.0.1", "Port": 80});
@@ -124,7 +124,7 @@ mod services {
         node.put_ok(&format!("{path}=junk"), &body("c").to_string())
             .await;
         assert_eq!(ids().await, ["a", "b", "c"]);
-        // The parameter without a value counts as true.
+        // Without a value, `replace-existing-checks` counts as true.
         node.put_ok(path, &body("b").to_string()).await;
         assert_eq!(ids().await, ["b"]);
         node.put_ok(&format!("{path}=true"), &body("d").to_string())
@@ -192,7 +192,8 @@ mod services {
         let hash = first.header("X-Consul-ContentHash").unwrap().to_owned();
         assert_eq!(first.json()["ContentHash"], hash);
         assert_eq!((hash.len(), first.header("X-Consul-Index")), (16, None));
-        // A stale hash returns immediately. The current hash blocks until a change or the timeout.
+        // A query with an outdated hash returns immediately. A query with the current hash blocks
+        // until a change or the timeout.
         let with_stale_hash = node.get("/v1/agent/service/a%2Fb?hash=0&wait=60s").await;
         assert_eq!(with_stale_hash.header("X-Consul-ContentHash"), Some(&*hash));
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=1ms");
@@ -272,7 +273,7 @@ mod checks {
     }
 
     #[tokio::test]
-    async fn non_ttl_checks_keep_their_initial_status() {
+    async fn http_and_tcp_checks_start_with_their_registered_status() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Checks": [
             {"HTTP": "http://127.0.0.1:1/", "Interval": "1000h", "Status": "passing"},
@@ -316,7 +317,8 @@ mod checks {
         assert_rejected(&node, "/v1/agent/check/register", body, 400, text).await;
     }
 
-    /// Spring Cloud Consul re-registers its service only if a TTL update returns 404 or 500.
+    /// These status codes matter because Spring Cloud Consul re-registers its service only if a TTL
+    /// update returns 404 or 500.
     #[tokio::test]
     async fn ttl_update_returns_404_for_unknown_check_and_500_for_non_ttl_check() {
         let node = Node::start().await;

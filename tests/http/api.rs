@@ -190,7 +190,7 @@ mod general_rules {
     }
 
     #[tokio::test]
-    async fn foreign_host_name_on_loopback_is_rejected() {
+    async fn host_header_on_loopback_must_name_localhost_or_an_allowed_host() {
         let mut with_allowed_host = config();
         with_allowed_host.allowed_hosts = vec!["proxy.example".to_owned()];
         let api = InProcessApi::start_with(with_allowed_host, false).await;
@@ -383,8 +383,8 @@ mod reads {
 mod catalog {
     use super::*;
 
-    /// Returns a registration with a node, a service and two checks, and most optional fields. Some
-    /// keys use unusual letter case, because keys are case-insensitive.
+    /// Returns a registration with a node, a service and two checks, and most optional fields.
+    /// `node` and `ADDRESS` use unusual letter case, to show that keys are case-insensitive.
     fn full_registration() -> Value {
         json!({
             "node": "n1", "ADDRESS": "10.0.0.1",
@@ -437,7 +437,8 @@ mod catalog {
             ("/v1/health/state/any", format!("[{disk},{http}]")),
             ("/v1/health/state/warning", format!("[{disk}]")),
             // This endpoint rotates the sorted tags by one position for each change to an instance,
-            // so that clients that compare responses notice the change. There has been one change.
+            // so that clients that compare responses notice the change. The one registration above
+            // has rotated `A, b` to `b, A`.
             ("/v1/catalog/services", "{\"Web\":[\"b\",\"A\"]}".to_owned()),
         ] {
             assert_eq!(get(api.address, path).await.text(), expected, "{path}");
@@ -742,7 +743,8 @@ mod blocking {
         let empty = get(api.address, "/v1/catalog/nodes").await;
         assert_eq!((empty.index(), empty.text().as_str()), (1, "[]"));
         register(api.address, json!({"Node": "n1", "Address": "10.0.0.1"})).await;
-        // If the write had not raised the index above 1, this query would block for the full 60 s.
+        // If the write had not raised `X-Consul-Index` above 1, this query would block for the full
+        // 60 s.
         let path = "/v1/catalog/nodes?index=1&wait=60s";
         let woken = tokio::time::timeout(Duration::from_secs(20), get(api.address, path)).await;
         assert!(woken.unwrap().index() > 1);
@@ -789,7 +791,7 @@ mod blocking {
     }
 
     #[tokio::test]
-    async fn query_filtered_by_node_meta_wakes_when_the_node_meta_changes() {
+    async fn blocking_query_with_a_node_meta_filter_wakes_when_the_node_meta_changes() {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         let path = "/v1/catalog/services?node-meta=rack:1";
@@ -809,7 +811,7 @@ mod blocking {
     async fn blocking_queries_get_500_with_retry_after_on_shutdown() {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
-        // Index 2 is that of the registration above, so the query blocks.
+        // The registration above has Raft index 2, and nothing newer exists, so the query blocks.
         let mut waiting = start_blocking_query(
             api.address,
             "/v1/catalog/nodes?index=2&wait=600s".to_owned(),
@@ -846,7 +848,8 @@ mod page {
         let reply = get(api.address, "/ui/plain").await;
         let text = reply.text();
         assert!(text.contains("&lt;script&gt;alert(1)&lt;/script&gt;"));
-        // `<n1>` is the name of the gossip member that the in-process API reports.
+        // `<n1>`, with its angle brackets, is the name of the only gossip member that
+        // `InProcessApi` reports.
         assert!(text.contains("&lt;img src=x&gt;") && text.contains("&lt;n1&gt;"));
         assert!(!text.contains("<script") && !text.contains("<img") && !text.contains("<b>"));
         assert!(

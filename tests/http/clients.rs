@@ -172,7 +172,7 @@ mod unsupported {
     }
 }
 
-mod other_scopes {
+mod other_datacenters_and_peers {
     use super::*;
 
     const READS: [&str; 9] = [
@@ -208,8 +208,8 @@ mod other_scopes {
                 assert_eq!(reply.status, 400, "{path}?{query}");
                 assert!(reply.text().contains(text), "{}", reply.text());
             }
-            // `?peer` names a peered cluster. herald has no cluster peering, so the result is the
-            // endpoint's form of an empty result.
+            // `?peer` names a peered cluster. herald has no cluster peering, so the result is
+            // empty: `[]`, `null`, or an object without data, depending on the endpoint.
             let reply = get(api.address, &format!("{path}?peer=other&near=_agent")).await;
             let body = reply.json();
             let empty = match &body {
@@ -240,9 +240,9 @@ mod watches {
     #[tokio::test]
     async fn service_list_changes_with_every_instance_change() {
         let api = InProcessApi::start().await;
-        // Returns the service list as read in four ways. The list shows no instances, but the
-        // server rotates the tags with each instance change, so that clients that compare responses
-        // notice it.
+        // This closure reads the service list with four different query strings. The list shows no
+        // instances. But the server rotates the order of the tags with each instance change, so
+        // that clients that compare responses notice the change.
         let lists = async || {
             let mut lists = Vec::new();
             for query in ["", "?stale", "?cached", "?node-meta=rack:1"] {

@@ -72,8 +72,8 @@ pub(crate) fn column(rows: &Value, name: &str) -> Vec<Value> {
 async fn overview_counts_instances_and_groups_faults() {
     let agent = start_unhealthy_agent().await;
     let overview = read(&agent, "overview").await;
-    // Builds an expected entry of `Causes`: a fault, and the instances of one service that it
-    // affects.
+    // This closure builds an expected entry of `Causes`. A cause is a fault, with the number of
+    // instances of one service that it affects.
     let cause = |kind, text, status, service, instances| {
         json!({"Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
                "Services": [{"Name": service, "Instances": instances}], "More": 0})
@@ -100,8 +100,8 @@ async fn overview_counts_instances_and_groups_faults() {
         assert_eq!(&overview[name], value, "{name}");
     }
     let services = read(&agent, "overview/services").await;
-    // The services are `consul`, `db`, `mail` and `web`. The first three nodes are `a`, `b` and
-    // `c`.
+    // The rows are sorted by name. The services are `consul`, `db`, `mail` and `web`, and the first
+    // three nodes are `a`, `b` and `c`. `Up` counts a row's instances that are not critical.
     assert_eq!(column(&services, "Up"), [1, 0, 1, 2]);
     let nodes = read(&agent, "overview/nodes").await;
     assert_eq!(column(&nodes, "Up")[..3], [2, 1, 0]);
@@ -243,7 +243,7 @@ web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 }
 
 #[tokio::test]
-async fn status_exit_code_and_watch_output_follow_service_health() {
+async fn exit_code_and_watch_output_of_status_command_follow_service_health() {
     let agent = TestAgent::start_registered().await;
     let address = format!("-http-addr={}", agent.http_address());
     let mut watch = command(program(), &["status", "-watch", &address]);

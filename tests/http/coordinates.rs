@@ -23,7 +23,7 @@ async fn register(address: SocketAddr, node: &str, status: &str) {
     assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
 }
 
-/// Builds a coordinate for `node` that is `seconds` away from the origin.
+/// Builds a coordinate for `node` whose distance from the origin is `seconds` of round-trip time.
 fn coordinate_at(node: &str, seconds: impl Into<Value>) -> Value {
     let seconds = seconds.into();
     json!({"Node": node, "Segment": "", "Coord": {
@@ -258,7 +258,7 @@ mod near {
     }
 
     #[tokio::test]
-    async fn near_agent_sorts_from_the_queried_agent() {
+    async fn near_agent_sorts_by_distance_from_the_queried_agent() {
         let api = four_nodes().await;
         // `n1` is the node of the agent that serves the API.
         register(api.address, "n1", "passing").await;

@@ -154,7 +154,8 @@ async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
     ] {
         let reply = get_filtered(api.address, path, filter).await;
         let mut body = reply.json();
-        // The order of tags depends on the order of changes.
+        // The server rotates the tags with each change to an instance, so sort them before
+        // comparing.
         for tags in body.as_object_mut().unwrap().values_mut() {
             let tags = tags.as_array_mut().unwrap();
             tags.sort_by_key(ToString::to_string);
@@ -289,8 +290,8 @@ async fn start_blocking_query(
 async fn filtered_blocking_query_wakes_on_every_matching_change() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
-    // In each case the filter matches nothing at first. A change, to a different part of the
-    // catalog each time, then makes it match one row.
+    // In each case the filter matches nothing at first, and a change then makes it match one row.
+    // Each case changes a different part of the catalog.
     for (path, filter, change) in [
         (
             "/v1/catalog/service/web",

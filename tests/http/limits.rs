@@ -27,7 +27,8 @@ async fn assert_still_serving(api: &InProcessApi) {
     );
 }
 
-/// Returns whether the metrics count one rejection by the limit named `limit`.
+/// Returns whether the metrics show exactly one rejection by the limit whose metric label is
+/// `limit`.
 fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
     let line = format!("herald_http_limits_total{{limit=\"{limit}\"}} 1");
     api.metrics.to_openmetrics().contains(&line)
@@ -190,7 +191,8 @@ async fn connections_over_the_limits_are_rejected() {
     .await;
     assert_still_serving(&api).await;
 
-    // The limit on all connections together gives 503 instead of 429.
+    // Exceeding the limit on the total number of connections gives 503, whereas the per-client
+    // limit above gives 429.
     let api = start_with_limits(|config| config.max_connections = 1).await;
     let _first = Connection::open(api.address).await;
     let mut second = Connection::open(api.address).await;
@@ -202,7 +204,7 @@ async fn connections_over_the_limits_are_rejected() {
 async fn loopback_may_have_more_connections_than_other_addresses() {
     let api = InProcessApi::start().await;
     let mut open = Vec::new();
-    // Other client addresses may have fewer than 250 connections each by default.
+    // By default, the connection limit for any other client address is below 250.
     for _ in 0..250 {
         open.push(Connection::open(api.address).await);
     }
@@ -278,7 +280,8 @@ async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
     };
     let api = InProcessApi::with_config_and_authorizer(limited, Arc::<Gate>::clone(&gate)).await;
     let body = "x".repeat(60);
-    // A KV write is authorized by its handler, after the body has been read.
+    // The handler of a KV write calls the authorizer after the body has been read. So `Gate` blocks
+    // the first request while its body is still in memory.
     let (first, second) = tokio::join!(put(api.address, "/v1/kv/a?token=wait", &body), async {
         gate.entered.notified().await;
         let reply = put(api.address, "/v1/kv/b", &body).await;

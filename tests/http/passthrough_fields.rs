@@ -115,7 +115,7 @@ async fn proxy_fields_registered_at_the_agent_are_returned_by_agent_and_catalog(
 }
 
 #[tokio::test]
-async fn default_named_port_becomes_the_service_port() {
+async fn named_port_marked_as_default_becomes_the_service_port() {
     let agent = TestAgent::start().await;
     let ports = json!([{"Name": "a", "Port": 81}, {"Name": "b", "Port": 82, "Default": true}]);
     let service = json!({"Service": "web", "Ports": ports});

@@ -1,4 +1,5 @@
-//! Every path of the HTTP API goes through the authorizer.
+//! Every path of the HTTP API goes through the authorizer, which resolves a request's token to its
+//! permissions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};

@@ -1,4 +1,4 @@
-//! `/v1/prometheus/sd` on one agent.
+//! `/v1/prometheus/sd`, the endpoint for Prometheus's HTTP service discovery, on one agent.
 //!
 //! Other tests query a client agent, and have a real Prometheus scrape the targets.
 
@@ -91,6 +91,7 @@ async fn parameters_select_the_instances() {
         ("web", "b", "warning", ["v2", "eu"]),
         ("db", "c", "critical", ["v2", "us"]),
     ] {
+        // `instance` builds the catalog registration of a service on a node, with one check.
         let mut registration = instance(service, node, status, "");
         registration["Service"]["Tags"] = json!(tags);
         registration["NodeMeta"] = json!({"region": tags[1]});
@@ -122,8 +123,9 @@ async fn parameters_select_the_instances() {
 #[tokio::test]
 async fn health_label_shows_maintenance_as_such_and_a_drain_as_critical() {
     let agent = TestAgent::start_registered().await;
-    // Each case registers the critical check that marks a drained service, a service in maintenance
-    // or a node in maintenance.
+    // Each case registers a critical check with a special ID. The ID marks a drained service (one
+    // that was taken out of lookups before it stops), a service in maintenance, or a node in
+    // maintenance.
     for (check, service_id, health) in [
         ("_service_drain:web", "web", "critical"),
         ("_service_maintenance:web", "web", "maintenance"),

@@ -251,7 +251,8 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
         assert_eq!(order(&client, "/far/execute?limit=3").await, [2, 3, 1]);
         assert_eq!(order(&client, "/own/execute?limit=1").await, [9]);
         assert_eq!(order(&client, "/far/execute?limit=1&near=e3").await, [3]);
-        // For `_ip`, the first address in this header counts. It belongs to `e2`.
+        // With `Near` set to `_ip`, results are sorted by distance from the first address in this
+        // header. That address belongs to `e2`.
         let forwarded = [("X-Forwarded-For", "10.0.0.2, 10.0.0.1")];
         let reply = request(
             client.http_address(),
@@ -314,8 +315,9 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
         json!(["db", ["us"], ["db-us"]])
     );
     for (name, ports, ttl) in [
-        // The first two names match the template `geo-`, and `db` matches the catch-all template,
-        // which has no TTL of its own. The query `geo-0` takes precedence over both templates.
+        // The first two names match the template `geo-`. `db` matches the catch-all template, which
+        // has no TTL of its own, so `service_ttl` applies. The query `geo-0` takes precedence over
+        // both templates.
         ("GEO-db-us", &[2][..], 60),
         ("geo-db", &[1, 2, 3], 60),
         ("db", &[1, 2, 3], 7),

@@ -1,12 +1,12 @@
 //! Compares the responses of a populated server and its client agent with `tests/vectors/answers`.
 //!
 //! In those files, a line that starts with `> ` is a request and the next line is its response.
-//! Indexes and loopback addresses are masked.
+//! Raft indexes and loopback addresses are masked.
 //!
 //! With `HERALD_RECORD=BINARY`, the test runs that herald binary instead of the one that Cargo
 //! built, and overwrites the files with its responses. Most responses were recorded from commit
-//! def13aa. The exceptions are those about keys, the web console, the newest kind of Raft command
-//! and a client agent's server list.
+//! def13aa. The exceptions are responses that show keys, the web console, a client agent's list of
+//! servers, or the number of the newest type of Raft command that a server supports.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -61,7 +61,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
 #[tokio::test]
 async fn server_and_client_respond_as_recorded() {
     let id = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
-    // Keeps a busy machine from marking either agent as failed.
+    // This flag keeps gossip from declaring either agent failed when the machine is busy.
     let slow_suspicion = "-hcl=gossip_lan { suspicion_mult = 100 }";
     let mut cluster = TestCluster::empty();
     // Start the server `s1` and the client agent `w1`. The numbers select their loopback addresses.

@@ -1,5 +1,6 @@
 //! Replays the discovery requests of widely used programs, with their exact parameters, and checks
-//! the properties that each relies on.
+//! the properties that each program relies on. Each module is named after a program, and most test
+//! names say what that program does.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -383,8 +384,8 @@ mod consul_template {
         let start = monotonic();
         let path = format!("/v1/catalog/nodes?stale=&index={future_index}&wait=800ms");
         let reply = get(address, &path).await;
-        // A query whose index is higher than the current one blocks for its wait time, but for at
-        // most a second. It then returns the current index.
+        // A query whose `index` parameter is higher than the current `X-Consul-Index` blocks for
+        // its wait time, but for at most a second. It then returns the current index.
         assert!(start.elapsed() >= Duration::from_millis(800));
         assert!(reply.index() < future_index);
         agent.stop().await;

@@ -79,7 +79,7 @@ pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
 /// rejoins that member after `kill -9`.
 ///
 /// Consul and serf flush their snapshot only when they next write to it. To cause such writes, this
-/// function keeps firing user events through `herald`.
+/// function keeps firing user events through the agent `herald`, which must be in the same pool.
 pub(super) async fn wait_until_persisted(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
     let result = tokio::time::timeout(Duration::from_secs(30), async {

@@ -207,6 +207,8 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
     let register = async |body| {
         assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
     };
+    // `instance` builds the catalog registration of a service on a node, with one check that has
+    // the given status and output.
     let mut tagged = instance("web", "b", "warning", "slow");
     tagged["Service"]["Tags"] = json!(["z", "a"]);
     tagged["Service"]["Meta"] = json!({"external-source": "nomad"});
@@ -238,8 +240,8 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
 
     let path = "/v1/internal/ui/overview";
     let mut latest = client.get(path).await;
-    // The leader is the server `s`. `web` is listed under `Troubled` because one instance has a
-    // warning, but both of its instances count as up.
+    // The leader is the server `s`. The overview lists `web` under `Troubled` because one instance
+    // has a warning, but both of its instances count as up.
     assert_eq!(
         (
             &latest.json()["Leader"],

@@ -41,8 +41,8 @@ async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
     leader.expect("`wait_until` saw a leader")
 }
 
-/// Returns the names of the services on `c`, the node of the Consul client agent, as `agent` reads
-/// them from the catalog.
+/// Returns the names of the services that the catalog lists on the node `c`, which belongs to the
+/// Consul client agent. The catalog is read through `agent`.
 async fn services(agent: &HttpAgent) -> Vec<String> {
     let node = agent.get("/v1/catalog/node/c").await;
     let Some(services) = (node.status == 200).then(|| node.json()["Services"].clone()) else {

@@ -30,8 +30,8 @@ async fn wait_for_serf_health(agent: &HttpAgent, node: &str, (status, output): (
 }
 
 /// Waits until a Consul client has completed `count` anti-entropy syncs. A test must wait for this
-/// before the client leaves, because a sync that runs after the leave may register the node again.
-/// That happens with Consul servers too.
+/// before the client leaves, because a sync that runs after the leave may register the node again,
+/// with either a herald server or a Consul server.
 async fn wait_for_sync(client: &HttpAgent, count: usize) {
     let synced = async || client.process.log().matches("Node info in sync").count() >= count;
     eventually(synced).await;
@@ -166,7 +166,7 @@ async fn consul_server_that_joins_a_herald_pool_is_rejected() {
     assert_eq!(client.join(herald.address).await.code, 0);
     wait_for_status(&herald, "c", "alive").await;
     let _ = server.join(herald.address).await;
-    // The rejection is counted and logged, and no member has left because of it.
+    // herald counts and logs the rejection, and loses none of its members because of it.
     eventually(async || {
         let metrics = herald
             .get("/v1/agent/metrics?format=prometheus")
@@ -182,7 +182,8 @@ async fn consul_server_that_joins_a_herald_pool_is_rejected() {
     assert!(!statuses.contains_key("s"), "{statuses:?}");
     assert_eq!(statuses["c"], "alive");
     assert!(!herald.has_node("s").await);
-    // The Consul server has not learned of herald's members, which it would add as Raft peers.
+    // The Consul server has not learned of the members of herald's pool. If it had, it would add
+    // the herald server as a Raft peer.
     let statuses = server.statuses().await;
     assert_eq!(statuses.len(), 1, "{statuses:?}");
 }

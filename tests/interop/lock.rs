@@ -7,7 +7,7 @@ use crate::support::agent::TestAgent;
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn herald_lock_and_consul_lock_exclude_each_other_and_hand_over() {
+async fn herald_lock_and_consul_lock_exclude_each_other_and_pass_the_lock_between_them() {
     let consul = consul();
     let agent = TestAgent::start_registered().await;
     let address = agent.http_address();

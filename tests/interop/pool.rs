@@ -87,15 +87,16 @@ impl Fixture {
         waited.await.expect("the service is registered within 30 s");
     }
 
-    /// Queries the service `web`. Returns the index of the response and the number of instances.
+    /// Queries the service `web`. Returns the Raft index in the response and the number of
+    /// instances.
     async fn web(&self) -> (u64, usize) {
         let response = self.call("Health.ServiceNodes", &query(0)).await;
         instances(&response.unwrap())
     }
 }
 
-/// Builds a `Health.ServiceNodes` request for `web` that blocks until the service's index exceeds
-/// `index`. With 0, it does not block.
+/// Builds a `Health.ServiceNodes` request for `web` that blocks until the Raft index of the
+/// service's last change exceeds `index`. With 0, it does not block.
 fn query(index: u64) -> Value {
     json!({
         "Datacenter": "dc1", "ServiceName": "web",
@@ -104,7 +105,7 @@ fn query(index: u64) -> Value {
     })
 }
 
-/// Returns the index and the number of instances in a `Health.ServiceNodes` response.
+/// Returns the Raft index and the number of instances in a `Health.ServiceNodes` response.
 fn instances(response: &[u8]) -> (u64, usize) {
     let index = Reader::new(field(response, "Index")).unsigned().unwrap();
     let nodes = Reader::new(field(response, "Nodes")).array().unwrap();

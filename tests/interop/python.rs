@@ -1,6 +1,6 @@
 //! Runs the Python clients python-consul and py-consul against an agent.
 //!
-//! They are expected in `target/peers/<name>`, where `.ci/run` installs them.
+//! The two libraries must be in `target/peers/<name>`, where `.ci/run` installs them.
 
 use std::path::Path;
 use std::process::Stdio;

@@ -4,9 +4,9 @@
 //! In this module and its submodules, "the agent" is the Consul client agent. Each test starts the
 //! agent and a server, makes the agent join the server, and queries either one.
 //!
-//! The expected results are those that the agent gives with a Consul server. To verify that, set
-//! `HERALD_INTEROP_CONTROL=1`, which replaces the herald server with a Consul server. Every test
-//! except `unsupported_methods_fail_immediately` must then still pass.
+//! The tests expect the results that the agent gives with a Consul server. To verify those
+//! expectations, set `HERALD_INTEROP_CONTROL=1`, which replaces the herald server with a Consul
+//! server. Every test except `unsupported_methods_fail_immediately` must then still pass.
 
 mod blocking;
 mod clean_log;
@@ -48,7 +48,8 @@ async fn pair() -> Pair {
 /// Like `pair`, with extra configuration for the server and for the agent.
 async fn pair_with(server: Value, agent: Value) -> Pair {
     let pair = joined_pair(server, agent).await;
-    // Wait for the agent's first full sync, which is the only source of its node metadata.
+    // Wait for the agent's first full sync. Only that sync brings the node metadata `rack: r1`,
+    // which `joined_pair` sets, into the catalog.
     wait_within(30, "the agent is in the catalog", async || {
         let node = pair.server.get("/v1/catalog/node/c").await.json();
         node["Node"]["Meta"]["rack"] == "r1"
@@ -123,15 +124,15 @@ impl Pair {
         wait_for_records(&self.server, question, expected).await;
     }
 
-    /// Waits until the server's DNS returns no records because no instance is eligible. Consul
-    /// responds with NXDOMAIN, herald with NODATA.
+    /// Waits until the server's DNS returns no records because the service has instances, but none
+    /// is healthy. Consul responds with NXDOMAIN, herald with NODATA.
     async fn wait_for_no_eligible_instances(&self, question: &str) {
         let code = if is_control() { "NXDomain" } else { "NoError" };
         wait_for_answer(&self.server, question, code, &[]).await;
     }
 
-    /// Waits until the server and the agent return the same status, body and index for a GET of
-    /// `path`. Returns the agent's reply.
+    /// Waits until the server and the agent return the same status, body and `X-Consul-Index` for a
+    /// GET of `path`. Returns the agent's reply.
     async fn wait_for_same_response(&self, path: &str) -> Reply {
         let deadline = herald_base::clock::now() + Duration::from_secs(10);
         loop {

@@ -30,7 +30,7 @@ async fn pair(extra: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn each_sees_the_other_alive_with_its_tags() {
+async fn herald_and_serf_see_each_other_alive_with_their_tags() {
     let flags = ["-tag=role=cache", "-tag=rack=r 1"];
     let (herald, serf) = pair(json!({}), &flags).await;
     let tags = herald.tags("s").await.unwrap();
@@ -55,10 +55,10 @@ async fn each_sees_the_other_alive_with_its_tags() {
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn a_killed_serf_agent_is_failed_and_comes_back_alive() {
+async fn killed_serf_agent_is_marked_failed_and_is_alive_again_after_a_restart() {
     let (herald, mut serf) = pair(json!({}), &[]).await;
-    // The agent must have saved the other member in its serf snapshot, so that it rejoins when it
-    // restarts.
+    // The serf agent must have saved the herald agent in its snapshot of known peers, so that it
+    // rejoins when it restarts.
     wait_until_persisted(&serf, "h", &herald).await;
     serf.process.kill().unwrap();
     wait_for_status(&herald, "s", "failed").await;
@@ -69,7 +69,7 @@ async fn a_killed_serf_agent_is_failed_and_comes_back_alive() {
 
 #[tokio::test]
 #[ignore = "needs serf"]
-async fn a_killed_herald_agent_is_failed_and_comes_back_alive() {
+async fn killed_herald_agent_is_marked_failed_and_is_alive_again_after_a_restart() {
     let (mut herald, serf) = pair(json!({}), &[]).await;
     wait_until_persisted(&herald, "s", &herald).await;
     herald.process.kill().unwrap();
@@ -139,7 +139,8 @@ async fn user_events_go_both_ways() {
         log.contains("user-event: consul:event:deploy")
     })
     .await;
-    // Consul's event payload: a map in the new msgpack format.
+    // Build an event payload as Consul does: a msgpack map with the keys `ID`, `n` (name), `p`
+    // (payload) and `v` (version).
     let mut payload = b"\x84\xa2ID\xd9\x24b54fe110-7af5-cafc-d1fb-afc8ba432b1c".to_vec();
     payload.extend(b"\xa1n\xa7restart\xa1p\xc4\x03now\xa1v\x01");
     let extra = [
@@ -183,7 +184,8 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
     let (herald, serf) = pair(encrypted, &[&flag]).await;
-    // Switch to the second key with serf's commands. They affect only the LAN pool.
+    // Switch to the second key with serf's commands. They affect only the LAN pool, because serf is
+    // not in herald's WAN pool.
     for step in ["-install", "-use"] {
         let finished = serf
             .run(&["keys", &format!("{step}={}", KEYS[1])], &[])
@@ -234,7 +236,8 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
 #[ignore = "needs serf"]
 async fn serf_can_estimate_the_round_trip_time_to_herald() {
     let (herald, serf) = pair(json!({}), &[]).await;
-    // Coordinates are carried by the acks of probes.
+    // serf learns herald's network coordinate from the acks to its probes, so retry until it has
+    // one.
     eventually(async || serf.run(&["rtt", "s", "h"], &[]).await.code == 0).await;
     let reached = serf.run(&["reachability"], &[]).await;
     assert!(reached.out.contains("Successfully"), "{}", reached.out);

@@ -20,7 +20,7 @@ async fn herald_server_replaces_a_consul_server_while_clients_keep_running() {
         assert_eq!(client.join(server.address).await.code, 0);
     }
     wait_for_status(&first, "c2", "alive").await;
-    // herald cannot join while the Consul server is alive, but can once it has failed.
+    // herald cannot join while the Consul server is alive, but can once that server has failed.
     let herald = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     assert_eq!(herald.join(first.address).await.code, 1);
     server.process.kill().unwrap();

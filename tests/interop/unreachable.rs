@@ -38,7 +38,7 @@ async fn entries(agent: &HttpAgent) -> [Value; 2] {
 
 #[tokio::test]
 #[ignore = "needs Consul and serf"]
-async fn killed_consul_agent_is_omitted_from_answers_without_membership_or_catalog_change() {
+async fn killed_consul_agent_is_omitted_from_answers_while_members_and_catalog_stay_the_same() {
     let server = HttpAgent::herald("h", loopback(1), Role::Server, slow_suspicion()).await;
     let (mut first, second) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
     // Use serf's slowest timers, with which a suspect member is declared dead only after half a

@@ -120,7 +120,8 @@ async fn invalid_session_is_rejected() {
     ] {
         assert_eq!(status_and_text(address, line, "").await, expected);
     }
-    // The first session uses up the node's limit of 1.
+    // The first session reaches the `max_sessions_per_node` limit of 1, so a second one is
+    // rejected.
     create_session(address, json!({})).await;
     let rejected = status_and_text(address, "PUT session/create", "").await;
     assert!(
@@ -149,7 +150,8 @@ async fn session_expires_when_twice_its_ttl_has_passed_since_the_last_renewal() 
     .await;
     assert!(try_acquire(address, "k", &id).await);
     let held_index = send(address, "GET kv/k", "").await.index();
-    // Runs a blocking query on the key for at most `time`, and returns the HTTP status.
+    // This closure runs a blocking query on the key for at most `time`, and returns the HTTP
+    // status.
     let wait = async |time| {
         send(
             address,

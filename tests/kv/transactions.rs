@@ -52,8 +52,8 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
-    // Deleting a service needs only its ID. The index then grows by exactly one, which shows that
-    // the read-only transaction above added no Raft log entry.
+    // Deleting a service needs only its ID. The catalog's Raft index then grows by exactly one,
+    // which shows that the read-only transaction above added no Raft log entry.
     let removals = [
         service_op("delete", &json!({"ID": "s"})),
         node_op("delete-cas", index),

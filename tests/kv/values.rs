@@ -11,7 +11,7 @@ use crate::support::http::get;
 use crate::support::in_process::InProcessApi;
 
 #[tokio::test]
-async fn keys_are_read_in_every_form() {
+async fn keys_can_be_read_as_json_raw_values_or_listings() {
     let address = InProcessApi::start().await;
     let address = address.address;
     assert_eq!(status_and_text(address, "GET kv/?keys", "").await, "200 []");
@@ -199,7 +199,7 @@ async fn blocking_query_on_a_missing_key_wakes_only_on_its_creation() {
 }
 
 #[tokio::test]
-async fn full_store_rejects_growth_without_affecting_catalog_or_sessions() {
+async fn full_kv_store_rejects_writes_that_grow_it_but_catalog_and_sessions_still_work() {
     let agent = TestAgent::with_config(r#"{"limits": {"kv_max_bytes": 1000}}"#).await;
     let (address, value) = (agent.http_address(), "v".repeat(600));
     assert_eq!(

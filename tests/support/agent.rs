@@ -42,7 +42,8 @@ impl TestAgent {
         agent
     }
 
-    /// Waits until the agent and its check are in the catalog.
+    /// Waits until the catalog has the agent's node, with its `consul` service and its `serfHealth`
+    /// check.
     pub(crate) async fn wait_until_registered(&self) {
         eventually(async || {
             let node = get(self.http_address(), "/v1/catalog/node/n1?stale=").await;
@@ -87,7 +88,8 @@ impl TestAgent {
         files: Vec<PathBuf>,
         free_dns_port: bool,
     ) -> Result<Self, StartError> {
-        // Builds the setting of a port flag with the value 0, which selects a free port.
+        // This closure builds the setting of a port flag with the value 0, which selects a free
+        // port.
         let free_port = |flag, key| Setting {
             flag,
             key,

@@ -1,7 +1,8 @@
 //! Servers that run as separate processes, each on its own loopback address with the default ports,
 //! and helpers to control and query them.
 //!
-//! Long, because it has a helper for each of the many ways in which tests query a server.
+//! This file is long because it has a helper for each of the many ways in which tests query a
+//! server.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ use super::loopback;
 /// Maximum time for servers to converge. It is long because gossip accepts a known node name at a
 /// new address only 30 s after the node failed at its old address.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout of a DNS query, which never blocks on other servers.
+/// Timeout of a DNS query. It is short, because a server answers DNS without waiting for other
+/// servers.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of an HTTP request. It exceeds the time for which a server keeps a request waiting while
 /// there is no leader.
@@ -39,13 +41,16 @@ pub(crate) const FAST_TIMERS: &str = r#"{
 /// A flag that keeps gossip from declaring any member dead during a test.
 pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
 
-/// One server, running or not. This type is also used for client agents.
+/// An agent process, running or not. It is usually a server, but this type is also used for client
+/// agents.
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) ip: Ipv4Addr,
-    /// The address on which HTTP and DNS listen. It may differ from `ip`.
+    /// The address on which HTTP and DNS listen, as set by the `-client` flag. It may differ from
+    /// `ip`.
     pub(crate) client: Ipv4Addr,
-    /// Declared before `directory`, so that the process is dropped before its files are removed.
+    /// This field is declared before `directory`, so that the process is dropped before its files
+    /// are removed.
     process: Option<Process>,
     /// The server's files, which survive a restart.
     pub(crate) directory: Directory,
@@ -53,7 +58,8 @@ pub(crate) struct Server {
     pub(crate) wrapper: Vec<String>,
     /// Extra environment variables.
     pub(crate) env: Vec<(String, String)>,
-    /// Incremented on every start and stop; odd while the server is expected to respond.
+    /// A counter that is incremented on every start and stop. It is odd while the server is
+    /// expected to respond.
     pub(crate) generation: Arc<AtomicU64>,
     program: PathBuf,
     arguments: Vec<String>,
@@ -330,7 +336,7 @@ impl Server {
         voters
     }
 
-    /// Returns the applied Raft index and the digest of the catalog.
+    /// Returns the applied Raft index and the digest (a hash) of the catalog.
     pub(crate) async fn digest(&self) -> Option<(u64, String)> {
         let digest = self.get("/v1/operator/catalog/digest").await.ok()?;
         Some((
@@ -342,7 +348,8 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // While the server is running, dropping its `Process` prints the log instead.
+        // If the test has failed, print the log of a stopped server. For a running server, dropping
+        // its `Process` prints the log.
         if std::thread::panicking() && !self.is_running() {
             eprintln!("--- {} at {}\n{}", self.name, self.ip, self.log());
         }
@@ -410,7 +417,7 @@ impl TestCluster {
             format!("-data-dir={}", path(&directory.0.join("data"))),
             format!("-config-file={}", path(&file)),
         ];
-        // The join target may not be listening yet.
+        // Retry the join soon, because its target may not be listening yet.
         arguments.push("-retry-interval=1s".to_owned());
         let others = self.servers.iter().map(|server| server.ip);
         let targets = others.filter(|other| *other != ip).take(2);

@@ -38,7 +38,8 @@ pub(crate) enum Operation {
     Deregister,
     /// A read in consistent mode (`?consistent`).
     Read,
-    /// A read that relies on the leader's lease instead of confirming its leadership with a quorum.
+    /// A read in the default mode, which relies on the leader's lease instead of confirming its
+    /// leadership with a quorum.
     ReadLeased,
 }
 
@@ -245,15 +246,17 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             outcomes[*number] = *outcome;
         }
     }
-    // Converts an operation for the checker, or returns `None` if the operation is left out.
+    // This closure converts an operation for the checker, or returns `None` if the operation is
+    // left out.
     let step = |number: usize| {
         let written = operation(events, number).and_then(Operation::written_value);
         match (outcomes[number], written) {
             _ if !keep.contains(&number) => None,
             (OperationOutcome::Saw(value), _) => Some(Step::Read(value)),
             (OperationOutcome::Done, Some(to)) => Some(Step::Write(to)),
-            // A write with an unknown outcome can be omitted if no read observed its value, because
-            // then no read directly follows it in any valid order.
+            // A write with an unknown outcome can be omitted if no read observed its value. No read
+            // can then follow it directly in a valid order, so removing it changes no read's
+            // result.
             (OperationOutcome::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Write(to)),
             _ => None,
         }
@@ -335,7 +338,8 @@ impl fmt::Display for Violation {
     }
 }
 
-/// A sequence of keys, each used until its history is full.
+/// A sequence of keys. Clients use each key until its history reaches `MAX_OPERATIONS` or
+/// `MAX_UNKNOWN`, and then move on to the next.
 #[derive(Debug)]
 pub(crate) struct Keys {
     name: String,

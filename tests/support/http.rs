@@ -44,7 +44,7 @@ impl Reply {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|error| panic!("{error} in {:?} ({})", self.text(), self.status))
     }
-    /// `X-Consul-Index`.
+    /// The value of the `X-Consul-Index` header.
     pub(crate) fn index(&self) -> u64 {
         self.header("X-Consul-Index")
             .expect("the response has an index")

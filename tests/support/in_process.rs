@@ -211,8 +211,8 @@ impl Drop for InProcessApi {
     }
 }
 
-/// Starts the agent's local service registry. It syncs to a separate catalog, so that the API's
-/// catalog stays empty.
+/// Starts the agent's local service registry. The registry syncs to a second, private catalog, so
+/// that the catalog that the API serves stays empty.
 async fn start_detached_local(
     api_config: &api::Config,
     metrics: &Metrics,

@@ -1,8 +1,8 @@
 //! Background load that checks a cluster's invariants while a test injects faults.
 //!
-//! Each server gets three kinds of task: one registers uniquely named services and records which
-//! were acknowledged, one queries DNS, and one reads the catalog index. [`Load::finish`] checks
-//! that:
+//! Each server gets three kinds of task. One registers uniquely named services and records which
+//! were acknowledged, one queries DNS, and one reads the Raft index of the service list
+//! (`X-Consul-Index`). [`Load::finish`] checks that:
 //!
 //! 1. no acknowledged registration is lost (it also prints how many were not immediately visible
 //!    on the server that acknowledged them);
@@ -56,7 +56,7 @@ struct Shared {
     acknowledged: Mutex<BTreeSet<String>>,
     /// Descriptions of violated invariants.
     violations: Mutex<Vec<String>>,
-    /// The highest index that any server returned for a default read.
+    /// The highest Raft index that any server returned for a read in the default consistency mode.
     highest_index: AtomicU64,
     /// Number of correct DNS answers for the [`STEADY`] service.
     answers: AtomicU64,
@@ -64,7 +64,8 @@ struct Shared {
     reads: AtomicU64,
     /// Number of registrations that failed.
     rejected: AtomicU64,
-    /// Number of acknowledged registrations that their server did not resolve immediately.
+    /// Number of acknowledged registrations that the acknowledging server did not resolve
+    /// immediately.
     not_yet_visible: AtomicU64,
 }
 
@@ -73,7 +74,8 @@ struct Target {
     name: String,
     /// The address on which the server's HTTP and DNS listen.
     client: Ipv4Addr,
-    /// Incremented on every start and stop; odd while the server is expected to respond.
+    /// A counter that is incremented on every start and stop of the server. It is odd while the
+    /// server is expected to respond.
     generation: Arc<AtomicU64>,
     /// Number of registrations that this server has acknowledged.
     acknowledged: AtomicU64,
@@ -128,8 +130,9 @@ impl Load {
             .load(Ordering::SeqCst)
     }
 
-    /// Waits until each of these servers has acknowledged several more registrations, and checks
-    /// the invariants.
+    /// Waits until each of these servers has acknowledged five more registrations, and checks the
+    /// invariants. `server_indexes` are positions in `cluster.servers` at the time the load
+    /// started.
     pub(crate) async fn wait_for_progress(&self, server_indexes: &[usize]) {
         self.validate();
         let before: Vec<_> = server_indexes
@@ -258,8 +261,9 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
             shared.rejected.fetch_add(1, Ordering::SeqCst);
             continue;
         }
-        // The write is normally visible at once on the server that acknowledged it. It is not if
-        // the leader is slow to announce the commit, so this is only counted.
+        // The write is normally visible at once on the server that acknowledged it. If the leader
+        // is slow to announce the commit, it becomes visible later. That is no violation, so it is
+        // only counted.
         if target.check_dns(&name, generation).await.is_some() {
             shared.not_yet_visible.fetch_add(1, Ordering::SeqCst);
         }
@@ -293,7 +297,8 @@ async fn resolve(shared: Arc<Shared>, server_index: usize) {
     }
 }
 
-/// Polls the catalog index at one server, and checks that it never decreases.
+/// Polls the Raft index of the service list at one server, and checks that it never decreases. With
+/// `stale`, it makes stale reads, and otherwise default-mode reads.
 async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
     let target = &shared.targets[server_index];
     let path = if stale {

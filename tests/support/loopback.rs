@@ -5,7 +5,8 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::Mutex;
 
-/// Returns address `host` of a /24 in 127.0.0.0/8 that no other running test uses.
+/// Returns the address whose last byte is `host` in a /24 of 127.0.0.0/8 that no other running test
+/// uses.
 ///
 /// The /24 belongs to the calling thread, so call this from the test's body, not from a task.
 pub(crate) fn loopback(host: u8) -> Ipv4Addr {
@@ -27,7 +28,8 @@ fn next_subnet() -> [u8; 2] {
 }
 
 /// Reserves a /16 in 127.0.0.0/8 so that other test processes do not use it, and returns the second
-/// byte of its addresses. The lock is an abstract Unix socket.
+/// byte of its addresses. The reservation is an abstract Unix socket named after the /16, which
+/// only one process can bind.
 fn reserve_block() -> u8 {
     loop {
         // Choose at random, because agents left over from a killed test run may still be bound to

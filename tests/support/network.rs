@@ -11,7 +11,7 @@ use herald_testkit::Directory;
 
 use super::cluster::{FAST_TIMERS, Server, TestCluster};
 
-/// Which traffic of a machine is dropped on the server network.
+/// Which traffic of a machine is dropped on the bridge `servers`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Partition {
     /// Inbound packets are dropped; the machine can still send.
@@ -99,7 +99,7 @@ impl Network {
         format!("{}-{number}", self.name)
     }
 
-    /// Returns a machine's address on the server network.
+    /// Returns a machine's address on the bridge `servers`.
     fn ip(number: u8) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, number)
     }
@@ -161,8 +161,8 @@ impl Network {
         server
     }
 
-    /// Partitions a server from the cluster. `index` is the server's position in the cluster, which
-    /// is its machine number minus 1.
+    /// Cuts a machine off from the others. `index` counts machines from 0, like the positions in
+    /// `TestCluster::servers`, so it is the machine number minus 1.
     pub(crate) fn partition(&self, index: usize, partition: Partition) {
         let machine = self.machine(index);
         let hooks: &[&str] = match partition {
@@ -197,13 +197,13 @@ impl Network {
         }
     }
 
-    /// Removes all partitions of a server.
+    /// Removes all partitions of the machine at position `index`, counted from 0.
     pub(crate) fn heal(&self, index: usize) {
         reset_firewall(&self.machine(index)).unwrap();
     }
 
-    /// Returns the namespace of the server with this index. Indexes start at 0, and machine numbers
-    /// at 1.
+    /// Returns the namespace of the machine at position `index`. Positions start at 0, and machine
+    /// numbers at 1.
     fn machine(&self, index: usize) -> String {
         self.namespace(u8::try_from(index + 1).expect("fewer than 256 machines"))
     }
@@ -211,7 +211,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // Another test may run on this thread.
+        // Return to the original namespace, because another test may run on this thread later.
         setns(&self.original_namespace, CloneFlags::CLONE_NEWNET).unwrap();
         let machines = (1..=self.machines).map(|number| self.namespace(number));
         for namespace in machines.chain([self.name.clone()]) {
@@ -223,7 +223,8 @@ impl Drop for Network {
 
 /// Resets a machine's nftables chains to empty.
 fn reset_firewall(machine: &str) -> Result<(), String> {
-    // Deleting a missing table fails, so add the table first.
+    // The nftables table `cut` holds the rules of all partitions. Deleting a missing table fails,
+    // so add the table first.
     nft(machine, &["add", "table", "inet", "cut"])?;
     nft(machine, &["delete", "table", "inet", "cut"])?;
     nft(machine, &["add", "table", "inet", "cut"])?;

@@ -215,8 +215,9 @@ impl Node {
     pub(crate) fn eligible_count(&self, service: &str) -> usize {
         let slot = self.reader.dns().service(service.as_bytes());
         let view = slot.and_then(|slot| slot.load().clone());
-        // `view` holds the service's instances, prepared for DNS. `false` means that `only_passing`
-        // is off, so instances with a warning are counted too.
+        // `view` holds the service's instances, prepared for DNS, and `all` is the list that is not
+        // filtered by tag. `false` means that `only_passing` is off, so instances with a warning
+        // are counted too.
         view.map_or(0, |view| view.all.eligible(false).instances().len())
     }
 }

@@ -17,7 +17,8 @@ use herald_testkit::Directory;
 
 /// Forwards connections from one listener to an agent until it is dropped.
 pub(crate) struct Proxy {
-    /// The listen address; meaningless for a Unix socket.
+    /// The address on which the proxy listens. It is meaningless if the proxy listens on a Unix
+    /// socket.
     pub(crate) address: SocketAddr,
     tasks: Tasks,
 }

@@ -1,4 +1,4 @@
-//! A fake recursor with scripted responses.
+//! A fake recursor (an upstream DNS resolver) with scripted responses.
 
 use std::io;
 use std::net::SocketAddr;

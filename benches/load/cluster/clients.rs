@@ -51,6 +51,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     };
     let results = interleave(options.rounds, &mut agents, measure).await?;
     let mut table = Table::new(QUESTION, ["client agent", "server"]);
+    // The target applies to the ratio of the client agent's CPU time to the server's.
     table
         .median("CPU per UDP query, µs", &results, Cost::micros)
         .target("<= 1.1");

@@ -63,7 +63,7 @@ pub(super) enum Fault {
     Frozen,
 }
 
-/// Which of the victim's two service instances is watched. Each victim has one of either kind.
+/// Which of the victim's two service instances is watched. Each victim has one of each kind.
 #[derive(Clone, Copy)]
 pub(super) enum Instance {
     /// The instance whose service also has an instance on a healthy agent.
@@ -140,6 +140,8 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
 
     let title = format!("{deaths} agents: median (range)");
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
+    // `side_by_side` runs `deaths` rounds, each in all clusters concurrently. The round number
+    // selects the victim.
     let restarts = side_by_side(deaths, &mut clusters, restart).await?;
     for (fault, title, target) in FAULTS {
         let inject = async |cluster: &mut Cluster, victim| {

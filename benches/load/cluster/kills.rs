@@ -25,7 +25,8 @@ use crate::time::{CONVERGENCE, scaled};
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_WRITES_IN_FLIGHT: usize = 400;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(5);
-/// How long lookups run before the kill, and after the first write that is acknowledged again.
+/// How long lookups run before the kill, and how long they continue once writes are acknowledged
+/// again.
 const MARGIN: Duration = Duration::from_millis(500);
 /// The service that is looked up.
 const SERVICE: &str = "known";
@@ -93,7 +94,7 @@ pub(super) async fn start(bench: &Bench, programs: &[&Program]) -> Result<Vec<Cl
 
 /// Kills the leader, waits until a write is acknowledged again, and restarts the killed server.
 pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<Sample> {
-    // The server that was restarted last must have caught up.
+    // Wait until the server that the previous round restarted has caught up.
     cluster.wait_for_service(SERVICE).await?;
     let leader = cluster.leader_index().await?;
     wait_until_idle(&cluster.servers).await?;

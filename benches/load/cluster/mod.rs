@@ -67,8 +67,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a cluster of three servers for each program. The clusters start concurrently, because
-    /// an election takes seconds.
+    /// Starts a cluster of three servers for each program (a herald or Consul binary). The clusters
+    /// start concurrently, because an election takes seconds.
     async fn start_each(bench: &Bench, programs: &[&Program]) -> Result<Vec<Self>> {
         try_join_all(
             programs
@@ -173,7 +173,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until every server has each of the `acknowledged` services, with a passing check.
+    /// Waits until every server has each service whose registration was `acknowledged`, with a
+    /// passing check.
     async fn verify(&self, acknowledged: &BTreeSet<String>) -> Result<()> {
         for server in &self.servers {
             let has_all = async || {

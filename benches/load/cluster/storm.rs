@@ -24,7 +24,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    // A round that reaches this limit is abandoned, and the limit is recorded as its duration.
+    // A round that reaches this time limit is abandoned, and the limit is recorded as its duration.
     let limit = scaled(Duration::from_secs(60));
     let measure = async |program: &mut &Program, _| {
         let mut cluster = Cluster::start(bench, program, 3).await?;

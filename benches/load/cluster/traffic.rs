@@ -19,7 +19,7 @@ impl Traffic {
         let processes = clients.iter().map(|it| u64::from(it.daemon.process.id()));
         let processes: HashSet<_> = processes.collect();
         let (previous, mut growth) = (std::mem::take(&mut self.0), 0);
-        // One line per TCP connection, with its counters and process, and without a header.
+        // `ss` prints one line per TCP connection, with its counters and process, and no header.
         for line in output(&["ss", "-HOtinp", "dport = :8300"])?.lines() {
             // ss omits counters that are zero.
             let number = |key| number_after(key, line).unwrap_or(0);

@@ -112,7 +112,7 @@ struct Watchers<'a> {
     /// The service number and the arrival time of each response that `take_responses` has not
     /// returned yet.
     responses: Arc<Mutex<Vec<(usize, Instant)>>>,
-    /// One task per blocking query, which it repeats. A task ends only if its query fails.
+    /// The tasks, each of which repeats one blocking query. A task ends only if its query fails.
     queries: JoinSet<Result<()>>,
 }
 
@@ -248,6 +248,7 @@ async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> R
             if is_write {
                 session.register(&format!("new-{number}"), 80).await
             } else {
+                // This is a non-blocking read (index 0) that expects three instances.
                 session.health("web", 0, 3).await.map(drop)
             }
         };

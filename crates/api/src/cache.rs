@@ -90,7 +90,7 @@ impl Caches {
         }
         let response = versions.borrow().clone();
         let meta = ReadMeta {
-            // The age marks a cache hit. A response that was just fetched has none.
+            // Only a cache hit reports an age. A response that was just fetched has none.
             cache_age: is_hit.then(|| views.responses.age(&read, &response)),
             ..ReadMeta::from(decode::<QueryMeta<'_>>(&response.body)?)
         };

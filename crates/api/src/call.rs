@@ -1,7 +1,8 @@
 //! The steps that every call goes through: routing by datacenter, authorization, ensuring
 //! consistency, blocking, reading and redaction.
 //!
-//! Long, since reads, writes and lookups share these steps and must keep them in the same order.
+//! This file is long because reads, writes and lookups share these steps and must keep them in the
+//! same order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,6 +67,8 @@ pub(super) enum Route<'a> {
 impl Api {
     /// Creates the API of a server.
     pub fn new(config: Config, reader: Reader, raft: Raft) -> Self {
+        // `unreplicated_state` holds the server's unreplicated state, such as the session timers, with one
+        // value per type. `newest_kind` is explained at `set_max_operation_kind`.
         let server = Server {
             config: Arc::new(config),
             reader,
@@ -75,7 +78,7 @@ impl Api {
             wan_router: None,
             capacity: Arc::default(),
             newest_kind: Arc::new(store::LATEST_KIND.into()),
-            singletons: Arc::default(),
+            unreplicated_state: Arc::default(),
         };
         Self {
             config: Arc::clone(&server.config),
@@ -138,8 +141,8 @@ impl Api {
         Self { authorizer, ..self }
     }
 
-    /// Executes a read. With `context.index`, blocks until the result's index is higher or the wait
-    /// times out.
+    /// Executes a read. If `context.index` is set, blocks until the result's Raft index exceeds it
+    /// or the wait times out.
     ///
     /// # Errors
     /// Fails if the request is invalid or denied, if `Read::check_state` rejects it, or if no
@@ -210,8 +213,9 @@ impl Api {
         let cached = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
-        // The cache holds the servers' response unchanged. Servers that run Consul cannot select
-        // the rows of some methods, so for those methods the cache is bypassed.
+        // Consul's servers cannot answer the console's health reads or a filtered list of services.
+        // `forward_read` computes those from the full catalog. The cache holds only unchanged
+        // server responses, so such reads bypass it.
         if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
             && let Some((response, meta)) = cached.await?
         {
@@ -465,8 +469,8 @@ impl Api {
         Ok(self.server()?.raft.status().leader_address)
     }
 
-    /// Restricts writes to operations whose kind (the number that identifies a type of operation)
-    /// is at most `kind`, the newest that all servers can apply.
+    /// Sets the newest kind of Raft operation that all servers can apply. Kinds are numbered, and
+    /// this server writes no operation with a higher number.
     pub fn set_max_operation_kind(&self, kind: u16) {
         if let Role::Server(server) = &self.role {
             server.newest_kind.store(kind, Ordering::Relaxed);
@@ -496,8 +500,8 @@ async fn forward_read<M: Read>(
     method: &M,
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
-    // Consul's servers cannot select the rows of this read, so fetch all instances and select the
-    // rows here.
+    // Consul's servers cannot answer this read, so fetch their full catalog and compute the
+    // response here.
     if method.needs_full_catalog_from_consul() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
         let checks = Scope::from(WatchKey::Checks);

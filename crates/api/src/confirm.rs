@@ -28,6 +28,8 @@ use super::wire::{HealthCheck, NodeRequest, QueryMeta, QueryOptions, decode, enc
 /// Delay before retrying a server after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does.
 record! {
     /// The response of `Health.NodeChecks`.
     NodeChecksReply<'a> {
@@ -109,11 +111,12 @@ impl Replica<'_> {
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        // No deadline here: the caller cancels this future.
+        // This loop needs no deadline, because the caller cancels the future.
         loop {
             match self.read_check(&context, node, id).await {
                 Ok((has_check, _)) if has_check == is_present => return,
-                // Not applied yet: block until the node's checks change again.
+                // The server has not applied the change yet, so block until the node's checks
+                // change again.
                 Ok((_, index)) => context.index = Some(index),
                 Err(error) => {
                     tracing::debug!("{} failed to confirm check {id}: {error}", self.address());

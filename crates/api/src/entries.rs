@@ -39,7 +39,7 @@ impl Api {
         let route = self.route(context)?;
         let read_node = Resource::NODE.read(subset.node());
         self.authorize(context, &[read_node, Resource::SERVICE.read("")])?;
-        // Clear the index, so that the read never blocks.
+        // Clear the Raft index that a blocking query would wait for, so that the read never blocks.
         let context = RequestContext {
             index: None,
             ..context.clone()
@@ -59,9 +59,9 @@ impl Api {
         Ok(self.server()?.reader.state())
     }
 
-    /// Applies `operations`. A server applies them atomically. A client agent makes one call per
-    /// operation, preserves the order of operations that change the same entry, and returns index
-    /// 0.
+    /// Applies `operations`. A server applies them atomically and returns the Raft index of the
+    /// write. A client agent makes one call per operation, preserves the order of operations that
+    /// change the same entry, and returns 0.
     ///
     /// # Errors
     /// [`MethodError`]; on a client agent some of the operations may have been applied.

@@ -20,10 +20,10 @@
 //! # Writes
 //!
 //! A write is routed the same way and authorized on the server. `Server::commit` restricts it to
-//! the operation kinds that all servers support, reserves its memory in `Capacity` and proposes it
-//! to Raft. A forwarded write is retried only if it cannot have been applied. When an instance is
-//! drained (put into maintenance), `Api::confirm_check` then waits until every live server has
-//! applied the change.
+//! the kinds of Raft operation that all servers can apply, reserves its memory in `Capacity` and
+//! proposes it to Raft. A forwarded write is retried only if it cannot have been applied. When an
+//! instance is drained (put into maintenance), `Api::confirm_check` then waits until every live
+//! server has applied the change.
 //!
 //! # Client agents and remote datacenters
 //!

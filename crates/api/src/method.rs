@@ -42,7 +42,7 @@ pub trait Read: Sized + Send + Sync + 'static {
     }
 
     /// Returns the scopes (parts of the state) that the read depends on. They determine the
-    /// response's index, and a change to one of them wakes a blocking query.
+    /// response's Raft index, and a change to one of them wakes a blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
     /// Checks the read against a server's state, for example to reject a read of a missing row.
@@ -72,8 +72,8 @@ pub trait Read: Sized + Send + Sync + 'static {
         true
     }
 
-    /// Returns whether Consul's servers cannot select these rows, so that a client agent must fetch
-    /// their whole catalog.
+    /// Returns whether Consul's servers cannot answer this read. An agent that forwards the read to
+    /// them then fetches their whole catalog and computes the rows itself.
     fn needs_full_catalog_from_consul(&self) -> bool {
         false
     }

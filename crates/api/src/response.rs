@@ -28,7 +28,7 @@ impl<'a, M: Read> Iterator for RowIter<'a, M> {
 
 /// The response to a read, with its rows not yet encoded.
 pub struct ReadResponse<M> {
-    /// The metadata of the read, such as its index.
+    /// The metadata of the read, such as its Raft index.
     pub meta: ReadMeta,
     pub(super) method: M,
     pub(super) source: RowSource,

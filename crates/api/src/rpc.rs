@@ -138,7 +138,7 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
     // `old_dialect` is the older msgpack format that Consul's agent RPC uses.
     let mut writer = Writer::old_dialect(&mut out);
-    // One extra entry for the rows.
+    // The map has one entry per metadata field, and one more for the rows.
     writer.map(fields.len() + 1);
     wire::record::write_pairs(before, &mut writer);
     writer.string(M::FIELD);

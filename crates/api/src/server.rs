@@ -28,7 +28,8 @@ use super::wire::QueryMeta;
 /// agents can decode.
 const NO_CONTACT: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
-/// Maximum wait of a read whose index is ahead of the latest applied index.
+/// Maximum wait of a blocking query whose Raft index is ahead of the latest index that this server
+/// has applied.
 pub(super) const FUTURE_INDEX_WAIT: Duration = Duration::from_secs(1);
 
 /// Maximum wait of a stale read on a server without a leader; jitter can double it. The wait is
@@ -51,17 +52,17 @@ pub struct Server {
     /// Routes to remote datacenters, or `None` if this server is not in the WAN pool.
     pub(super) wan_router: Option<Arc<WanRouter>>,
     pub(super) capacity: Arc<Capacity>,
-    /// The newest operation kind (the number that identifies a type of operation) that all servers
-    /// can apply.
+    /// The newest kind of Raft operation that all servers can apply. Kinds are numbered in the
+    /// order in which they were introduced.
     pub(super) newest_kind: Arc<AtomicU16>,
-    /// State that is not replicated, with one value per type. See [`Server::local_singleton`].
-    pub(super) singletons: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
+    /// State that is not replicated, with one value per type. See [`Server::unreplicated_state`].
+    pub(super) unreplicated_state: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
 }
 
 /// The Raft index and freshness of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadMeta {
-    /// The last index at which the result changed; at least 1.
+    /// The last Raft index at which the result changed; at least 1.
     pub index: Index,
     /// Whether the server knew a leader.
     pub known_leader: bool,
@@ -84,8 +85,8 @@ impl ReadMeta {
 impl Server {
     /// Returns this server's single instance of `T`, creating it on first use. Methods use this for
     /// state that is not replicated, such as writes that are waiting to be batched.
-    pub(super) fn local_singleton<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut instances = self.singletons.lock();
+    pub(super) fn unreplicated_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut instances = self.unreplicated_state.lock();
         let entry = instances.entry(TypeId::of::<T>());
         let value = Arc::clone(&*entry.or_insert_with(|| Arc::<T>::default()));
         value.downcast().expect("values are keyed by their type")
@@ -239,9 +240,9 @@ impl Server {
         };
         let response = peers.read_at(leader, &context, method, &request()).await;
         response.map(Some).map_err(|error| match error {
-            // The leader itself reports a limit such as that on sessions per node as `TooMany`.
-            // Return the same error here, so that the HTTP status does not depend on which server
-            // received the request.
+            // A limit error, such as for too many sessions on a node, is `TooMany` on the leader
+            // but arrives here as `Full`. Convert it back, so that the HTTP status does not depend
+            // on which server received the request.
             MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
             error => error,
         })

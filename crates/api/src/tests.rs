@@ -144,7 +144,8 @@ async fn acknowledged_write_is_visible_in_state_and_dns() {
             (instance.service.port, instance.modify_index),
             (port, index)
         );
-        // DNS reads its own precomputed copy of the service. The `false` below is `only_passing`.
+        // DNS reads its own precomputed copy of the service. `eligible(false)` returns the
+        // instances that DNS answers with, including those with a warning.
         let slot = reader.dns().service(b"web").unwrap();
         let view = slot.load().clone().unwrap();
         assert_eq!(view.all.eligible(false).instances()[0].port, port);

@@ -36,8 +36,8 @@ impl Tasks {
         self.spawn_boxed(Box::pin(future), false);
     }
 
-    /// Takes a boxed future, so that all tasks have one type. Tokio's task code is monomorphised
-    /// for each future type, and the copies would make up 2.5% of the binary.
+    /// Takes a boxed future, so that all tasks have one type. Otherwise Tokio's task code would be
+    /// monomorphised for each future type, and the copies would make up 2.5% of the binary.
     fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, cancel_on_stop: bool) {
         let stop = self.stop.clone();
         #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]

@@ -12,7 +12,8 @@ pub const DEFAULT_WAIT: Duration = Duration::from_secs(2);
 /// Maximum wait that a caller may request.
 pub const MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// The live servers, split by whether they have applied the start or end of a drain.
+/// The live servers, split by whether they have applied the requested change (the start or the end
+/// of a drain).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DrainReport {

@@ -16,7 +16,7 @@ pub struct Explanation {
     pub rule: String,
     /// What the name refers to, in one sentence.
     pub meaning: String,
-    /// The service that the name refers to or would refer to, if it is registered.
+    /// The registered service that the name refers to, even if no instance has the name's tags.
     pub service: Option<String>,
     /// The tags that the name filters by.
     #[serde(default)]

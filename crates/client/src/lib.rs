@@ -13,15 +13,15 @@
 //! `KvClient` adds typed KV calls. Its reads take an optional `BlockingQuery` and return the index
 //! to pass to the next blocking query. `SessionClient` creates, renews and destroys sessions;
 //! `keep_alive` keeps renewing a session, and returns a `SessionLoss` once the session is lost. The
-//! modules `explanation` and `drain` hold the response types that the HTTP API and the command line
-//! share.
+//! modules `explanation` and `drain` hold the response types of `/v1/dns/explain` and
+//! `/v1/agent/service/drain`, which the HTTP API and the command line share.
 //!
 //! `dns::send_query` sends one `Question` over UDP or TCP, and `dns::send_pipelined` sends many on
 //! one TCP connection. The `Answer` prints in the layout of `dig`.
 //!
 //! # Invariants
 //!
-//! - These clients depend on the code of neither the agent nor the catalog.
+//! - These clients depend neither on the agent's code nor on the catalog's.
 //! - Response size and wait time are bounded, except for the body of a streamed response.
 //! - Connection errors are worded as in Go, because operators search for those texts.
 

@@ -56,9 +56,9 @@ pub enum Action {
     /// The query cannot be answered from memory. Pass it to the slow path, which runs on tokio and
     /// may wait for other servers. The query is still intact in the buffer.
     SlowPath,
-    /// The service has no eligible instance in this datacenter, so the next failover
-    /// datacenter must be tried. The query is still intact in the buffer. A `Responder` does
-    /// that itself, and never returns this action to the engine.
+    /// The service has no eligible instance in this datacenter, so the next failover datacenter
+    /// must be tried. The query is still intact in the buffer. `Responder`, the production handler,
+    /// tries that datacenter itself, and never returns this action to the engine.
     FailOver,
     /// The recursors must resolve the name. Pass the query to the slow path.
     Forward,

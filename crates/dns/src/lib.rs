@@ -15,10 +15,10 @@
 //!
 //! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to
 //! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
-//! memory, which reports what it lacks as a `LookupMiss`. `Upstream` resolves each miss: it catches
-//! up with the leader, fetches a name that a client agent has not cached, or executes a prepared
-//! query. `Recursors` resolves external names, and `server::aliases` follows CNAMEs across all
-//! sources.
+//! memory, which reports what it lacks as a `LookupMiss`. `Upstream` resolves each miss through the
+//! servers: it catches up with the Raft leader, fetches a name that a client agent has not cached,
+//! or executes a prepared query. `Recursors` resolves external names, and `server::aliases` follows
+//! CNAMEs across all sources.
 //!
 //! The same code answers the names of a remote datacenter. It uses a cache of that datacenter's
 //! catalog, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a
@@ -34,7 +34,7 @@
 //!
 //! - In the steady state, steps 3 and 4 do not lock, allocate or await. hickory allocates for every
 //!   record, so it stays off this path.
-//! - A worker takes no lock that a writer holds, and writes only to its own metrics.
+//! - A worker takes no lock that a writer of the catalog holds, and updates only its own metrics.
 //! - A record that cannot be encoded is omitted; the query is still answered.
 //! - An unresponsive remote datacenter delays no local name.
 //! - For a given serial, the zone has the same content on all servers, whatever their own

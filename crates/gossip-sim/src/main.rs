@@ -47,8 +47,8 @@ fn main() -> ExitCode {
 }
 
 /// Counts the live members that packet loss would wrongly remove from DNS answers, with and without
-/// fast probing. With fast probing, the servers mark a member unreachable without waiting for
-/// gossip to declare it dead.
+/// fast probing. With fast probing, the servers ping any member that misses an ack. If it does not
+/// answer, they mark it unreachable without waiting for gossip to declare it dead.
 fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
@@ -108,7 +108,7 @@ fn print_times(title: &str, mut times: Vec<Duration>) {
 }
 
 /// Checks every property. Unless a seed is given on the command line, also measures a join storm
-/// and the cost of an idle pool.
+/// (all members joining at once) and the cost of an idle pool.
 fn properties_and_costs(smoke: bool) -> ExitCode {
     let seed = std::env::args().find_map(|argument| argument.parse().ok());
     let mut failed = false;

@@ -1,5 +1,5 @@
-//! Properties that must hold for a pool whatever the network does. Each run is determined by a
-//! seed, which is printed if the run fails.
+//! Properties that must hold for a simulated gossip pool whatever the network does. Each run is
+//! determined by a seed, which is printed if the run fails.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(crate) struct RunStats {
     pub(crate) bound: Duration,
     /// Members declared dead although they were running and reachable.
     pub(crate) false_deaths: u64,
-    /// Accusations that were refuted.
+    /// How often members refuted a claim that they were suspect or dead.
     pub(crate) refutations: u64,
 }
 

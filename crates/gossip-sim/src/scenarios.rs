@@ -1,5 +1,5 @@
-//! Scenarios: a lossy network, a steady rate of failures, and a join storm. The first three members
-//! of a pool are its servers.
+//! Scenarios for a simulated gossip pool: a lossy network, a steady rate of failures, and a join
+//! storm. The first three members of a pool are its servers, and the rest are clients.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs the properties and scenarios at sizes that suit a debug build.
+//! Runs the gossip simulator's properties and scenarios at sizes that suit a debug build.
 
 use std::time::Duration;
 

@@ -44,8 +44,8 @@ struct Packet {
     range: std::ops::Range<usize>,
 }
 
-/// The packets, stream requests and notices that the protocol's inputs have produced. One value is
-/// reused for all inputs, so [`Actions::clear`] keeps the allocated buffers.
+/// The packets, stream requests and notices that the protocol layers have produced. One `Actions`
+/// value is reused for every call to the layers, so [`Actions::clear`] keeps the allocated buffers.
 #[derive(Debug, Default)]
 pub struct Actions {
     bytes: Vec<u8>,

@@ -148,7 +148,8 @@ impl PeerSamples {
 #[derive(Debug)]
 pub struct Vivaldi {
     own: Coordinate,
-    /// Recent differences between measured and estimated round trips, in seconds.
+    /// Recent differences between measured and estimated round trips, in seconds. The adjustment is
+    /// computed from them.
     samples: [f64; ADJUSTMENT_SAMPLES],
     /// Index of the next sample to overwrite.
     next: usize,
@@ -311,8 +312,8 @@ fn raw_distance(one: &Coordinate, other: &Coordinate) -> f64 {
     length(&difference(one, other)) + one.height + other.height
 }
 
-/// Distance in seconds. Like [`Coordinate::distance`], but unclamped so that non-finite values
-/// propagate.
+/// Returns the distance in seconds. Unlike [`Coordinate::distance`], it does not clamp the result,
+/// so that non-finite values propagate.
 fn distance(one: &Coordinate, other: &Coordinate) -> f64 {
     let raw = raw_distance(one, other);
     let adjusted = raw + one.adjustment + other.adjustment;

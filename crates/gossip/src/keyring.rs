@@ -73,8 +73,8 @@ impl FromStr for Key {
     }
 }
 
-/// A keyring change was rejected. The messages of `Unknown` and `Primary` match those that peers
-/// send.
+/// A keyring change was rejected. The messages of `Unknown` and `Primary` match those that other
+/// members send for the same errors.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// The key to use is not installed.

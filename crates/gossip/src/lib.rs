@@ -60,7 +60,8 @@ pub mod tags;
 pub mod transport;
 pub mod wire;
 
-// Re-exported because they appear in the API of `Pool`, so a program needs only this crate.
+// These types are re-exported because they appear in the API of `Pool`, so a program needs only
+// this crate.
 pub use herald_base::metrics::Metrics;
 pub use herald_base::task::Tasks;
 pub use herald_types::{Member, MemberStatus, Network};

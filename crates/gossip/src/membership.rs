@@ -2,7 +2,8 @@
 
 use super::pool::Pool;
 
-/// Name prefix of user events broadcast in the LAN pool. The user's event name follows.
+/// Name prefix of the user events that are broadcast in the LAN pool. The name that the user chose
+/// follows the prefix.
 pub const EVENT_PREFIX: &str = "consul:event:";
 
 /// Name of the user event with which a newly elected leader announces itself to its datacenter. The
@@ -14,6 +15,7 @@ pub const NEW_LEADER_EVENT: &str = "consul:new-leader";
 pub struct Membership {
     /// The pool of all agents in this agent's datacenter.
     pub lan: Pool,
-    /// The servers of all datacenters. `None` on a client agent or if WAN gossip is disabled.
+    /// The pool of the servers of all datacenters. `None` on a client agent or if WAN gossip is
+    /// disabled.
     pub wan: Option<Pool>,
 }

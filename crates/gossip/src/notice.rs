@@ -12,7 +12,8 @@ pub type LamportTime = u64;
 /// A notice for the rest of the agent.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Notice {
-    /// A member changed. Carries its new state, or its last state if it was reaped.
+    /// A member changed. The notice carries the member's new state, or its last state if it was
+    /// reaped.
     Member(MemberChange, Member),
     /// The fast prober, which pings a member rapidly after a sign of failure, has determined
     /// whether the member is reachable.
@@ -42,8 +43,8 @@ pub enum Notice {
     QueryFinished(QueryId),
     /// This node's leave has propagated, so the agent may stop.
     LeftPool,
-    /// The rules on who may be in the pool rejected a node. The task that drives the pool counts
-    /// and logs this.
+    /// The admission rules, which decide who may be in the pool, rejected a node. The task that
+    /// drives the pool counts and logs the rejection.
     Rejected {
         /// The node's name.
         node: String,
@@ -87,15 +88,15 @@ pub enum MemberChange {
 pub struct Reachability {
     /// The node's name.
     pub node: Name,
-    /// Whether the node is reachable. It is true when a node that was unreachable before responds
-    /// again, and false when a round of fast probes did not reach the node.
+    /// True if a node that was unreachable responds again, and false if a round of fast probes did
+    /// not reach the node.
     pub reachable: bool,
 }
 
 /// An event that one member broadcasts to the whole pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserEvent {
-    /// The Lamport time on the event clock.
+    /// The Lamport time at which the event was sent. Events have their own Lamport clock.
     pub time: LamportTime,
     /// The event's name.
     pub name: String,
@@ -108,7 +109,7 @@ pub struct UserEvent {
 /// Identifies a query, so that responses can be matched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueryId {
-    /// The Lamport time on the query clock.
+    /// The Lamport time at which the query was sent. Queries have their own Lamport clock.
     pub time: LamportTime,
     /// The number chosen by the sender.
     pub id: u32,

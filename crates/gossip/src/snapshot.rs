@@ -27,7 +27,8 @@ use super::swim::Name;
 /// A file that is smaller than this is never compacted.
 const MIN_COMPACT_BYTES: u64 = 128 * 1_024;
 
-/// File size allowed per member. A file that exceeds the allowance of all its members is compacted.
+/// File size allowed per member. The file is compacted when it is larger than this size times the
+/// number of members.
 const COMPACT_BYTES_PER_MEMBER: u64 = 256;
 
 /// Maximum size of a file that is loaded at startup. herald never writes a larger file.
@@ -123,7 +124,8 @@ impl SnapshotFile {
         if self.needs_compaction {
             return self.compact();
         }
-        // A failed write loses these records, and can leave a partial line.
+        // Set the flag until the write has succeeded, because a failed write loses these records
+        // and can leave a partial line.
         self.needs_compaction = true;
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
@@ -150,7 +152,8 @@ impl SnapshotFile {
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, &self.path)?;
-        // If the directory sync fails, `self.file` still refers to the replaced file.
+        // Set the flag in case the directory sync fails, because `self.file` would then still refer
+        // to the replaced file.
         self.needs_compaction = true;
         // The rename is durable only once the directory is synced.
         if let Some(directory) = self.path.parent() {

@@ -89,7 +89,8 @@ pub struct HttpCheck {
     pub url: Box<str>,
     /// Headers with their values.
     pub header: Vec<(String, Vec<String>)>,
-    /// Method. The nine standard ones are in upper case.
+    /// Method. A standard method, such as `GET`, is converted to upper case; any other is kept as
+    /// written.
     pub method: Box<str>,
     /// Body.
     pub body: Box<str>,

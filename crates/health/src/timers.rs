@@ -12,7 +12,7 @@ pub struct Timers<K> {
 }
 
 impl<K: Ord + Clone> Timers<K> {
-    /// Sets the deadline of `key`, replacing an earlier one; `None` removes it.
+    /// Sets the deadline of `key`, replacing its previous deadline. `None` removes the deadline.
     pub fn set(&mut self, key: &K, deadline: Option<Instant>) {
         let before = match deadline {
             Some(deadline) => self.by_key.insert(key.clone(), deadline),
@@ -39,7 +39,7 @@ impl<K: Ord + Clone> Timers<K> {
         self.by_time.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Removes and returns the key with the earliest deadline, if that has passed.
+    /// Removes and returns the key with the earliest deadline, if that deadline has passed.
     pub fn pop_expired(&mut self, now: Instant) -> Option<K> {
         self.next_deadline().filter(|deadline| *deadline <= now)?;
         let (_, key) = self.by_time.pop_first()?;

@@ -81,13 +81,13 @@ impl ApiError {
         self
     }
 
-    /// Adds the index headers of a failed read.
+    /// Adds `X-Consul-Index` and the other headers that the response to a failed read needs.
     pub(crate) fn with_index_headers(mut self) -> Self {
         self.indexed = true;
         self
     }
 
-    /// Converts a failed read of the replicated state, adding index headers.
+    /// Converts a failed read of the replicated state, adding `X-Consul-Index` and related headers.
     pub(crate) fn from_read(error: MethodError) -> Self {
         Self::from(error).with_index_headers()
     }
@@ -170,7 +170,8 @@ impl From<MethodError> for ApiError {
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             MethodError::Query(QueryLookupError::NotFound) => Self::not_found(text),
             MethodError::EncodeLimit(error) => error.into(),
-            // No `Retry-After`: a storage quota is exhausted, and waiting does not free it.
+            // These errors get no `Retry-After`: a storage quota is exhausted, and waiting does not
+            // free it.
             MethodError::Full(_) | MethodError::TooMany(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)
             }
@@ -179,7 +180,8 @@ impl From<MethodError> for ApiError {
             | MethodError::Propose(ProposeError::NoLeader | ProposeError::DiskFull) => {
                 Self::internal(text).with_retry_after()
             }
-            // No `Retry-After`. In particular, a write that timed out may still be committed.
+            // These errors get no `Retry-After`. In particular, a write that timed out may still be
+            // committed.
             MethodError::InvalidAs500(_)
             | MethodError::UnknownKind(_)
             | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),

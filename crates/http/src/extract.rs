@@ -41,7 +41,7 @@ pub(crate) struct Call {
     pub(crate) tail: String,
     /// The client's address, for logging.
     pub(crate) caller: Caller,
-    /// The `Cache-Control` header, which only reads with `?cached` use.
+    /// The `Cache-Control` header. It is used only by read requests that have `?cached`.
     pub(crate) cache_control: Option<HeaderValue>,
 }
 
@@ -54,7 +54,7 @@ pub(crate) trait ApiBody: Sized {
     /// Whether unknown fields are rejected or ignored.
     const DIALECT: Dialect;
 
-    /// Reads every known field.
+    /// The function that builds the value from the known fields of the body.
     const READER: fn(&mut Fields<'_>) -> Self;
 }
 
@@ -238,7 +238,7 @@ fn wait(query: &Query) -> ApiResult<Option<Duration>> {
     };
     match duration::parse(text) {
         Ok(SignedDuration::NonNegative(wait)) => Ok(Some(wait)),
-        // Not zero, which would select the default wait time.
+        // Use 1 ns, because zero would select the default wait time.
         Ok(SignedDuration::Negative(_)) => Ok(Some(Duration::from_nanos(1))),
         Err(_) => Err(ApiError::bad_request("Invalid wait time")),
     }

@@ -16,7 +16,7 @@ use super::error::ApiError;
 
 /// Media type of JSON responses.
 pub(crate) const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application/json");
-/// The body of a response without rows.
+/// The body of a response that lists no items.
 pub(crate) const EMPTY_LIST: &[u8] = b"[]";
 
 const INDENT: &[u8] = b"    ";

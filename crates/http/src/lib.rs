@@ -33,7 +33,7 @@
 //!
 //! - Bodies, headers, connections and all waits are bounded on every path.
 //! - A request that gets a 4xx response has changed nothing.
-//! - Every path under `/v1` consults the `Authorizer`. Handlers get no `Reader` of the store.
+//! - Every path under `/v1` consults the `Authorizer`. Handlers cannot read the store directly.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -175,7 +175,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
-    /// Enforces the connection limits, overall and per client address.
+    /// The limiter that enforces the connection limits, overall and per client address.
     clients: Arc<ConnectionLimiter>,
     client: HttpClient,
 }
@@ -228,7 +228,8 @@ pub async fn start(
             timeout: config.body_timeout,
         },
         body_budget: body::BodyBudget::new(config.max_total_body_bytes),
-        // The log monitor enforces the overall subscriber limit itself.
+        // This limiter needs no overall limit, because the log monitor caps the total number of
+        // subscribers itself.
         log_subscribers: ConnectionLimiter::new(usize::MAX, subscribers_per_address),
         encode_limiter: EncodeLimiter::default(),
         rejection_log: rejection_log::RejectionLog::new(),

@@ -21,8 +21,9 @@ use super::reply;
 /// The `?near=` value that means this agent's own node.
 const LOCAL_NODE: &str = "_agent";
 
-/// The `Call` of a GET request that reads the replicated state. The API reference lists the
-/// parameters and headers of blocking queries for each handler that takes a `Get`.
+/// A `Call` (the parsed head of a request) for a GET that reads the replicated state. A handler
+/// takes this alias so that the generated API reference lists the parameters and headers of
+/// blocking queries for it.
 pub(crate) type Get = Call;
 
 impl Get {
@@ -46,8 +47,8 @@ impl Get {
         Ok(self)
     }
 
-    /// Returns the consistency level to report in the response. As in Consul, `?cached` does not
-    /// change it.
+    /// Returns the consistency level to report in the response. Although `?cached` makes the read
+    /// stale, it does not change the reported level, as in Consul.
     pub(crate) fn reported_consistency(&self) -> Consistency {
         match self.context.cache {
             Some(_) if !self.query.has("stale") => Consistency::Default,
@@ -123,8 +124,8 @@ impl Get {
             // Index 0 never blocks, so it does not count as a blocking query.
             let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
             let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
-            // Without this, a blocking query would hold up shutdown and then be cut off without a
-            // response.
+            // Stop waiting when the agent stops. Otherwise a blocking query would hold up shutdown
+            // and then be cut off without a response.
             let Some(result) = app.stopping.run_until_cancelled(read).await else {
                 let error = ApiError::stopping().with_connection_close();
                 return Err(error.with_index_headers());
@@ -150,7 +151,8 @@ impl Get {
         Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))
     }
 
-    /// Adds the index, consistency, address translation and cache headers to `response`.
+    /// Adds `X-Consul-Index` and the consistency, address translation and cache headers to
+    /// `response`.
     pub(crate) fn with_read_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
         reply::set_read_headers(response.headers_mut(), meta, self.reported_consistency());
         if self.app.api.translates_wan_addresses() {

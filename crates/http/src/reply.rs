@@ -28,7 +28,8 @@ pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) 
     headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
 }
 
-/// Removes the consistency header, which some endpoint groups do not send.
+/// Removes `X-Consul-Effective-Consistency`. The coordinate, KV and session endpoints do not send
+/// it, nor do Consul's `/v1/internal/ui` endpoints.
 pub(crate) fn without_consistency_header(mut response: Response) -> Response {
     response.headers_mut().remove(CONSISTENCY);
     response
@@ -51,7 +52,7 @@ pub(crate) fn consistency_name(consistency: Consistency) -> &'static str {
     }
 }
 
-/// Adds only the index header, for responses served from this agent's own memory.
+/// Adds only `X-Consul-Index`, for responses served from this agent's own memory.
 pub(crate) fn set_index_header(headers: &mut HeaderMap, index: Index) {
     headers.insert(INDEX, HeaderValue::from(index.0));
 }

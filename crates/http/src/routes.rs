@@ -35,7 +35,7 @@ const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 const READ_METHODS: &str = "OPTIONS,GET";
 const WRITE_METHODS: &str = "OPTIONS,PUT";
-/// Larger bodies are indented and compressed on a blocking thread.
+/// Response bodies larger than this are indented and compressed on a blocking thread.
 const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// A function that adds a group's routes, and the resource on which callers need permission. The
@@ -87,7 +87,8 @@ impl Routes {
 
     /// Routes several methods for exactly `path`. `allow` is the value of the `Allow` header.
     pub(crate) fn methods(mut self, path: &str, router: Methods, allow: &'static str) -> Self {
-        // Catches an endpoint that was implemented but left in the unsupported list.
+        // This assertion catches an endpoint that was implemented but is still listed as
+        // unsupported.
         let is_supported = unsupported::reason(path).is_none();
         debug_assert!(is_supported, "{path} is listed as unsupported");
         let router = router
@@ -185,7 +186,7 @@ fn validate_head(app: &App, required: Option<Resource>, request: &Request) -> Ap
     if let Some(resource) = required {
         let context = token_context(request.headers(), &query);
         // Safe methods such as GET need read permission, and other methods need write permission.
-        // The empty name means all resources of the type.
+        // Passing an empty name to `read` asks for permission on all resources of this type.
         let permission = Permission {
             writes: !request.method().is_safe(),
             ..resource.read("")

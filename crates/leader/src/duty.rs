@@ -14,8 +14,8 @@ pub(super) const MAX_OPERATIONS: usize = 128;
 /// Delay before a duty retries after [`propose`] has failed.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Commits an operation only if this server is still the leader. It is never forwarded to a later
-/// leader. Returns `None` on failure.
+/// Commits an operation only if this server is still the leader. The operation is never forwarded
+/// to a later leader. Returns `None` on failure.
 pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
     let context = RequestContext {
         leader_only: true,
@@ -27,10 +27,11 @@ pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
 
 /// A task that runs only on the leader.
 pub(super) trait Duty: Sized + Send + 'static {
-    /// Runs during one leadership. The future is dropped when leadership is lost.
+    /// Runs the duty while this server is the leader. The future is dropped when leadership is
+    /// lost.
     fn lead(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Cleans up after a leadership.
+    /// Cleans up after this server has lost leadership.
     fn step_down(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
@@ -42,7 +43,8 @@ pub(super) trait Duty: Sized + Send + 'static {
             while status.wait_for(|status| status.is_leader()).await.is_ok() {
                 let work = async {
                     self.lead().await;
-                    // A duty that is done waits for the next leadership.
+                    // If the duty finishes, wait here until leadership is lost. It runs again when
+                    // this server is next elected.
                     std::future::pending().await
                 };
                 let is_raft_running = tokio::select! {

@@ -32,7 +32,7 @@ pub(super) fn serf_health_check(alive: bool) -> Check {
 
 /// Builds the `consul` service that every server has.
 pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
-    // The first three are memberlist's protocol versions; the rest are serf's.
+    // The first three numbers are memberlist's protocol versions; the rest are serf's.
     let [min, max, current, ..] = member.versions;
     let meta = [
         ("non_voter", server.read_replica.to_string()),

@@ -25,8 +25,8 @@ pub trait MemberSource: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether this agent must be partitioned: there are other members, but it has not
-    /// heard from any of them for a long time.
+    /// Returns whether this agent appears to be cut off from the pool: there are other members, but
+    /// it has not heard from any of them for a long time.
     fn is_isolated(&self) -> bool {
         false
     }

@@ -45,8 +45,8 @@ impl AliasIndex {
         }
     }
 
-    /// Returns the aliases that watch `service`. `None` stands for a change of a node check, which
-    /// affects all aliases.
+    /// Returns the aliases that watch `service`. Pass `None` when a node check has changed, since
+    /// that affects all aliases.
     pub(super) fn watching(&self, service: Option<&ServiceId>) -> Vec<CheckId> {
         match service {
             None => self.by_target.values().flatten().cloned().collect(),

@@ -121,7 +121,8 @@ pub(super) fn assign_check_ids(
             check.name = format!("Service '{}' check", service.name).into();
         }
         check.service_id = Some(service.id.clone());
-        // Remove first, or the map would keep the earlier spelling of the ID.
+        // IDs compare case-insensitively. Remove the entry first, or the map would keep the earlier
+        // spelling of the ID.
         numbered.remove(&id);
         numbered.insert(id, check);
     }

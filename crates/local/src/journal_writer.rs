@@ -42,8 +42,8 @@ const FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// A change that waits for the journal.
 pub(super) struct QueuedChange {
     pub(super) change: Change,
-    /// The change's share of [`MAX_BACKLOG_BYTES`]. It is held here, because the change stays queued
-    /// if the caller is cancelled.
+    /// The change's share of [`MAX_BACKLOG_BYTES`]. It is held here rather than by the caller,
+    /// because the change stays queued if the caller is cancelled.
     pub(super) reservation: Reservation,
     /// Receives the result. On success, this is the generation (the sequence number of the change)
     /// that the catalog sync must reach, or `None` if nothing needs to be synced.
@@ -160,8 +160,8 @@ impl JournalWriter {
             // The caller may have been cancelled; the change remains in effect.
             drop(queued.reply.send(outcome));
         }
-        // Records that do not match the state after applying the batch are marked for a deferred
-        // write.
+        // If a written record does not match the state after the batch has been applied, schedule a
+        // deferred write to correct it.
         if written.is_ok() {
             self.shared.core().reconcile_written(&records);
         }

@@ -99,7 +99,7 @@ pub use herald_health::{CheckKind, CheckKindError, CheckResult, CheckSettings};
 /// How long a TTL update waits for the disk before it is acknowledged anyway.
 const REPORT_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The component could not start.
+/// The local registry of services and checks could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A duration or number that must be positive is zero.
@@ -120,7 +120,7 @@ pub struct Local {
     runner: Arc<CheckRunner>,
     /// The queue of the journal writer; `None` without a data directory.
     journal_queue: Option<mpsc::Sender<QueuedChange>>,
-    /// Bounds the bytes in that queue.
+    /// Bounds the total size, in bytes, of the changes in `journal_queue`.
     backlog: Quota,
 }
 
@@ -413,8 +413,8 @@ impl Local {
         Ok(())
     }
 
-    /// Waits until the first `count` changes of a check's status or output since startup are
-    /// persisted.
+    /// Waits until the journal has persisted `count` changes of check states (status or output),
+    /// counted since startup.
     async fn wait_until_persisted(&self, count: u64) {
         if self.journal_queue.is_none() {
             return;

@@ -32,7 +32,7 @@ metrics! {
     pub(super) struct CheckRunMetrics {
         in_flight: Gauge = "check_runs_in_flight", "Number of check runs in flight";
         runs: Counter[kind, result] = "check_runs", "Number of check runs, by type and result";
-        // From 1 ms to 16 s.
+        // The buckets range from 1 ms to 16 s.
         start_delay: Histogram = "check_start_delay_seconds",
             "Delay between the scheduled and the actual start of a check run",
             Histogram::new(exponential_buckets(0.001, 2.0, 15));
@@ -65,7 +65,7 @@ impl RunDispatcher {
 
     /// Starts the runs of one class, with at most `max_runs` of them in flight.
     async fn dispatch(self, class: RunClass, max_runs: usize, all_permits: Arc<Semaphore>) {
-        // One semaphore per class, so that slow programs cannot hold up the light checks.
+        // Each class has its own semaphore, so that slow programs cannot hold up the light checks.
         let class_permits = Arc::new(Semaphore::new(max_runs));
         loop {
             // Take the class permit first, so that runs wait in the queue, where they can still be
@@ -139,7 +139,7 @@ struct RunGuard {
     shared: Arc<Shared>,
     metrics: CheckRunMetrics,
     id: CheckId,
-    /// Identifies this run, so that the core can ignore the result of an outdated one.
+    /// The run's sequence number. It lets the core ignore the result of an outdated run.
     number: u64,
     kind: &'static str,
     report: Option<CheckResult>,

@@ -28,6 +28,7 @@ pub(super) struct Shared {
     pub(super) published: ArcSwap<LocalState>,
     pub(super) node: ArcSwap<Node>,
     pub(super) node_name: NodeName,
+    /// How long a change waits for its catalog sync before it is acknowledged anyway.
     pub(super) ack_timeout: Duration,
     /// Signals that entries must be synced to the catalog.
     pub(super) sync_wake: Notify,
@@ -39,7 +40,8 @@ pub(super) struct Shared {
     pub(super) servers_wake: Notify,
     /// Signals that the core's next deadline has changed.
     timer_wake: Notify,
-    /// One signal per run class that check runs are queued, indexed by `RunClass as usize`.
+    /// Signals that check runs are queued. There is one signal per run class, indexed by
+    /// `RunClass as usize`.
     dispatcher_wakes: [Notify; 2],
     /// The generation up to which the catalog has been synced. The core increments its generation
     /// for each change that needs a sync.
@@ -78,8 +80,8 @@ impl Shared {
         self.core.lock()
     }
 
-    /// Changes the core and publishes the result. Also returns the generation to wait for if the
-    /// catalog must be synced.
+    /// Changes the core and publishes the result. If the catalog must be synced, also returns the
+    /// generation that `synced` will reach once it has been.
     pub(super) fn change<T>(
         &self,
         change: impl FnOnce(&mut Core, Instant) -> T,

@@ -34,7 +34,7 @@ pub struct LocalCheck {
     pub definition: Arc<CheckDefinition>,
 }
 
-/// Health of a service as the agent sees it, best first.
+/// Health of a service as the agent sees it. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// All checks pass, or there are none.
@@ -80,7 +80,8 @@ impl LocalState {
         self.checks.get(id)
     }
 
-    /// Returns the checks that determine a service's health, its own and the node's, in ID order.
+    /// Returns the checks that determine a service's health, in ID order. They are the service's
+    /// own checks and those of the node.
     pub fn checks_affecting(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
         let ids_of_service = self.checks_by_service.get(&Some(service.clone()));
         let node = self.checks_by_service.get(&None);

@@ -32,7 +32,7 @@ pub enum ChangeError {
 
 /// Failure to make a read as fresh as requested. Nothing changed; safe to retry.
 ///
-/// Sent between servers, so the order of the variants is fixed.
+/// This error is sent between servers, so the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FreshnessError {
     /// There is no leader, or it did not respond in time.
@@ -45,7 +45,7 @@ pub enum FreshnessError {
 
 /// Failure to get the outcome of a command.
 ///
-/// Sent between servers, so the order of the variants is fixed.
+/// This error is sent between servers, so the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ProposeError {
     /// The queue is full. Nothing changed; safe to retry after a delay.
@@ -77,8 +77,8 @@ pub enum ProposeError {
     /// changed; safe to retry immediately on another server. The message starts with
     /// `No cluster leader`, which makes client agents try another server.
     #[error("No cluster leader: the disk of this server is full")]
-    // Never sent between servers: a leader with a full disk responds with `NoLeader`, so that the
-    // follower waits for a new leader.
+    // This variant is never sent between servers: a leader with a full disk responds with
+    // `NoLeader`, so that the follower waits for a new leader.
     #[serde(skip)]
     DiskFull,
     /// The queued writes use too much memory. Nothing changed; safe to retry after a delay.

@@ -77,7 +77,7 @@ use herald_types::{Consistency, Index, NodeId, RequestContext};
 pub use error::{ChangeError, FreshnessError, ProposeError, StartError};
 #[cfg(fuzzing)]
 pub use log_store::reencode_entry;
-// For the log's benchmark.
+// These are exported only for the log's benchmark.
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
@@ -154,7 +154,7 @@ pub trait AddressHints: Send + Sync + 'static {
     fn address(&self, id: ServerId) -> Option<SocketAddr>;
 }
 
-/// No hints: only the addresses in the log are used.
+/// `()` gives no hints, so only the addresses in the log are used.
 impl AddressHints for () {
     fn address(&self, _: ServerId) -> Option<SocketAddr> {
         None
@@ -252,7 +252,7 @@ impl Raft {
     }
 
     /// Subscribes to the status. A change that affects only the time of the last contact or the log
-    /// indexes sends no notification. The exception is the first applied log entry.
+    /// indexes sends no notification, except when this server applies its first log entry.
     pub fn subscribe_status(&self) -> watch::Receiver<Arc<Status>> {
         self.status.clone()
     }
@@ -261,8 +261,8 @@ impl Raft {
     /// is applied locally. If there is no leader, waits for one for at most `Config::hold_timeout`.
     ///
     /// # Errors
-    /// [`ProposeError`]. After `Deadline`, the command may have been applied. After any other
-    /// error, it was not.
+    /// [`ProposeError`]. After `ProposeError::Deadline`, the command may have been applied. After
+    /// any other error, it was not.
     pub async fn propose(
         &self,
         context: &RequestContext,

@@ -103,8 +103,8 @@ pub(super) enum PeerError {
     Unknown(String),
 }
 
-/// Sends requests to other servers. This is the client side of those methods of [`PeerService`]
-/// that openraft does not call itself.
+/// Sends requests to other servers. This covers forwarded writes, reads and identity requests;
+/// openraft sends the replication and election requests itself.
 #[async_trait]
 pub(super) trait PeerClient: Send + Sync + 'static {
     /// Forwards commands to the presumed leader. Returns one result per command.

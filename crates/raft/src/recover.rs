@@ -75,7 +75,7 @@ impl StoppedServer {
     /// # Errors
     /// [`RecoverError`].
     pub async fn open(directory: &Path) -> Result<Self, RecoverError> {
-        // Checked first, because opening would create an empty log.
+        // This is checked first, because opening would create an empty log.
         if !LogStore::exists_in(directory)? {
             return Err(RecoverError::Missing(directory.to_owned()));
         }
@@ -115,14 +115,15 @@ impl StoppedServer {
     /// Makes this server the only member of a new cluster, keeping its whole log.
     ///
     /// # Errors
-    /// [`RecoverError::NoMembership`] or [`RecoverError::Io`]. The latter is safe to retry.
+    /// [`RecoverError::NoMembership`] or [`RecoverError::Io`]. After an I/O error the call is safe
+    /// to retry.
     pub async fn force_new_cluster(&mut self) -> Result<Peer, RecoverError> {
         let this_server = self.servers.iter().find(|server| server.id == self.id);
         let peer = this_server.ok_or(RecoverError::NoMembership)?.peer.clone();
         let last = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
         let last_vote = self.log.read_vote().await?;
         let term = last_vote.map_or(0, |vote| vote.leader_id.term);
-        // A term above any that this server has seen, so that the new entry supersedes its log.
+        // Use a term above any that this server has seen, so that the new entry supersedes its log.
         let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
         let peers = BTreeMap::from([(self.id, peer.clone())]);
         let servers = Membership::new(vec![[self.id].into()], peers);

@@ -60,7 +60,7 @@ pub struct Status {
     /// The leader's address.
     pub leader_address: Option<SocketAddr>,
     /// Whether this server may be missing committed writes. If so, reads fail immediately unless
-    /// they allow stale results. This is true if the server has had no leader for longer than an
+    /// they allow stale results. The flag is set if the server has had no leader for longer than an
     /// election takes, if it is behind and has applied nothing for 5 s, or if Raft has stopped on
     /// it.
     pub leader_lost: bool,

@@ -34,7 +34,7 @@ pub(super) type SnapshotResponse = openraft::raft::SnapshotResponse<Types>;
 
 /// A server's id in Raft, which is its node id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-// Both formats print the node id.
+// `Display` and `Debug` both print the node id.
 #[derive(Display, derive_more::Debug)]
 #[display("{}", NodeId::from_u128(self.0))]
 #[debug("{}", NodeId::from_u128(self.0))]
@@ -80,7 +80,7 @@ pub struct Identity {
 /// How another server relates to this server's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterRelation {
-    /// It has proved that it is in the same cluster. Only then are the other fields of its
+    /// It has proved that it is in the same cluster. Only in this case are the other fields of its
     /// `Identity` authenticated.
     SameCluster,
     /// It is in no cluster.

@@ -192,9 +192,9 @@ impl Server {
         // The future is boxed because spawning stores it twice. Unboxed, the two copies would be
         // most of an idle stream's memory.
         self.tasks.spawn(Box::pin(async move {
-            // Move both guards into the task.
+            // This reference makes the task capture both guards.
             let _guards = &guards;
-            // Also resolves when the mux closes.
+            // This future resolves when the stream is reset or the mux closes.
             let broken = stream.broken();
             tokio::select! {
                 () = server.calls.serve(stream, &context, CallTransport::Stream) => {}

@@ -71,7 +71,7 @@ async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpSt
     };
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
-    // Port 0: only the source address matters, so the kernel picks the port.
+    // Only the source address matters, so port 0 lets the kernel pick the port.
     socket.bind(&SocketAddr::new(source, 0).into())?;
     TcpSocket::from_std_stream(socket.into())
         .connect(server)

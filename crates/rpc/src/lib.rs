@@ -70,7 +70,7 @@ pub mod protocol {
     pub const MUX: u8 = 0x04;
     /// A single snapshot request.
     pub const SNAPSHOT: u8 = 0x05;
-    /// HTTP/2, for the streaming subscriptions of newer agents. Not served.
+    /// HTTP/2, for the streaming subscriptions of newer Consul agents. herald does not serve it.
     pub const SUBSCRIBE: u8 = 0x08;
     /// Raft between herald servers.
     pub const RAFT: u8 = 0x48;

@@ -21,13 +21,13 @@ pub(super) enum RejectReason {
     Tls,
     /// The connection is plaintext, but TLS is required.
     Plain,
-    /// Consul's own Raft protocol.
+    /// The peer speaks Consul's own Raft protocol, which herald does not serve.
     ForeignRaft,
-    /// A streaming subscription from a newer agent.
+    /// A newer Consul agent requested a streaming subscription, which herald does not serve.
     Subscribe,
     /// No handler serves this protocol byte.
     ProtocolByte,
-    /// The protocol is for servers only, and the certificate is not a server's.
+    /// The peer requested Raft, which is for servers only, and its certificate is not a server's.
     Role,
 }
 

@@ -221,7 +221,8 @@ impl CallServer {
             return write_response(stream, header, Err(error)).await;
         };
         write_response(stream, header, outcome).await?;
-        // The stream has its own limit on the bytes that it still buffers.
+        // The reservation can end before the flush, because the stream has its own limit on the
+        // bytes that it buffers.
         drop(reservation);
         stream.flush().await
     }

@@ -163,19 +163,19 @@ async fn serve_calls(
         };
         stats.send_modify(|stats| stats.calls.push(header.method.clone()));
         let reply = match header.method.as_str() {
-            // Never responds.
+            // This method never responds.
             "Test.Park" => {
                 incoming.stream().broken().await;
                 return false;
             }
-            // Closes the whole connection instead of responding.
+            // This method closes the whole connection instead of responding.
             "Test.Cut" => {
                 disconnect.cancel();
                 incoming.stream().broken().await;
                 return false;
             }
             "Test.Reset" => return false,
-            // Simulates an election: the first two calls find no leader.
+            // This method simulates an election: the first two calls find no leader.
             "Test.Elects" if stats.borrow().count("Test.Elects") < 3 => {
                 response_for("Test.NoLeader", header.sequence, &body)
             }
@@ -200,7 +200,7 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
         "Test.Fail" => response(sequence, method, "no such node", &[0xc0]),
         "Test.NoLeader" => response(sequence, method, "No cluster leader", &[0xc0]),
         "Test.Twice" => [success(), success()].concat(),
-        // Responds with the wrong sequence number.
+        // This method responds with the wrong sequence number.
         "Test.Other" => response(sequence + 1, method, "", body),
         "Test.Half" => success()[..10].to_vec(),
         "Test.Huge" => {

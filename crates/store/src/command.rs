@@ -18,7 +18,8 @@ pub struct Command {
 }
 
 /// A server runs a release that is too old to apply an operation. Nothing changed; a retry succeeds
-/// once all servers are upgraded.
+/// once all servers are upgraded. Each type of operation has a number, its kind, and newer types
+/// have higher numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this write needs commands of kind {kind}, but a server only supports kinds up to {newest}"
@@ -37,8 +38,7 @@ impl Command {
         }
     }
 
-    /// Returns the highest kind among the operations. A kind is the number that identifies a type
-    /// of operation in the log; newer types have higher numbers.
+    /// Returns the highest kind among the operations.
     pub fn kind(&self) -> u16 {
         let kinds = self.operations.iter().map(Operation::kind);
         kinds.max().unwrap_or(0)

@@ -170,7 +170,7 @@ pub enum StoreError {
 pub enum Scope {
     /// Catalog entries. The catalog is not a `Table`, and tracks its query indexes itself.
     Catalog(catalog::WatchKey),
-    /// Rows of any [`Table`].
+    /// Rows of any [`Table`], selected by name or by name prefix.
     Names(NameScope),
 }
 
@@ -255,7 +255,8 @@ impl Operation {
                 operation.downgrade_to(max_kind);
                 !operation.is_omitted_for(max_kind)
             }
-            // The failover row is optional: the registration in the same command works without it.
+            // The failover operation is optional: the registration in the same command works
+            // without it.
             Self::Failover(_) => max_kind >= failover::KIND,
             _ => true,
         }
@@ -406,7 +407,7 @@ impl State {
         Ok(None)
     }
 
-    /// Runs `command`, then records its catalog changes in the zone.
+    /// Runs `command`, then records its catalog changes in the DNS zone, if one is published.
     fn with_revision<T>(
         &mut self,
         changes: &mut Changes,

@@ -13,7 +13,7 @@ use super::{Scope, State};
 /// What the writer publishes to readers.
 #[derive(Debug, Default)]
 pub(super) struct Publication {
-    /// The lookups by name from which DNS answers.
+    /// The index of service and node names from which DNS answers.
     pub(super) dns_index: DnsIndex,
     pub(super) state: ArcSwap<State>,
     /// The watchers of blocking queries.
@@ -43,7 +43,8 @@ impl Reader {
         self.shared.state.load().applied
     }
 
-    /// Registers a watcher for `scope`. Load the state after this call, or a change may be missed.
+    /// Registers a watcher for `scope`, the part of the state that a blocking query watches. Load
+    /// the state after this call, or a change may be missed.
     pub fn watch(&self, scope: &Scope) -> Watcher {
         self.shared.watches.watch(scope)
     }

@@ -22,8 +22,8 @@ use super::change::PrefixShape;
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     lists: DashMap<Scope, Arc<WaitList>>,
-    /// The number of prefix watchers for each table and prefix length. A changed name is only
-    /// looked up with these prefix lengths.
+    /// The number of prefix watchers for each shape, which is a table number and a prefix length. A
+    /// changed name is looked up only with these prefix lengths.
     shapes: Mutex<BTreeMap<PrefixShape, usize>>,
 }
 
@@ -59,7 +59,7 @@ impl Watches {
     /// Wakes the watchers of `key` if `has_changed` returns true. `has_changed` is only called if
     /// the key has watchers.
     pub(super) fn wake_if(&self, key: &Scope, has_changed: impl FnOnce(&Scope) -> bool) {
-        // Clone the list out of the map, so that the predicate runs without the shard lock.
+        // Clone the wait list out of the map, so that the predicate runs without the shard lock.
         let wait_list = self.lists.get(key).map(|entry| Arc::clone(&entry));
         if let Some(wait_list) = wait_list.filter(|_| has_changed(key)) {
             wait_list.changes.fetch_add(1, Ordering::Release);

@@ -117,7 +117,8 @@ impl Writer {
         };
         self.state = state;
         let before = self.publish(&changes)?;
-        // A snapshot does not say what changed, so compare the index of every watched scope.
+        // A snapshot does not say what changed, so compare, for every watched scope, the Raft index
+        // that last changed it.
         self.wake(&before, self.shared.watches.keys());
         Ok(())
     }
@@ -178,7 +179,8 @@ impl Writer {
         self.state = State::clone(&self.published);
     }
 
-    /// Wakes the watchers of those `scopes` whose index has changed since `before`.
+    /// Wakes the watchers of those `scopes` that have changed since `before`, judging by the Raft
+    /// index of each scope's last change.
     fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
         // Compare indexes, because a command that was rolled back still leaves its scopes in the
         // batch's list of changes.

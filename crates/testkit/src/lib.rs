@@ -1,6 +1,7 @@
 //! Child processes and temporary directories for herald's tests and benches.
 //!
-//! Both clean up when they are dropped, so a failed test leaves nothing behind.
+//! A `Process` and a `Directory` clean up when they are dropped, so a failed test leaves nothing
+//! behind.
 
 mod directory;
 mod process;

@@ -44,8 +44,8 @@ pub struct RequestContext {
     pub consistency: Consistency,
     /// Lets the agent answer a read from its cache. Never forwarded.
     pub cache: Option<CachePolicy>,
-    /// For a blocking query, the Raft index that the result's index must exceed. With `None`, the
-    /// read does not block.
+    /// For a blocking query, the Raft index to wait on: the read blocks until the index of its
+    /// result is greater. With `None`, the read does not block.
     pub index: Option<Index>,
     /// Maximum wait of a blocking query.
     pub wait: Option<Duration>,

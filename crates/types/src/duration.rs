@@ -81,7 +81,7 @@ pub fn format(duration: Duration) -> String {
     if nanoseconds >= MINUTE {
         push(&mut text, nanoseconds % HOUR / MINUTE, "m");
     }
-    // The part below a minute, printed in `unit` with its fraction.
+    // `last` is the part below a minute. It is printed in `unit`, with its fraction.
     let last = nanoseconds % MINUTE;
     push(&mut text, last / unit, "");
     if !last.is_multiple_of(unit) {

@@ -21,7 +21,7 @@ pub enum MemberStatus {
 }
 
 impl MemberStatus {
-    /// Returns the name shown in the `members` table.
+    /// Returns the name that `herald members` shows.
     pub fn as_str(self) -> &'static str {
         self.into()
     }

@@ -40,7 +40,7 @@ impl FromStr for Network {
         let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
         let address: IpAddr = address.parse().map_err(|_| invalid())?;
         let prefix: u8 = prefix.parse().map_err(|_| invalid())?;
-        // Rejects a prefix that is longer than the address.
+        // This rejects a prefix that is longer than the address.
         ipnet::IpNet::new(address, prefix).map_err(|_| invalid())?;
         Ok(Self { address, prefix })
     }

@@ -73,8 +73,8 @@ pub struct Service {
     pub meta: Meta,
     /// DNS weights.
     pub weights: Weights,
-    /// Whether the tags may be changed through the catalog API, without the agent restoring its
-    /// own.
+    /// Whether the tags may be changed through the catalog API. If so, the agent does not restore
+    /// the tags that it registered.
     pub enable_tag_override: bool,
     /// Additional addresses by tag, if any.
     pub tagged_addresses: Option<Box<TaggedAddresses>>,

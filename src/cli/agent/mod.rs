@@ -77,6 +77,8 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     // Later settings win, so flags override the environment variables.
     let mut settings = interface_settings(|name| std::env::var(name).ok())?;
     settings.extend(options::settings(&matches)?);
+    // `environment::variable` looks for the given name with the prefix `HERALD_`, and then with
+    // `CONSUL_`.
     Ok(Flags {
         development: options.dev,
         files: files.into_iter().map(|(_, path)| path).collect(),
@@ -127,7 +129,7 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
         let Some((name, flag, interface)) = configured else {
             continue;
         };
-        // The name is interpolated into a template, so restrict its characters.
+        // The interface name is interpolated into an address template, so restrict its characters.
         let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || "_-.:@".contains(ch);
         if !interface.chars().all(is_allowed) {
             anyhow::bail!("{name} is {interface:?}, which is not a valid interface name");
@@ -159,7 +161,8 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     gate.open();
     print("==> herald agent running!\n");
     let stop_request = tokio::select! {
-        // Dropping the future does not cancel the reload, which logs its own result.
+        // Dropping the future that `reload` returns does not cancel the reload, which logs its own
+        // result.
         stop_request = signals.wait(leave, || drop(agent.reload())) => stop_request,
         reason = agent.wait_for_exit() => StopRequest::from_exit_reason(reason),
     };

@@ -41,7 +41,7 @@ pub(super) fn export(options: &ExportOptions) -> Result<()> {
         value: Some(BASE64.encode(&entry.value)),
     });
     let mut json = Vec::new();
-    // Tab indentation, as in Consul's exports.
+    // Indent with tabs, as Consul's exports do.
     let mut serializer = Serializer::with_formatter(&mut json, PrettyFormatter::with_indent(b"\t"));
     serde::Serializer::collect_seq(&mut serializer, entries)?;
     print_line(&json)

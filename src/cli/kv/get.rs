@@ -77,7 +77,7 @@ impl Options {
         } else {
             entry.value
         };
-        // Bytes rather than a string, because a value need not be UTF-8.
+        // The result is bytes rather than a string, because a value need not be UTF-8.
         [label.into_bytes(), value].concat()
     }
 }

@@ -8,6 +8,7 @@ mod shared;
 
 use super::{Command, commands};
 
+// Each entry is `"subcommand" => function(its options): "summary for the help"`.
 pub(super) const COMMANDS: [Command; 5] = commands! {
     "delete" => delete::run(delete::Options): "Deletes a key, or all keys with a prefix",
     "export" => export_import::export(export_import::ExportOptions): "Prints keys as JSON",

@@ -193,7 +193,8 @@ impl Job<'_> {
             (limit, prefix) => format!("Setting up semaphore (limit {limit}) at prefix: {prefix}"),
         });
         self.print_verbose("Attempting lock acquisition");
-        // Biased, so that a pending interrupt or session loss wins over starting the program.
+        // The `select!` is biased, so that a pending interrupt or session loss wins over starting
+        // the program.
         let acquired = tokio::select! {
             biased;
             () = signals.interrupted() => Ok(false),
@@ -209,7 +210,8 @@ impl Job<'_> {
             Ok(program) => program,
             Err(error) => return Ok(report("Error starting handler", Err(error))),
         };
-        // Whichever comes first: the program exits, the session is lost, or the lock is taken away.
+        // Wait for whichever comes first: the program exits, the session is lost, or the lock is
+        // taken away.
         let failure = tokio::select! {
             outcome = program.wait(signals) => match outcome {
                 WaitOutcome::Exited(status) => {

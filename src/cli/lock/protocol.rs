@@ -32,7 +32,7 @@ const MAX_RELEASE_ATTEMPTS: usize = 16;
 
 /// One session's handle on a lock, or on a semaphore if the limit is above 1.
 pub(super) struct Lock {
-    /// Must be configured for consistent reads.
+    /// The KV client, which must be configured for consistent reads.
     pub(super) kv: KvClient,
     /// The prefix with a trailing slash, or empty.
     pub(super) directory: String,
@@ -134,7 +134,7 @@ impl Lock {
         if !state.holders.is_empty() {
             return Ok(false);
         }
-        // Check-and-set, so that the key survives if someone acquires it in the meantime.
+        // Delete by check-and-set, so that the key survives if someone acquires it in the meantime.
         Ok(state.cas == 0 || self.kv.delete(&self.key(), Some(state.cas)).await?)
     }
 

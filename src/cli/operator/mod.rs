@@ -13,6 +13,8 @@ use super::members::Member;
 use super::table::{row, table};
 use super::{Command, block_on, commands, print};
 
+// An entry is either `"name" => [its subcommands, "heading of its help"]: "summary"` or
+// `"name" => function(its options): "summary"`.
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "raft" => [RAFT, "Lists, removes and recovers Raft peers."]:
         "Lists, removes and recovers Raft peers",

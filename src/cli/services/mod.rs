@@ -18,6 +18,7 @@ use crate::config::{self, ServiceFile};
 
 const FLAGS_AND_FILES: &str = "Specify services with either flags or files, not both.";
 
+// Each entry is `"subcommand" => function(its options): "summary for the help"`.
 pub(super) const COMMANDS: [Command; 3] = commands! {
     "deregister" => deregister(DeregisterOptions): "Removes services from an agent",
     "drain" => drain::run(drain::Options): "Removes an instance from lookups before it stops",
@@ -268,7 +269,7 @@ fn service_for_api(service: Value) -> Value {
         };
         translated.insert(key, value);
     }
-    // Checks without an ID are numbered by position. Put the entries of `checks` before that of
+    // Checks without an ID are numbered by position. Put the entries of `checks` before those of
     // `check`, so that they get the same IDs as when an agent loads the file itself.
     checks.append(&mut trailing_checks);
     if !checks.is_empty() {

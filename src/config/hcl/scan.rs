@@ -222,7 +222,7 @@ impl<'a> Scanner<'a> {
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
             let found = self.take_while(|ch| ch != '\n');
-            // Leave the newline after the marker unconsumed: it may end the item.
+            // Leave the newline after the closing marker unconsumed: it may end the assignment.
             if found.trim() == marker {
                 let indent = found.get(..found.len() - found.trim_start().len());
                 return Ok(join_lines(&lines, indent.filter(|_| indented)));
@@ -308,7 +308,7 @@ fn parse_integer(text: &str) -> Option<Number> {
 
 fn parse_float(text: &str) -> Option<Number> {
     let plain = |ch: char| ch.is_ascii_digit() || ".eE+-".contains(ch);
-    // Excludes `inf` and `NaN`, and integers that overflowed or are invalid octal.
+    // Reject `inf` and `NaN`, and integers that overflowed or are invalid octal.
     if !text.chars().all(plain) || !text.contains(['.', 'e', 'E']) {
         return None;
     }

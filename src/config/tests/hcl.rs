@@ -300,7 +300,7 @@ fn hcl_and_json_files_are_merged() {
 }
 
 #[test]
-fn config_format_applies_to_all_files() {
+fn config_format_flag_applies_to_all_files() {
     let directory = TempDirectory::new();
     directory.write("c.conf", "datacenter = \"c\"");
     let flags = |format| Flags {

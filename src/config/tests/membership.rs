@@ -209,7 +209,7 @@ fn out_of_range_gossip_settings_are_rejected_with_location() {
 }
 
 #[test]
-fn list_flags_append_to_file_lists() {
+fn repeated_flags_extend_a_list_from_a_file() {
     let directory = TempDirectory::new();
     let file = directory.write("c.json", r#"{"retry_join": ["a"], "retry_max": 3}"#);
     let item = |target: &str| {

@@ -1,6 +1,7 @@
 //! Tests of whole configurations: files, flags and their errors.
 //!
-//! Long, because each expected error message is listed next to the input that causes it.
+//! This file is long because each expected error message is listed next to the input that causes
+//! it.
 
 use std::fs;
 use std::net::IpAddr;
@@ -423,7 +424,7 @@ fn single_element_list_is_unwrapped() {
 }
 
 #[test]
-fn single_element_lists_override_for_a_scalar_setting_and_append_for_a_list() {
+fn later_file_replaces_a_scalar_written_as_a_list_but_extends_a_list_setting() {
     let directory = TempDirectory::new();
     directory.write("a.json", r#"{"datacenter": ["a"], "retry_join": ["a"]}"#);
     directory.write("b.json", r#"{"datacenter": ["b"], "retry_join": ["b"]}"#);
@@ -495,7 +496,7 @@ fn disabled_features_and_no_op_settings_are_accepted() {
 }
 
 #[test]
-fn last_file_wins_across_ui_aliases() {
+fn last_file_wins_whichever_name_it_uses_for_the_ui_setting() {
     let directory = TempDirectory::new();
     for (first, second, expected) in [
         (
@@ -720,7 +721,7 @@ fn every_consul_setting_is_recognized() {
 }
 
 #[test]
-fn later_files_win_and_lists_append() {
+fn later_files_override_values_and_extend_lists() {
     let directory = TempDirectory::new();
     let first = directory.write(
         "a.json",

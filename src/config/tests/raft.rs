@@ -66,7 +66,7 @@ fn conflicting_bootstrap_settings_are_rejected() {
     ] {
         assert_eq!(server(text).unwrap_err(), expected);
     }
-    // Unlike `server`, `load_error` uses development mode.
+    // Unlike the helper `server`, the helper `load_error` loads its text in development mode.
     assert_eq!(
         load_error(r#"{"bootstrap_expect": 3}"#),
         "c.json:1: bootstrap_expect: 3 conflicts with -dev, which always runs a single server"
@@ -150,7 +150,7 @@ fn raft_log_is_in_data_dir_except_in_dev_mode() {
     let config = server(r#"{"server": true}"#).unwrap();
     let directory = config.raft.directory.unwrap();
     assert!(directory.ends_with("data/raft"), "{directory:?}");
-    // Unlike `server`, `read` uses development mode.
+    // Unlike the helper `server`, the helper `read` loads its text in development mode.
     let config = read(r#"{"data_dir": "/nowhere"}"#).unwrap();
     assert_eq!(config.raft.directory, None);
 }

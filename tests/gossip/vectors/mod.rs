@@ -126,7 +126,8 @@ fn accepted(is_stream: bool) -> impl Iterator<Item = Vector> {
     vectors().into_iter().filter(matches)
 }
 
-/// Returns the messages of a tree without their enclosing layers, omitting what the codec skips.
+/// Returns the messages of a tree without their enclosing layers, and without the fields that
+/// herald's decoder does not preserve.
 fn flatten(tree: &Value) -> Vec<Value> {
     if let Some(parts) = tree["parts"].as_array() {
         return parts.iter().flat_map(flatten).collect();
@@ -171,7 +172,7 @@ fn option_contains_message(tree: Option<&Value>, name: &str) -> bool {
     tree.is_some_and(|tree| contains_message(tree, name))
 }
 
-/// Returns whether every map in the memberlist messages was encoded with sorted keys. A tree
+/// Returns whether every msgpack map in the tree's messages was encoded with sorted keys. A tree
 /// records the encoded order of a map's keys in `field_order`.
 fn is_sorted(tree: &Value) -> bool {
     match tree {

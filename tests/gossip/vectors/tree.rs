@@ -1,4 +1,5 @@
-//! Converts decoded messages to the JSON trees that the test vectors use.
+//! Converts decoded gossip messages to the JSON trees in which the test vectors in
+//! `tests/vectors/gossip` state their expected content.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -153,7 +154,8 @@ fn push_pull(state: &PushPull<'_>) -> Value {
     tree
 }
 
-/// Converts a serf message, which the wire layer treats as opaque bytes.
+/// Converts a serf message. Serf messages travel inside memberlist messages, and herald's wire
+/// decoder leaves them as opaque bytes.
 fn serf(message: &[u8]) -> Value {
     const NAMES: [&str; 10] = [
         "leave",
@@ -260,8 +262,9 @@ fn filters(reader: &mut Reader<'_>) -> Option<Value> {
     Some(filters.into())
 }
 
-/// Converts a float by printing it and parsing the text as JSON. The JSON parser may be off in the
-/// last bit. The expected trees have gone through that parser, so the decoded values must too.
+/// Converts a float by printing it and parsing the text as JSON. The JSON parser may change the
+/// last bit of a float. The expected trees were read by that parser, so the decoded floats must go
+/// through it too in order to compare equal.
 fn float(number: f64) -> Value {
     serde_json::from_str(&format!("{number:?}")).unwrap()
 }

@@ -113,7 +113,7 @@ async fn list_endpoints_support_blocking_queries() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn agent_cache_tracks_the_server() {
+async fn agent_cache_follows_changes_at_the_server() {
     let pair = pair().await;
     register(&pair, "web", "web-1").await;
     pair.wait_for_count("web", "", 1).await;

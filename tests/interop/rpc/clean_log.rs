@@ -77,7 +77,8 @@ async fn normal_run_leaves_no_warnings_in_the_agent_log() {
         log.contains("Synced service"),
         "the agent's log was not captured"
     );
-    // The agent starts without a server, and logs sync failures until it finds one.
+    // The agent starts without a server, and logs sync failures until it finds one. Ignore that
+    // part of the log.
     let (_, log) = log.split_once("adding server").unwrap();
     assert_eq!(unexpected_warnings(log), Vec::<&str>::new());
     if !is_control() {
@@ -105,7 +106,7 @@ async fn anti_entropy_finds_services_in_sync_and_rewrites_none() {
     for service in &services {
         pair.register(service.clone()).await;
     }
-    // Waits until the server has `service`, and returns its `ModifyIndex`.
+    // This closure waits until the server has `service`, and returns the service's `ModifyIndex`.
     let index = async |pair: &super::Pair, service: &serde_json::Value| {
         let name = service["Name"].as_str().unwrap();
         pair.wait_for_count(name, "", 1).await;

@@ -1,5 +1,8 @@
 //! When a Consul client agent calls an RPC method that herald does not support, it gets an error
 //! immediately, and its other calls are unaffected.
+//!
+//! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
+//! (`pair.agent`), which joins it.
 
 use std::time::Duration;
 

@@ -48,7 +48,7 @@ async fn events_go_both_ways() {
 
 #[tokio::test]
 #[ignore = "needs Consul"]
-async fn each_lists_the_other_as_a_member() {
+async fn agent_and_server_list_each_other_as_members() {
     let pair = pair().await;
     let expected = [
         ["c", &format!("{}:8301", loopback(2)), "alive", "client"],
@@ -68,7 +68,7 @@ async fn each_lists_the_other_as_a_member() {
     assert_eq!(agent_self["Stats"]["consul"]["known_servers"], "1");
     let nodes = pair.agent.run(&["catalog", "nodes"]).await;
     assert_eq!(nodes.code, 0, "{}", nodes.err);
-    // A heading and two nodes.
+    // The output is a heading and two nodes.
     assert_eq!(nodes.out.lines().count(), 3, "{}", nodes.out);
     let services = pair.agent.run(&["catalog", "services", "-tags"]).await;
     assert_eq!(services.code, 0, "{}", services.err);

@@ -63,7 +63,8 @@ async fn agent_forwards_keys_sessions_and_transactions() {
     let read = transact(address, &[kv_op("get", "t")]).await.json();
     // "dg==" is "v" in base64, the value that `kv_op` sets.
     assert_eq!(read["Results"][0]["KV"]["Value"], "dg==");
-    // A `cas` without an index requires that the key does not exist.
+    // `kv_op` sets no `Index`, so this `cas` may only create the key. It fails, because the key
+    // exists.
     assert_eq!(transact(address, &[kv_op("cas", "t")]).await.status, 409);
 
     let blocking_read = format!(

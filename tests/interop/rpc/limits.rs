@@ -1,6 +1,6 @@
-//! RPC edge cases with a Consul client agent: responses larger than a yamux flow-control window,
-//! connections that outlive a keepalive ping, several agents, and registrations that use
-//! unsupported features.
+//! RPC edge cases with a Consul client agent: responses larger than the flow-control window of
+//! yamux (the multiplexer that carries RPC), connections that outlive a keepalive ping, several
+//! agents, and registrations that use unsupported features.
 //!
 //! `pair()` starts the herald server `h` (`pair.server`) and the Consul client agent `c`
 //! (`pair.agent`), which joins it. In a control run (`is_control`), a Consul server takes the place
@@ -166,7 +166,8 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
             .collect();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
-    // The agent's repeated calls on behalf of the proxy do not affect other calls.
+    // The agent keeps making service mesh calls for the proxy, which herald does not support. They
+    // do not affect its other calls.
     pair.register(json!({"Name": "db", "Port": 81})).await;
     pair.wait_for_count("db", "", 1).await;
     wait_within(10, "the agent has synced all services", async || {

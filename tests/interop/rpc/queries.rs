@@ -1,4 +1,7 @@
 //! Prepared queries through the HTTP API and the DNS of a Consul client agent with a herald server.
+//!
+//! `pair()` starts the herald server (`pair.server`) and the Consul client agent (`pair.agent`),
+//! which joins it.
 
 use serde_json::{Value, json};
 

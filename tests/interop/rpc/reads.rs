@@ -155,7 +155,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
         let reply = pair.agent.get(path).await;
         assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
     }
-    // The agent's UI endpoints have their own row format.
+    // The endpoints for Consul's web UI have their own row format.
     let page = pair.agent.get("/v1/internal/ui/nodes").await.json();
     let page = page.as_array().unwrap();
     assert_eq!(page.len(), 3);
@@ -266,7 +266,7 @@ async fn coordinates_match_and_near_sorts_by_them() {
             .status,
         200
     );
-    // A node without a coordinate sorts last, on either agent.
+    // The node `ext` has no coordinate, so it sorts last, through the agent and at the server.
     let near = pair.agent.get("/v1/health/service/web?near=_agent").await;
     let rows = near.json();
     let order: Vec<&Value> = rows

@@ -138,8 +138,8 @@ async fn plaintext_agent_is_rejected_when_tls_is_required() {
     let reply = pair.agent.get("/v1/catalog/nodes").await;
     assert_eq!(reply.status, 500, "{}", reply.text());
     assert!(reply.text().contains("rpc error"), "{}", reply.text());
-    // Gossip needs no TLS, so the agent is still a member and has a catalog node. That node lacks
-    // the agent's node metadata, which can only be synced over RPC.
+    // Gossip needs no TLS, so the agent is still a member, and the server adds a catalog node for
+    // it. That node lacks the metadata `rack: r1`, which the agent can sync only over RPC.
     wait_within(10, "the agent is a node", async || {
         pair.server.has_node("c").await
     })

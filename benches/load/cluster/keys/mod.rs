@@ -268,6 +268,6 @@ fn key(number: usize) -> String {
 /// server than a real write.
 fn new_value(bytes: usize) -> String {
     static COUNT: AtomicUsize = AtomicUsize::new(0);
-    // A counter, padded with `v` to the requested length.
+    // The value is a counter, padded with `v` to the requested length.
     format!("{:v>bytes$}", COUNT.fetch_add(1, Ordering::Relaxed))
 }

@@ -56,12 +56,12 @@ impl Watcher {
             path: format!("/v1/kv/{key}"),
             index: 0,
         };
-        // With index 0 this returns at once, and provides the index to block on.
+        // With an index of 0, this first query returns at once, and provides the index to block on.
         watcher.wait().await?;
         Ok(watcher)
     }
 
-    /// Waits for the next response, and returns whether its index has grown.
+    /// Waits for the next response, and returns whether its `X-Consul-Index` has grown.
     async fn wait(&mut self) -> Result<bool> {
         let path = format!("{}?index={}&wait=10m", self.path, self.index);
         let response = self.connection.blocking_query(&path).await?;

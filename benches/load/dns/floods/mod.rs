@@ -130,8 +130,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     agent.register_all(3, instance).await?;
 
     let mut generator = Generator::new(agent.dns(), QUESTION)?;
-    // A single stall makes the agent shed queries, which slows the closed loop far below the true
-    // saturation rate. So measure several times and take the highest rate.
+    // `saturation_rate` sends new queries only as responses arrive. A single stall makes the agent
+    // drop queries, which lowers the result far below the true rate. So measure several times and
+    // take the highest rate.
     let mut saturation = 0.0_f64;
     for _ in 0..full_or_smoke(5, 2) {
         let time = options.time.min(Duration::from_secs(10)) / 5;

@@ -157,7 +157,7 @@ impl Clients {
                 }
             }
             Kind::RpcRead => loop {
-                // A non-blocking read (index 0) that expects three instances.
+                // This is a non-blocking read (index 0) that expects three instances.
                 self.session.health("web", 0, 3).await?;
                 count(1);
             },

@@ -97,7 +97,8 @@ impl Comparison {
             (Self::Matches(regex), value) => as_str(value).is_some_and(|text| regex.is_match(text)),
             (Self::In(expected), value) => contains(value, expected),
             (Self::Empty, value) => is_empty(value),
-            // Not reached in practice: `resolve` has matched the comparison to the field's type.
+            // This arm is never reached, because `resolve` has matched the comparison to the
+            // field's type.
             (Self::Number(_) | Self::Bool(_), _) => false,
         }
     }

@@ -46,14 +46,15 @@ pub enum Field {
 pub(super) enum FieldType {
     /// Supports `== != in contains matches`; `in` and `contains` search for a substring.
     String,
-    /// `== !=`
+    /// Supports `==` and `!=`.
     Number,
-    /// `== !=`
+    /// Supports `==` and `!=`.
     Bool,
-    /// A list of strings. Supports `in` and `contains` (an element) and `is empty`.
+    /// A list of strings. Supports `is empty`, and `in` and `contains`, which search for an
+    /// element.
     StringList,
-    /// A map of strings. Supports `in` and `contains` (a key) and `is empty`; each key selects a
-    /// string.
+    /// A map of strings. Supports `is empty`, and `in` and `contains`, which search for a key. A
+    /// selector that ends in a key selects that key's string.
     StringMap,
     /// A map of addresses with ports. Like `StringMap`, with `Address` and `Port` below each key.
     AddressMap,

@@ -86,8 +86,8 @@ impl Forwarder {
         Ok(ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?).index)
     }
 
-    /// Fetches `subset` into a `Fragment`, which collects rows and builds a partial catalog from
-    /// them.
+    /// Fetches `subset` into a `Fragment`, which collects rows and builds a catalog that contains
+    /// only those rows.
     async fn fetch_fragment(
         &self,
         context: &RequestContext,

@@ -88,7 +88,7 @@ impl Forwarder {
         self.servers.has_consul()
     }
 
-    /// Forwards a read, as a blocking query if the context has an index.
+    /// Forwards a read, as a blocking query if the context has a Raft index to wait for.
     pub(super) async fn read(
         &self,
         context: &RequestContext,
@@ -157,7 +157,8 @@ impl Forwarder {
         Ok(self.servers.calls.call(method, &request, deadline).await?)
     }
 
-    /// Sends a read. In a remote datacenter, hedges with a second server if the first is slow.
+    /// Sends a read. If a server in a remote datacenter is slow to answer a non-blocking read,
+    /// hedges: sends the read to a second server too.
     async fn send_hedged(
         &self,
         caller: &Caller,

@@ -58,7 +58,7 @@ pub struct Servers {
     /// not delay the queries of API clients.
     pub(super) view_watches: Caller,
     /// The earliest time to send a heartbeat (a call that checks that the views are still current),
-    /// or `None` if the servers do not support heartbeats.
+    /// or `None` if the servers run Consul, which does not support heartbeats.
     pub(super) heartbeats_from: Arc<ArcSwapOption<Instant>>,
     has_consul: Arc<AtomicBool>,
     /// The time and consistency mode of the last read that failed on all servers.
@@ -171,7 +171,7 @@ impl Servers {
     }
 
     /// Returns whether a recent failure on all servers suggests that a read with this consistency
-    /// would fail too. Servers without a leader fail other reads, but still answer stale ones.
+    /// would fail too. Servers without a leader still answer stale reads, but fail all others.
     pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
         let last_failure = self.last_failure.load();
         last_failure

@@ -128,7 +128,8 @@ impl Forwarder {
                 if options.is_watch
                     && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
             {
-                // The maximum index keeps the removal from being discarded as out of date.
+                // A view discards an update with an older Raft index than its own, so give the
+                // removal the highest possible index.
                 Ok(ViewUpdate {
                     index: Index(u64::MAX),
                     last_contact: Duration::ZERO,
@@ -200,8 +201,8 @@ impl Forwarder {
         Ok(update.with_content(owner.map(ViewContent::Owner)))
     }
 
-    /// Sends a read. Returns its rows as a partial catalog, and its metadata as an update without
-    /// content.
+    /// Sends a read. Returns a catalog that contains only the response's rows, and the response's
+    /// metadata as an update without content.
     async fn fetch_rows(
         &self,
         method: &str,

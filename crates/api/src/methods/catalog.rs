@@ -118,7 +118,8 @@ impl Read for ListServices {
         std::iter::once(Map(rotated.collect()))
     }
 
-    /// Consul 1.8 ignores the filter of this method.
+    /// Consul 1.8 ignores the filter of this method, so an agent that reads from Consul's servers
+    /// must fetch their catalog and apply the filter itself.
     fn needs_full_catalog_from_consul(&self) -> bool {
         self.0.filter.is_some()
     }
@@ -186,7 +187,8 @@ impl Read for ServiceNodes {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        // A blocking query cannot watch a single address, so it watches all services and nodes.
+        // A blocking query cannot watch a single address, so its scopes (the parts of the state
+        // whose changes wake it) are all services and all nodes.
         if self.address.is_some() {
             return vec![WatchKey::Services, WatchKey::Nodes];
         }

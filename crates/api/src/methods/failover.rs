@@ -18,6 +18,9 @@ use crate::{Api, HealthFilter, MethodError, TokenPermissions};
 /// How long to wait for one datacenter. DNS failover uses the same timeout.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty, and `=> omit_zero` leaves a field out
+// of the JSON if it is zero or empty.
 record! {
     /// A service name in lower case, and the datacenters that serve it while it has no eligible
     /// local instance, that is, none that DNS would return.
@@ -116,7 +119,8 @@ impl Read for List {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        // The empty prefix covers the policies of all services.
+        // A scope is a part of the state whose changes wake a blocking query. The empty prefix
+        // covers the policies of all services.
         vec![Failovers::prefix_scope("")]
     }
 

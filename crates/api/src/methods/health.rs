@@ -83,7 +83,8 @@ impl Read for ServiceNodes {
         })
     }
 
-    /// Consul's servers filter by health only since 1.19.
+    /// Filters a forwarded response by health again, because Consul's servers do so only since
+    /// 1.19.
     fn retain_forwarded(&self, row: &CheckServiceNode<'_>) -> bool {
         self.service.selection.health.accepts(row.status())
     }
@@ -111,8 +112,8 @@ impl Read for NodeChecks {
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let name = self.name.clone();
-        // An invalid name matches no node, but the response still needs a Raft index, so use that
-        // of the node list.
+        // A scope is the part of the state from which a response takes its Raft index. An invalid
+        // name matches no node, but the response still needs an index, so use the node list.
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
     }
 

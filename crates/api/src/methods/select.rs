@@ -63,7 +63,7 @@ impl ServiceSelector {
 
     /// Returns the watch key (the part of the catalog that a read depends on) that `to_key` builds
     /// from the service name. If no instance can match, returns the key of the service list,
-    /// because every read takes its Raft index from a watch key.
+    /// because every read needs a watch key from which to take its Raft index.
     pub(super) fn watch_key(&self, to_key: fn(ServiceName) -> WatchKey) -> WatchKey {
         self.name.clone().map_or(WatchKey::Services, to_key)
     }

@@ -222,7 +222,7 @@ pub(crate) fn find_node<'a>(state: &'a State, name_or_id: &str) -> Option<&'a No
     by_name.or_else(by_id).map(|entry| &**entry)
 }
 
-/// Returns the instances of a service with their nodes, in listing order.
+/// Returns the instances of a service with their nodes, in the catalog's order.
 pub(crate) fn instances_of<'a>(
     state: &'a State,
     name: &ServiceName,

@@ -51,7 +51,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
     }))
 }
 
-/// Returns a coordinate `seconds` away from the origin.
+/// Returns a coordinate that is `seconds` away from the origin. Distances are round-trip times.
 fn location(node: &str, seconds: f64) -> NodeCoordinate {
     let coordinate = Coordinate::new(&[seconds, 0., 0., 0., 0., 0., 0., 0.], 0.1, 0.0, 0.0);
     NodeCoordinate {

@@ -113,8 +113,9 @@ impl Replica {
         }
     }
 
-    /// Waits until the list of policies is newer than `index`, stores it and returns its index.
-    /// Returns `None` if the servers do not provide the list, or deny access to it.
+    /// Waits until the list of policies is newer than the Raft index `index`, stores the list and
+    /// returns its index. Returns `None` if the servers do not provide the list, or deny access to
+    /// it.
     async fn read(&self, api: &Api, index: Index) -> Result<Option<Index>, MethodError> {
         let context = RequestContext {
             consistency: Consistency::Stale,

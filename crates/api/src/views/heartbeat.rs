@@ -18,7 +18,8 @@ use super::shared::{HEARTBEAT_INTERVAL, MIN_READ_INTERVAL, READ_TIMEOUT, ReadRep
 /// How long the heartbeat of an agent without other views blocks.
 const IDLE_WAIT: Duration = Duration::from_secs(600);
 
-/// Sends heartbeats until the index of `consul` differs from `index`, or a heartbeat fails.
+/// Sends heartbeats until the Raft index of the `consul` service differs from `index`, or a
+/// heartbeat fails.
 pub(super) async fn run_until_change(shared: &Shared, index: Index) {
     let send = |wait| shared.source.heartbeat(index, wait, READ_TIMEOUT);
     let mut has_leader = false;

@@ -1,13 +1,14 @@
-//! Views: a partial cache of a catalog that this agent does not hold. A view is the cached copy of
-//! one service, node or address owner. Each name that DNS looks up is fetched from the servers once
-//! and then kept up to date, so that later queries are answered from memory.
+//! Views: a cache of parts of a catalog that this agent does not hold. A view is the cached copy of
+//! one service, node or address owner (the node or service that has an IP address). Each name that
+//! DNS looks up is fetched from the servers once and then kept up to date, so that later queries
+//! are answered from memory.
 //!
-//! This module owns the single `Writer` of that partial catalog. The first request for a name
-//! causes one stale read, which all concurrent callers share. A name that exists becomes a view. A
-//! blocking query keeps the view up to date (see the submodule `watcher`) until the view has been
-//! unused for ten minutes. A name that does not exist is remembered for one second (see
-//! `negative_cache`). One task (see `task`) makes all these decisions, and the submodule `catalog`
-//! merges the servers' updates into the partial catalog.
+//! The views together form a local, partial copy of the catalog, whose single `Writer` this module
+//! owns. The first request for a name causes one stale read, which all concurrent callers share. A
+//! name that exists becomes a view. A blocking query keeps the view up to date (see the submodule
+//! `watcher`) until the view has been unused for ten minutes. A name that does not exist is
+//! remembered for one second (see `negative_cache`). One task (see `task`) makes all these
+//! decisions, and the submodule `catalog` merges the servers' updates into the local copy.
 //!
 //! The view of the `consul` service always exists, and its heartbeats (see `heartbeat`) show
 //! whether servers are reachable. The response to a `?cached` read is also a view (see

@@ -45,7 +45,8 @@ pub(crate) struct CachedResponse {
     pub(super) current_at: Instant,
 }
 
-/// The cached responses of one datacenter. Only the view task changes them; clones share them.
+/// The cached responses of one datacenter. Clones share them, but only the task that manages the
+/// views changes them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResponseCache(Arc<Mutex<Inner>>);
 

@@ -22,14 +22,15 @@ pub(crate) const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 /// heartbeat, can always be read.
 pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
 
-/// How long a read of `consul` blocks. It is well below the age at which a DNS answer counts as
-/// stale.
+/// How long a read of the `consul` service blocks. It is well below the age at which a DNS answer
+/// counts as stale.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout of a read that updates a view, on top of the time for which it may block.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Identifies a fetch by its view, and by whether the leader must confirm the result.
+/// Identifies a fetch (a one-time read of a name) by its view, and by whether the leader must
+/// confirm the result.
 pub(super) type FetchKey = (ViewKey, bool);
 
 /// The state that all watchers share.

@@ -23,7 +23,8 @@ pub(crate) const MAX_LAST_CONTACT: Duration = Duration::from_secs(5);
 pub(crate) struct ReadOptions {
     /// The required consistency.
     pub(crate) consistency: Consistency,
-    /// The read blocks until the server's index exceeds this index. With zero, it does not block.
+    /// The read blocks until the result's Raft index exceeds this one. With zero, it does not
+    /// block.
     pub(crate) index: Index,
     /// Maximum time to block.
     pub(crate) wait: Duration,

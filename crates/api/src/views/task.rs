@@ -3,7 +3,7 @@
 //! the `consul` service always exists, because its reads serve as the heartbeat that shows whether
 //! the servers are reachable.
 //!
-//! Long, since every view event is handled here, one at a time.
+//! This file is long because every view event is handled here, one at a time.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -35,8 +35,9 @@ use super::{
     ViewContent, ViewError, ViewKey, ViewUpdate, Views,
 };
 
-/// Maximum number of address views. They are expensive: a server must scan its catalog to find an
-/// address, and no blocking query reports changes of an address.
+/// Maximum number of address views, which cache the node or service that has an IP address. They
+/// are expensive: a server must scan its catalog to find an address, and no blocking query reports
+/// changes of an address.
 const MAX_ADDRESS_VIEWS: usize = 256;
 /// Time after which an unused view is removed.
 const MAX_IDLE: Duration = Duration::from_secs(600);
@@ -48,12 +49,12 @@ const MAX_RESPONSE_IDLE: Duration = Duration::from_secs(72 * 3_600);
 /// Interval between scans for unused views.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum number of names in the negative cache.
+/// Maximum number of names in the negative cache, which remembers names that do not exist.
 const MAX_MISSING: usize = 4_096;
 /// How long a name stays in the negative cache.
 const MISSING_TTL: Duration = Duration::from_secs(1);
 
-/// Maximum number of initial fetches per second.
+/// Maximum number of initial fetches (the first reads of names that have no view) per second.
 const FETCHES_PER_SECOND: u32 = 500;
 /// Maximum number of initial fetches in flight.
 const MAX_FETCHES: usize = 64;
@@ -418,8 +419,8 @@ impl ViewTask {
             && let Some(presence) = view.presence
             && index < view.index
         {
-            // An older index usually comes from a lagging server. Accept it only if servers that
-            // have a leader report an older index several times in a row.
+            // An older Raft index usually comes from a lagging server. Accept it only if servers
+            // that have a leader report an older index several times in a row.
             if !(update.has_leader && view.regressions >= MAX_REGRESSIONS) {
                 // A server without a leader may repeat old data forever, so its responses do not
                 // count.

@@ -61,7 +61,7 @@ pub(super) struct ViewWatcher {
     pub(super) key: ViewKey,
     /// Distinguishes the successive views of one name.
     pub(super) generation: u64,
-    /// The index of the latest known data.
+    /// The Raft index of the latest known data.
     pub(super) index: Index,
     /// Number of consecutive responses with an older index.
     pub(super) regressions: u8,
@@ -170,7 +170,8 @@ impl ViewWatcher {
         // After a response with an older index, the view task may have accepted the older data. It
         // must then see this update, even if the index seems unchanged.
         let has_changed = is_polled || update.index != self.index || self.regressions > 0;
-        // This mirrors the rule in `ViewTask::apply_update`, so that both agree on the index.
+        // The view task decides in the same way whether to accept an older index (see
+        // `ViewTask::apply_update`), so that both tasks agree on the view's index.
         if update.index < self.index && !(update.has_leader && self.regressions >= MAX_REGRESSIONS)
         {
             self.regressions += u8::from(update.has_leader);

@@ -87,8 +87,8 @@ impl DeregisterRequest<'_> {
 }
 
 impl NodeService<'_> {
-    /// Parses a service from a request body, a file or the journal. `name` is the key that holds
-    /// the service's name.
+    /// Parses a service from a request body, a configuration file, or the journal in which an agent
+    /// persists its registrations. `name` is the key that holds the service's name.
     pub fn from_fields(fields: &mut Fields<'_>, name: &'static str) -> Self {
         Self {
             id: fields.get("ID"),
@@ -118,6 +118,8 @@ impl NodeService<'_> {
     }
 }
 
+// `from_field!` defines how each type is parsed from a field of a request body or a file. `Raw` and
+// `RawStruct` hold opaque msgpack, and `Blob` holds a KV value.
 from_field! {
     Raw<'_> => |field| raw(field, &field.node.to_json()),
     RawStruct<'_> => |field| field.get().and_then(non_zero_struct),

@@ -1,5 +1,5 @@
-//! Decodes the rows of a server's response, one at a time, into a `Fragment`: a partial copy of the
-//! catalog.
+//! Decodes the rows of a server's response, one at a time, into a `Fragment`, which builds a
+//! catalog that contains only those rows.
 
 use herald_base::msgpack::Reader;
 use herald_store::catalog::fragment::{CheckOwner, Fragment, RowIndexes};

@@ -9,6 +9,9 @@ use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::{DecodeError, Encode, Text, encode, record};
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty, and `flatten` embeds the fields of
+// another record, as a Go struct does.
 record! {
     /// The context of a read; `MaxQueryTime` is in nanoseconds.
     Header<'a> {
@@ -24,7 +27,7 @@ record! {
     WriteHeader<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Token" token: Text<'a>,
-        // Set by a herald server that calls another datacenter.
+        // A herald server sets this when it calls another datacenter.
         "CrossedWAN" crossed_wan: bool [rpc_omit_zero],
     }
 }

@@ -5,6 +5,9 @@ use super::{Map, QueryMeta, QueryOptions, Text, record};
 /// The name of the method that lists and changes gossip keys.
 pub(crate) const KEYRING_OPERATION: &str = "Internal.KeyringOperation";
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty, and `flatten` embeds the fields of
+// another record, as a Go struct does.
 record! {
     /// A request to broadcast an event to all agents.
     EventFireRequest<'a> {

@@ -39,7 +39,7 @@ pub(crate) fn omit_empty<'m, 'a, T>(map: &'m Option<Map<'a, T>>) -> Option<&'m M
     map.as_ref().filter(|map| !map.0.is_empty())
 }
 
-/// Serializes nil as `[]`.
+/// Serializes a list that is nil as `[]`.
 pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
     Some(list.as_deref().unwrap_or_default())
 }

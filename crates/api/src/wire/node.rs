@@ -8,6 +8,10 @@ use herald_types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, Serv
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{Map, NodeService, Text, record};
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
+// JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, `hidden` always
+// leaves it out, `list` writes nil as `[]`, and `duration` writes nanoseconds like `1m30s`.
 record! {
     /// A node.
     Node<'a> {
@@ -47,7 +51,8 @@ record! {
         "Interval" interval: Text<'a> [rpc_omit_zero] => omit_zero,
         "Timeout" timeout: Text<'a> [rpc_omit_zero] => omit_zero,
         "ExposedPort" exposed_port: i64 [rpc_omit_zero] => omit_zero,
-        // When a failing check entered its status. Sent only to herald agents that request it.
+        // When a failing check entered its status. Servers send this over the agent RPC, and only
+        // to herald agents that request it.
         "Since" since: u64 [rpc_omit_zero] => hidden,
         "Definition" definition: HealthCheckDefinition<'a>,
         "CreateIndex" create_index: u64,
@@ -148,12 +153,16 @@ impl<'a> HealthCheck<'a> {
         service: Option<&'a Service>,
     ) -> Self {
         let service_id = check.service_id.as_ref().map_or("", |id| id.as_str());
+        // The passthrough fields are those that herald does not use, and stores only to return
+        // them.
         let passthrough = CheckPassthrough::from_stored(check.passthrough.as_ref());
         // A check reports its service's tags. They stay an empty list, rather than nil, if the
-        // service was registered with an empty list.
+        // service was registered with an empty list. Only in that case do the service's passthrough
+        // fields have tags.
         let tags = service.and_then(|service| {
-            let sent_empty = || ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
-            non_empty(tags_to_wire(&service.tags)).or_else(sent_empty)
+            let empty_tags_if_registered =
+                || ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
+            non_empty(tags_to_wire(&service.tags)).or_else(empty_tags_if_registered)
         });
         let definition = check.definition.as_deref();
         Self {

@@ -12,6 +12,8 @@ use super::{
     encode, record,
 };
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty.
 record! {
     /// The passthrough fields of a service. Tags and metadata appear here only if an agent sent
     /// them empty, because agents treat empty and nil as different values.

@@ -2,6 +2,8 @@
 
 use super::{Text, record};
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty.
 record! {
     /// Options that control how a read is served.
     QueryOptions<'a> {

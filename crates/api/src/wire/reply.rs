@@ -6,6 +6,8 @@ use super::{
 };
 use crate::methods::coordinate::LocationRecord;
 
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does.
 record! {
     /// A response with a list of nodes.
     NodesReply<'a> {

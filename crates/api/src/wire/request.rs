@@ -2,6 +2,9 @@
 
 use super::{HealthCheck, Map, NodeService, QueryOptions, QuerySource, Text, record};
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty, and `flatten` embeds the fields of
+// another record, as a Go struct does.
 record! {
     /// A read that names only the datacenter.
     DatacenterRequest<'a> {

@@ -40,7 +40,8 @@ pub fn record(
             "proxy" | "filled_proxy" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),
         };
-        // Only these rules always write the key. The others may omit it.
+        // Only `list`, `proxy` and a field without a rule always write the key. The other rules may
+        // omit it.
         if matches!(rule, "" | "list" | "proxy") {
             required.push(key);
         }

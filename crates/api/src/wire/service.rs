@@ -7,6 +7,12 @@ use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wir
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
 use super::{HealthCheck, Map, Node, Raw, RawStruct, Text, record};
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
+// JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, `hidden` always
+// leaves it out, and `list` writes nil as `[]`. `proxy` writes `MeshGateway`, `Expose` and the
+// proxy fields that are set; `filled_proxy` does the same, but leaves out a proxy with no field
+// set.
 record! {
     /// A service on a node.
     NodeService<'a> {
@@ -114,8 +120,8 @@ record! {
         "Node" node: Option<Node<'a>>,
         "Service" service: Option<NodeService<'a>>,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
-        // Whether the servers cannot reach the node, although gossip has not declared it dead. Sent
-        // only to herald agents that request it.
+        // Whether the servers cannot reach the node, although gossip has not declared it dead.
+        // Servers send this over the agent RPC, and only to herald agents that request it.
         "Doubted" unreachable: bool [rpc_omit_zero] => hidden,
     }
 }
@@ -139,6 +145,8 @@ impl<'a> NodeService<'a> {
 
     /// Creates the row for a service, with `CreateIndex` and `ModifyIndex` left at 0.
     pub fn from_model(service: &'a Service) -> Self {
+        // The passthrough fields are those that herald does not use, and stores only to return
+        // them.
         let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
         Self {
             address: service.address.to_string().into(),
@@ -194,8 +202,8 @@ impl<'a> ServiceNode<'a> {
             service_id: service.id.as_str().into(),
             service_kind: passthrough.kind,
             service_locality: passthrough.locality,
-            // Empty rather than nil, unlike all other metadata, because Consul returns a copy of
-            // this map, and the copy is never nil.
+            // Unlike all other metadata, this map is empty rather than nil, because Consul returns
+            // a copy of it, and the copy is never nil.
             service_meta: Some(meta_to_wire(&service.meta).unwrap_or_default()),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),

@@ -2,6 +2,8 @@
 
 use super::{QueryMeta, Text, record};
 
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does.
 record! {
     /// The progress of a server's Raft log.
     #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
@@ -25,7 +27,9 @@ record! {
         flatten { meta: QueryMeta<'a> }
     }
 
-    /// A heartbeat from a herald agent. `Wait` is in nanoseconds.
+    /// A heartbeat, with which a herald agent confirms that a server is reachable and has a leader.
+    /// It blocks like a query on the `consul` service: `Index` is a Raft index, and `Wait` is in
+    /// nanoseconds.
     HeartbeatRequest {
         "Index" index: u64,
         "Wait" wait: u64,

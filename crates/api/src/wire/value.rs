@@ -63,9 +63,8 @@ pub fn check_length<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, D
         None if count > MAX_ENTRIES => return Err(DecodeErrorKind::Entries(count)),
         None => {}
         Some(remaining) => {
-            // The budget counts down in units of weight: a record costs `ENTRY_WEIGHT`, and a
-            // string costs 1, as in the store's `Fragment`. Any type that is larger than a string
-            // counts as a record.
+            // The budget is measured in units of weight: a record costs `ENTRY_WEIGHT`, and a
+            // string costs 1. Any type that is larger than a string counts as a record.
             let is_record = size_of::<T>() > size_of::<String>();
             let weight = count.saturating_mul(if is_record { ENTRY_WEIGHT } else { 1 });
             *remaining = remaining.checked_sub(weight).ok_or(FragmentError)?;

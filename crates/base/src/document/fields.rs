@@ -333,6 +333,7 @@ impl Fields<'_> {
     /// Like `Fields::take`, but `name` is never suggested as the correction of a misspelt key. If a
     /// body has the key several times, the last value wins.
     pub fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
+        // The reference documentation is generated from the names that readers request.
         #[cfg(any(test, feature = "test-support"))]
         super::shape::record_request(&self.remaining, name);
         let (report, mut found) = (self.report, None::<Entry>);
@@ -407,8 +408,8 @@ impl Fields<'_> {
                 });
             }
         } else if let Some(entry) = self.remaining.first() {
-            // Lenient dialects accept unknown fields. Only the first is noted, for the caller to
-            // report.
+            // A lenient body and the journal may have unknown fields. Only the first one in this
+            // object is noted, for the caller to report.
             let hint = self.suggest(&entry.key);
             let hint = hint.map(|suggestion| format!(" (did you mean {suggestion}?)"));
             let skipped = path(entry) + &hint.unwrap_or_default();
@@ -436,7 +437,8 @@ fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
     }
-    // Underscores are ignored only for HTTP API names, which start with a capital letter.
+    // Underscores are ignored only if `name` is an HTTP API name, which starts with a capital
+    // letter.
     let is_loose = dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
     let lower = |byte: u8| byte.to_ascii_lowercase();
     let letters = key.bytes().filter(|byte| *byte != b'_');

@@ -256,7 +256,7 @@ impl<T: 'static> Key<T> {
     where
         T: std::fmt::Debug,
     {
-        // A field without a name is either derived or a nested struct.
+        // A field without a key name is either derived from other keys or a nested struct.
         if self.names.is_empty() {
             return (self.describe_nested)(value);
         }
@@ -357,7 +357,7 @@ pub fn as_tcp_url(address: &SocketAddr) -> Json {
     format!("tcp://{address}").into()
 }
 
-/// The keys of a disabled component are still validated.
+/// `None` stands for the settings of a disabled component. Its keys are still validated.
 impl<T: Keys> Keys for Option<T> {
     fn read(source: &mut Source<'_, '_>) -> Setter<Self> {
         let set = T::read(source);

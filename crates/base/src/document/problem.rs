@@ -42,8 +42,8 @@ impl Problem {
         self
     }
 
-    /// Orders problems by line. Within a line, problems with unknown keys and top-level keys come
-    /// first, since they may explain the other problems.
+    /// Orders problems by line. Within a line, the problems that concern an unknown key or a
+    /// top-level key come first, since they may explain the other problems.
     pub(super) fn sort_key(&self) -> impl Ord + use<> {
         let is_known = matches!(self.kind, ProblemKind::Other(_));
         let position = self.location.0.as_ref().map(|origin| origin.position);

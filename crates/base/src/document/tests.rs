@@ -1,4 +1,5 @@
-//! Tests of reading fields from request bodies. Configuration files are mostly tested in `config`.
+//! Tests of reading fields from request bodies. Most tests of configuration files are in the
+//! agent's `config` module.
 
 use std::time::Duration;
 

@@ -18,8 +18,8 @@ use super::fields::{Dialect, Field, FromField};
 use super::problem::quote_truncated;
 use super::tree::Value;
 
-/// Maximum domain length in bytes. It leaves space for the labels that are prepended to the domain
-/// (RFC 1035 §2.3.4).
+/// Maximum domain length in bytes. A DNS name has at most 255 bytes (RFC 1035 §2.3.4), so this
+/// leaves space for the labels that are prepended to the domain.
 const MAX_DOMAIN_BYTES: usize = 128;
 
 impl Field<'_> {
@@ -216,7 +216,7 @@ from_field! {
     }),
 }
 
-/// A duration in Go's format. A body may also give an integer number of nanoseconds.
+/// Reads a duration in Go's format. A request body may also give an integer number of nanoseconds.
 impl FromField for Duration {
     fn from_field(field: &mut Field<'_>) -> Option<Self> {
         const IN_BODY: &str = "a duration like \"10s\" or an integer of nanoseconds of at least 0";

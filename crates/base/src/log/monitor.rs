@@ -38,8 +38,8 @@ pub struct Monitor {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The `rank` of the most verbose level that a listener wants, from 1 (error) to 5 (trace); 0
-    /// while there is no listener.
+    /// The most verbose level that a listener wants, as a number from 1 (error) to 5 (trace). It is
+    /// 0 while there is no listener.
     max_rank: AtomicU8,
     listeners: Mutex<Vec<Arc<Queue>>>,
 }
@@ -139,8 +139,8 @@ impl Queue {
     fn push(&self, line: &str) {
         let mut queued = self.pending.lock();
         if queued.dropped > 0 || queued.lines.len() + line.len() > MAX_QUEUED_BYTES {
-            // After one drop, drop all later lines too, or they would appear before the notice of
-            // the gap.
+            // Once a line has been dropped, drop all later lines until the listener reads the
+            // queue. Otherwise they would appear before the notice that reports the dropped lines.
             queued.dropped += 1;
         } else {
             queued.lines.push_str(line);

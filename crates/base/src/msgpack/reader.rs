@@ -245,7 +245,8 @@ impl<'a> Reader<'a> {
                 return self.take(bytes).map(drop);
             }
         };
-        // An empty container adds no nesting level, which matches `Scanner`.
+        // An empty container adds no nesting level. `Scanner` counts levels in the same way, so
+        // both accept the same input.
         if values == 0 {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Finds value boundaries in input that arrives in pieces.
+//! Finds where msgpack values end, in input that arrives in pieces.
 
 use super::reader::{MAX_DEPTH, ReadError, measure};
 
@@ -28,8 +28,8 @@ impl Scanner {
     /// Returns the total size of the values once all of them are in `input`.
     ///
     /// # Errors
-    /// The input has an invalid marker, is nested too deeply, or declares more than the limit. More
-    /// input cannot fix that.
+    /// A value starts with an invalid type marker, the input is nested too deeply, or it declares
+    /// more than `max_bytes` bytes. More input cannot fix that.
     pub fn advance(&mut self, input: &[u8]) -> Result<Option<usize>, ReadError> {
         loop {
             // Close every container whose values have all been seen.
@@ -42,7 +42,8 @@ impl Scanner {
             let Some(value) = input.get(self.position..) else {
                 return Ok(None);
             };
-            // The header is incomplete. No state has changed, so the next call retries it.
+            // `bytes` is the value's size without its nested values, and `inner` is their number.
+            // If the header is incomplete, no state changes, so the next call retries it.
             let Some((bytes, inner)) = measure(value)? else {
                 return Ok(None);
             };

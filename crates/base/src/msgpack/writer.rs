@@ -130,7 +130,8 @@ impl<'b> Writer<'b> {
         let bytes = number.to_be_bytes();
         match number {
             0.. => self.unsigned(number.unsigned_abs()),
-            // From -32 to -1, the value is its own marker (negative fixint).
+            // A number from -32 to -1 is written as one byte, without a separate marker (negative
+            // fixint).
             -0x20..=-1 => self.out.push(bytes[7]),
             -0x80..=-0x21 => self.write_marked(0xd0, &bytes[7..]),
             -0x8000..=-0x81 => self.write_marked(0xd1, &bytes[6..]),

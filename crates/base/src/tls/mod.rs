@@ -1,7 +1,7 @@
 //! Certificates, and TLS for clients and servers.
 //!
-//! `credentials` reads PEM files, and `trust` decides which servers a client accepts. `cluster` is
-//! TLS on the server RPC port (8300); `client` is TLS for the command line.
+//! The submodule `credentials` reads PEM files, and `trust` decides which servers a client accepts.
+//! `cluster` is TLS on the server RPC port (8300); `client` is TLS for the command line.
 
 mod client;
 mod cluster;

@@ -21,7 +21,8 @@ pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) ->
     })
 }
 
-/// Declares `verify_incoming`, which either of two top-level keys enables.
+/// Declares the setting `verify_incoming`. At the top level, either `verify_incoming` or
+/// `verify_incoming_rpc` enables it.
 pub(super) fn verify_incoming() -> Key<bool> {
     Key::new("verify_incoming|verify_incoming_rpc", |source| {
         let rpc_only: Option<bool> = source.fields.get("verify_incoming_rpc");
@@ -64,7 +65,7 @@ pub fn configured_key(tree: &Node, name: &str) -> String {
     written.unwrap_or_else(|| name.to_owned())
 }
 
-/// Presents a path, or an empty string if it is unset.
+/// Converts a path to JSON for `/v1/agent/self`. An unset path becomes an empty string.
 #[expect(
     clippy::ref_option,
     reason = "`shown_as` passes a reference to the field"

@@ -13,7 +13,8 @@ use arc_swap::Guard;
 
 use herald_store::catalog::index::Slot;
 
-/// Entries per set. The table is set-associative, and the number of sets is a power of two.
+/// Entries per set. The table is set-associative: a name's hash selects one set, and the name may
+/// be in any entry (way) of that set. The number of sets is a power of two.
 const WAYS: usize = 4;
 /// Initial size of the table.
 const MIN_SLOTS: usize = 64;

@@ -25,9 +25,9 @@ pub(super) fn deny_recursion(buffer: &mut [u8], action: Action) {
 
 impl Exchange<'_> {
     /// Returns whether the query is for the apex of the zone in the `domain` setting, and this
-    /// server can transfer that zone to secondaries. Until a leader has published a first version
-    /// of the zone, this returns false for SOA queries, which are then answered as on any other
-    /// agent.
+    /// server can transfer that zone to secondaries. Until the Raft leader has published a first
+    /// version of the zone, this returns false for SOA queries, which are then answered as on any
+    /// other agent.
     #[cold]
     pub(super) fn is_for_primary(&self, state: &WorkerState, zone_match: ZoneMatch<'_>) -> bool {
         let is_published = || state.catalog.peek(|it| it.zone.version().is_some());

@@ -233,7 +233,8 @@ impl Exchange<'_> {
             {
                 Action::Transfer
             }
-            // Only the `Transfer` arm above serves zone transfers, and only of the zone `domain`.
+            // Only the `Transfer` arm above serves zone transfers, and only for the zone that the
+            // `domain` setting names.
             _ if matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) => {
                 self.reject(buffer, Rcode::Refused)
             }
@@ -257,7 +258,7 @@ impl Exchange<'_> {
         let query = buffer.iter_mut().zip(&state.saved_query);
         query.for_each(|(target, byte)| *target = *byte);
         // Fetching again cannot help if there is no upstream (no server to ask), or if a server
-        // already confirmed the name and it was then evicted.
+        // already confirmed the name and the name was then evicted from this agent's cache.
         let is_final = self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
         if !is_final {
             return Action::SlowPath;
@@ -267,8 +268,8 @@ impl Exchange<'_> {
         self.fail(state, buffer, self.settings.primary(), EdeCode::NotReady)
     }
 
-    /// Answers SERVFAIL. Whether the name exists is unknown, and resolvers would cache a false
-    /// NXDOMAIN.
+    /// Answers SERVFAIL. This is for queries where it is unknown whether the name exists, because
+    /// resolvers would cache a false NXDOMAIN.
     fn fail(
         &self,
         state: &mut WorkerState,
@@ -338,7 +339,7 @@ impl Exchange<'_> {
         let age = match staleness {
             Staleness::Usable(age) => age,
             Staleness::NotReady if !query_name.needs_catalog() => Duration::ZERO,
-            // The slow path waits for the initial state.
+            // The slow path waits until the catalog is first loaded.
             Staleness::NotReady if self.results.is_none() => return Action::SlowPath,
             Staleness::NotReady => return self.fail(state, buffer, zone, EdeCode::NotReady),
             Staleness::NeedsLeader => return Action::SlowPath,
@@ -348,7 +349,8 @@ impl Exchange<'_> {
         message.reuse_question(self.name, zone_start);
         match self.answer_name(state, &mut message, query_name) {
             Some(outcome) if matches!(query_name, QueryName::PreparedQuery { .. }) => {
-                // The result may depend on the client's subnet, so scope the answer to it.
+                // The result may depend on the client's subnet, so tell resolvers to cache the
+                // answer for that subnet only.
                 let edns = self.edns.copied().map(Edns::scoped);
                 let edns = edns.as_ref();
                 Exchange { edns, ..*self }.finish(state, &mut message, outcome, age)
@@ -430,7 +432,8 @@ impl Exchange<'_> {
             settings: self.settings,
             qtype: self.query.qtype,
             client,
-            // A client that advertises a size, however small, expects as many records as fit.
+            // A TCP client, or one that advertises an EDNS size, however small, expects as many
+            // records as fit.
             max_answers: if client == ClientKind::Plain {
                 self.settings.udp_answer_limit
             } else {

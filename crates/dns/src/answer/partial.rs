@@ -44,12 +44,13 @@ pub(crate) fn report(
     omission: Omission,
 ) {
     state.query.is_partial = true;
-    // With TC set, the client knows and can retry over TCP.
+    // If the answer will have the TC (truncated) flag, the client knows that it is incomplete and
+    // can retry over TCP.
     let signals_truncation = context.settings.enable_truncate
         && omission.limit != AnswerLimit::Addresses
         && context.client != ClientKind::Tcp;
     let should_log = !signals_truncation && state.log_throttle.is_due(&found.view.name);
-    // Without an OPT record there is no extended error.
+    // A `Plain` client sent no OPT record, so it cannot receive an extended error.
     let fits = context.client != ClientKind::Plain && omission.remaining >= MIN_EDE_BYTES;
     // Counting the instances may need a scan, so skip it if no one will see the result.
     if !should_log && !fits {
@@ -84,7 +85,8 @@ fn log_partial_answer(
         (AnswerLimit::MessageSize, _) => "dns_config.enable_truncate",
     };
     let line = format!("{client} see {coverage} of {service}: {setting}");
-    // Log from another thread: the log may be a full pipe, and a worker must never block.
+    // Log from another thread: the log may be a full pipe, and a thread that answers queries must
+    // never block.
     let write = move || tracing::info!("{line}");
     let thread = std::thread::Builder::new().name("dns-log".to_owned());
     drop(thread.spawn(write));

@@ -25,8 +25,8 @@ const WAYS: usize = 4;
 /// A worker checks whether a log line is due only once per this many partial answers.
 const CHECK_EVERY: u32 = 64;
 
-/// Number of partial answers, counted from the start of a worker, that are exempt from
-/// `CHECK_EVERY`: the worker checks each of them.
+/// Each of a worker's first partial answers, up to this number, is checked regardless of
+/// `CHECK_EVERY`.
 const INITIAL_CHECKS: u32 = 1024;
 
 /// The services whose partial answers were logged in the last hour, shared by all workers of an

@@ -43,8 +43,8 @@ pub(crate) fn answer(
     if !results.has_run_query
         && let Some(name) = prepared_query_name(name, labels)
     {
-        // `fresh` requires the query to run on the leader's state. That is needed if the local data
-        // is too stale, or if `allow_stale` is off and the datacenter is remote.
+        // `fresh` requires the query to run on the Raft leader's state. That is needed if the local
+        // data is too stale, or if `allow_stale` is off and the datacenter is remote.
         let fresh = state.catalog_mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
         let call = PreparedQueryCall::new(name, question.client, context.settings, fresh);

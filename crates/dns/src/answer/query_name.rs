@@ -94,7 +94,8 @@ impl QueryName {
         query_name.with_datacenter(name, datacenter_start, zone_start, settings)
     }
 
-    /// Parses the labels between `datacenter_start` and the zone: none, `<datacenter>` or `<datacenter>.dc`.
+    /// Parses the labels from `datacenter_start` up to the zone. They may be absent, `<datacenter>`
+    /// or `<datacenter>.dc`.
     #[inline]
     fn with_datacenter(
         self,
@@ -226,7 +227,8 @@ fn parse_address_name(
     zone_start: usize,
     settings: &Settings,
 ) -> QueryName {
-    // A repeated zone comes from a resolver's search list, and must stay NXDOMAIN.
+    // A name that contains the zone twice comes from a resolver's search list, and must get
+    // NXDOMAIN.
     if labels + 1 < zone_start && settings.repeats_zone(name, zone_start) {
         return QueryName::Missing;
     }

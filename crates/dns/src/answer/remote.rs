@@ -64,8 +64,8 @@ impl Exchange<'_> {
                 let datacenter = str::from_utf8(label).ok().and_then(|it| it.parse().ok());
                 self.answer_prepared(state, buffer, zone, query_name, datacenter.as_ref())
             }
-            // Parents of names, and other forms without catalog data, are the same in every
-            // datacenter.
+            // A name that needs no catalog data, such as `service.dc2.consul`, has the same answer
+            // in every datacenter.
             _ if !needs_views => self.answer_local(state, buffer, zone, query_name),
             (_, None) if self.results.is_none() => Action::SlowPath,
             (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
@@ -88,8 +88,8 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
     ) -> Action {
-        // A client agent (`is_partial`) must fetch the list from a server; a server knows the list
-        // once its state is loaded.
+        // A client agent (`is_partial`, as it has only part of the catalog) must fetch the list
+        // from a server. A server knows the list once its state is loaded.
         let is_list_current = if state.datacenters.is_partial() {
             self.results.is_some_and(|results| results.has_datacenters)
         } else {
@@ -149,7 +149,7 @@ impl Exchange<'_> {
         failover: &Failover,
     ) -> Action {
         let (mut has_unreachable, mut has_stale) = (false, false);
-        // One round without stale datacenters, then one with them.
+        // `allows_stale` is false in the first pass, and true in the second.
         let rounds = [false, true].into_iter();
         for (allows_stale, datacenter) in
             rounds.flat_map(|stale| failover.iter().map(move |it| (stale, it)))
@@ -196,7 +196,8 @@ impl Exchange<'_> {
     }
 
     /// Answers from the views of `remote`. Copies to `state` what must still be fetched, and the
-    /// flags for metrics. `is_failover` is false if the name itself carries the datacenter's label.
+    /// flags for metrics. `is_failover` is true if `remote` is tried as a failover datacenter, and
+    /// false if the name itself carries its label.
     #[inline]
     fn try_datacenter(
         &self,

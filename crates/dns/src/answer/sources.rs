@@ -26,6 +26,6 @@ pub struct Sources {
     /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,
     /// Rate-limits log lines about partial answers (answers that omit instances). With `None`, as
-    /// for `explain`, nothing is logged.
+    /// when an answer is only being explained to an operator, nothing is logged.
     pub partial_answer_log: Option<Arc<PartialAnswerLog>>,
 }

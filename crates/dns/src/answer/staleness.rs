@@ -12,17 +12,17 @@ use crate::wire::edns::EdeCode;
 pub(super) enum Staleness {
     /// No state is loaded yet.
     NotReady,
-    /// Memory is usable, and has this age.
+    /// The catalog is usable. Holds the time since the last contact with the leader.
     Usable(Duration),
     /// The slow path must catch up with the leader first.
     NeedsLeader,
-    /// Memory is too stale. The query gets SERVFAIL with this extended error.
+    /// The catalog is too stale. The query gets SERVFAIL with this extended error.
     Unusable(EdeCode),
 }
 
 impl Exchange<'_> {
-    /// Decides whether memory is fresh enough to answer from. On a client agent with stale data, it
-    /// restricts `state` to the names that a server has confirmed for this query.
+    /// Decides whether the catalog is fresh enough to answer from. On a client agent with stale
+    /// data, this also restricts `state` to the names that a server has confirmed for this query.
     #[inline]
     pub(super) fn staleness(&self, state: &mut WorkerState) -> Staleness {
         if !self.freshness.is_loaded() {

@@ -1,5 +1,6 @@
-//! The state shared by the record writers: a worker's caches and scratch space ([`WorkerState`]),
-//! the parameters of one query ([`Context`]), and its result ([`Outcome`]).
+//! The state shared by the code that writes DNS records: the caches and scratch space of a worker
+//! thread ([`WorkerState`]), the parameters of one query ([`Context`]), and its result
+//! ([`Outcome`]).
 //!
 //! A view is the catalog's immutable snapshot of one service or node. A `folded` name is in lower
 //! case.
@@ -56,7 +57,7 @@ pub(crate) struct WorkerState {
     pub(crate) saved_query: Vec<u8>,
     /// The names that are known not to exist. Set only for the catalog of a remote datacenter.
     pub(crate) negative_cache: Option<AbsentNames>,
-    /// Determines which names fail over.
+    /// The remote datacenters, and each service's list of datacenters to fail over to.
     pub(crate) datacenters: Datacenters,
 }
 
@@ -71,7 +72,8 @@ pub(crate) struct QueryState {
     pub(crate) stale: bool,
     /// Whether the answer omits instances.
     pub(crate) is_partial: bool,
-    /// How many instances a partial answer contains, if that can be reported to the client.
+    /// How many instances an answer that omits some contains, if that can be reported to the
+    /// client.
     pub(crate) coverage: Option<Coverage>,
     /// The first thing that must be fetched from the servers before the query can be answered.
     pub(crate) miss: Option<LookupMiss>,
@@ -361,7 +363,8 @@ impl WorkerState {
         true
     }
 
-    /// Resets the per-query state. `results` is what the slow path has fetched for the new query.
+    /// Resets the per-query state. `results` is what the slow path (the tasks that may wait for
+    /// servers) has fetched for the new query.
     pub(crate) fn start_query(&mut self, query: &[u8], results: Option<&UpstreamResults>) {
         self.query = QueryState::default();
         // With an incomplete catalog, a miss may be detected after the answer has overwritten the

@@ -96,8 +96,8 @@ async fn query_as(
     buffer.resize(MAX_MESSAGE_BYTES, 0);
     let settings = sources.settings.load_full();
     let (action, message) = match responder.handle(&received, &mut buffer) {
-        // Same order as the slow path: the zones from files first, and then memory, with any
-        // missing data fetched from the upstream.
+        // Try the sources in the same order as the slow path: the zones from files first, and then
+        // memory, with any missing data fetched from the upstream.
         Action::SlowPath => {
             if let Some(next) = sources.zones.answer(&query, &received, &settings) {
                 next
@@ -116,8 +116,8 @@ async fn query_as(
             let answer = sources.complete(targets, action, &message, &received);
             answer.await.unwrap_or_default()
         }
-        // Of the transfer requests, answer only an SOA query, because an explanation must not leak
-        // the zone.
+        // `Transfer` covers SOA, AXFR and IXFR queries. Answer only the SOA query, because an
+        // explanation must not leak the zone.
         Action::Transfer if question.qtype() == rtype::SOA => {
             let mut messages = sources.transfer(&message, &received).await;
             messages.recv().await.unwrap_or_default()
@@ -144,8 +144,9 @@ fn encode_query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     query
 }
 
-/// Summarizes the replies. `possible` is the number of records that an answer without limits would
-/// have. If that is unknown, the record count of the largest reply is used.
+/// Summarizes the replies, and returns the records of the reply to `SHOWN_CLIENT`. `possible` is
+/// the number of records that an answer without limits would have. If that is unknown, the record
+/// count of the largest reply is used.
 pub(super) fn describe(
     replies: &[Vec<u8>],
     settings: &Settings,

@@ -15,7 +15,7 @@ use crate::wire::encode::Rcode;
 use crate::wire::name::Name;
 
 /// Parses a name in the catalog's zone, or returns `None` for any other name. Also returns whether
-/// the name specifies a datacenter, and the label that may do so.
+/// the name specifies a datacenter, and the label that holds the datacenter's name if it does.
 fn parse_name<'n>(
     sources: &Sources,
     name: &'n Name,

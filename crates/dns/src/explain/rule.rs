@@ -38,7 +38,7 @@ pub(super) struct Rule {
     pub(super) notes: Vec<String>,
 }
 
-/// The service that a name refers to or would refer to.
+/// The service that a name refers to, even if no instance has the name's tags.
 #[derive(Debug)]
 pub(super) struct NamedService {
     /// The name as registered.

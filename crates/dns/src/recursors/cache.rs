@@ -36,7 +36,8 @@ struct Generations {
 
 #[derive(Clone)]
 struct Entry {
-    /// Encoded, since a decoded message takes up to twenty times the memory.
+    /// The response is stored in wire format, since a decoded message takes up to twenty times the
+    /// memory.
     response: Arc<[u8]>,
     stored_at: Instant,
     ttl_seconds: u32,

@@ -28,8 +28,8 @@ const MAX_DATAGRAM_BYTES: usize = 4_096;
 
 /// A question with the flags that affect its answer.
 ///
-/// The flags are copied from the client. A recursor that cannot handle EDNS or AD therefore still
-/// works for clients that do not use them, as it does with Consul.
+/// The flags are copied from the client's query. A recursor that cannot handle EDNS or the AD flag
+/// therefore still works for clients that do not use them, as it does with Consul.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the query")]
 pub(super) struct Request {
@@ -216,7 +216,8 @@ async fn receive(socket: &UdpSocket, id: u16, request: &Request) -> io::Result<O
     loop {
         bytes.clear();
         socket.recv_buf(&mut bytes).await?;
-        // Ignore other ids, and messages without QR, the top bit of the third byte.
+        // Ignore messages with another ID, and those that are not responses (QR, the top bit of the
+        // third byte, is clear).
         if !bytes.starts_with(&id.to_be_bytes()) || !matches!(bytes.get(2), Some(0x80..)) {
             continue;
         }

@@ -55,8 +55,8 @@ pub(super) struct Resolver {
     #[debug(skip)]
     pub(super) cache: Cache,
     servers: Vec<Arc<Server>>,
-    /// The lookups in flight. Each holds a permit of the `in_flight` semaphore, which bounds their
-    /// number.
+    /// The lookups in flight. Each holds a permit of the `in_flight` semaphore that is passed to
+    /// `resolve`, which bounds their number.
     #[debug(skip)]
     lookups: Mutex<HashMap<Request, Lookup>>,
     metrics: RecursorMetrics,
@@ -104,9 +104,9 @@ impl Resolver {
         found
     }
 
-    /// Joins the lookup of `request` that is in flight and hands `permit` back, or starts a new
-    /// lookup. A new lookup takes the permit and runs to completion even if the client gives up, so
-    /// that a retry finds the answer in the cache.
+    /// If a lookup of `request` is in flight, returns that lookup and hands `permit` back.
+    /// Otherwise starts a new lookup, which keeps the permit. It runs to completion even if the
+    /// client gives up, so that a retry finds the answer in the cache.
     fn join(
         self: &Arc<Self>,
         request: Request,

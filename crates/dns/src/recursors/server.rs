@@ -141,8 +141,8 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         let next = clock::now() + PROBE_INTERVAL;
         let mut probes = Vec::new();
         for request in &requests {
-            // Probe as for a TCP client, which tries both transports, since some recursors support
-            // only one.
+            // With `Transport::Tcp`, `send_query` tries both UDP and TCP. The probe needs that,
+            // since some recursors support only one of them.
             let response =
                 exchange::send_query(server.address, request, Transport::Tcp, server.timeout);
             probes.push(response.boxed());
@@ -152,8 +152,8 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         }
         {
             let mut health = server.health.lock();
-            // Check and clear under one lock, so that a new failure either sees this probe running
-            // or starts another.
+            // Check the health and clear `is_probed` under one lock, so that a new failure either
+            // sees this probe running or starts another.
             if health.responded_at >= Some(since) && !health.is_unresponsive {
                 health.is_probed = false;
                 return;

@@ -77,7 +77,7 @@ impl SlowPathSources {
             settings: &settings,
             received,
         };
-        // Boxed, so that the tasks of other queries stay small.
+        // The future is boxed, so that the slow path's tasks for other queries stay small.
         Box::pin(resolver.complete(action, message)).await
     }
 }
@@ -176,7 +176,8 @@ impl AliasResolver<'_> {
     /// this client.
     async fn lookup(&self, query: &Message) -> Option<(Source, Message)> {
         let question = query.queries.first()?;
-        // Without RD the client is a resolver that follows aliases itself.
+        // A client that does not set RD (recursion desired) is a resolver that follows aliases
+        // itself.
         let may_recurse =
             query.recursion_desired && self.settings.recurses_for(self.received.source.ip());
         match response::match_zone(&question.name, self.settings) {
@@ -240,7 +241,7 @@ impl Chain {
     fn advance(&mut self, found: &Message) -> Option<Name> {
         let records = found.answers.iter().filter(|it| it.name == self.end.name);
         let target = records.clone().find_map(alias_target)?.clone();
-        // The only other record at a CNAME's name is its signature.
+        // Any other record with this name can only be the CNAME's signature, so it is copied too.
         self.aliases.extend(records.cloned());
         self.end.name = target.clone();
         Some(target)
@@ -267,7 +268,8 @@ impl Chain {
             last.answers.retain(|it| self.is_wanted(it));
             last.answers.splice(..0, self.aliases.drain(..));
         } else {
-            // The aliases alone would be mistaken for a negative answer, and cached.
+            // A client would mistake an answer with only the aliases for a negative answer, and
+            // cache it.
             last = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
             answer.metadata.authoritative = false;
         }

@@ -37,8 +37,8 @@ const RCODES: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct RowCounter(AtomicU64);
 
-/// The counters of one writer. Aligned so that no two rows share a cache line, or a pair of lines
-/// that the processor prefetches together.
+/// The counters of one writer. The struct is aligned so that no two rows share a cache line, or a
+/// pair of lines that the processor prefetches together.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct MetricsRow {
@@ -105,13 +105,13 @@ pub struct DatagramTotals {
     pub received: u64,
     /// Answers sent.
     pub answered: u64,
-    /// Shed because they had waited too long.
+    /// Queries that were shed (discarded under overload) because they had waited too long.
     pub shed: u64,
-    /// Not queries, or left unanswered because of a bug.
+    /// Datagrams that were not queries, or were left unanswered because of a bug.
     pub dropped: u64,
     /// Answers that the kernel failed to send.
     pub refused: u64,
-    /// Dropped by the kernel before this process could read them.
+    /// Datagrams that the kernel dropped before this process could read them.
     pub kernel_dropped: u64,
     /// System calls that received datagrams.
     pub batches: u64,
@@ -135,8 +135,8 @@ impl RowCounter {
 }
 
 impl MetricsRow {
-    /// Records the query type and any special properties of the answer. `add` is [`RowCounter::add`] on
-    /// a worker's row, and [`RowCounter::add_shared`] otherwise.
+    /// Records the query type, and whether the answer was stale, omitted instances or failed over.
+    /// `add` is [`RowCounter::add`] on a worker's row, and [`RowCounter::add_shared`] otherwise.
     pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&RowCounter, u64)) {
         if let Some(count) = summary
             .qtype

@@ -94,7 +94,8 @@ pub struct SlowPathSources {
 }
 
 impl SlowPathSources {
-    /// Passes a secondary's request to the primary, and returns the stream of response messages.
+    /// Passes the request of a secondary name server to the code that serves zone transfers, and
+    /// returns the stream of response messages.
     pub async fn transfer(
         &self,
         query: &[u8],
@@ -152,7 +153,7 @@ impl SlowPath {
         metrics: &Arc<DnsMetrics>,
         tasks: &Tasks,
     ) -> Self {
-        // Large enough for a job from every permit of both semaphores.
+        // The channel is large enough for a job from every permit of both semaphores.
         let (jobs, received) = mpsc::channel(2 * limits.max_queries.max(1));
         let pool = Arc::new(Pool {
             sources,
@@ -316,8 +317,8 @@ impl Pool {
         let upstream = &sources.upstream;
         let resolved = upstream.resolve(&sources.datacenters, upstream_deadline, attempt);
         let (action, message, summary) = resolved.await?;
-        // The worker or TCP connection has already counted the query, so only these flags are
-        // added here.
+        // The worker or TCP connection has already counted the query, so only the properties of the
+        // answer are counted here.
         let row = match job.received.transport {
             Transport::Udp => &self.metrics.slow,
             Transport::Tcp => &self.metrics.tcp,
@@ -371,7 +372,8 @@ fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCod
     // Echo CD, and set the RCODE to 2 (SERVFAIL).
     *rcode = recursion_available | (*rcode & 0x10) | 2;
     let [high, low] = (code as u16).to_be_bytes();
-    // Root, type 41, 1,232 bytes, no flags, one option of two bytes (RFC 6891 §6.1.2, RFC 8914 §2).
+    // The OPT record has the root name, type 41, a size of 1,232 bytes, no flags, and one option:
+    // the extended error (15) with its two-byte code (RFC 6891 §6.1.2, RFC 8914 §2).
     let opt: [u8; 17] = [
         0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
     ];

@@ -1,6 +1,7 @@
 //! Binds the DNS sockets and reads the kernel's drop counters for them.
 //!
-//! This module only sets sockets up. `udp` reads the datagrams, and `tcp` serves the connections.
+//! This module only sets sockets up. The module `udp` reads the datagrams, and `tcp` serves the
+//! connections.
 //!
 //! **Invariant**: an address's TCP listener is bound before its UDP sockets, and without
 //! `SO_REUSEPORT`. The UDP sockets use that option so that the workers can share the port, which
@@ -158,8 +159,8 @@ fn share_port(
     config: &Config,
     workers: usize,
 ) -> io::Result<Vec<Arc<DnsSocket>>> {
-    // Another program that holds only the UDP port would share it silently. This exclusive bind
-    // detects it.
+    // If another program had bound only the UDP port, also with `SO_REUSEPORT`, the two would share
+    // it unnoticed. This exclusive bind, which is closed again at once, detects such a program.
     open(address, Type::DGRAM, only_v6)?.bind(&address.into())?;
     (0..workers)
         .map(|_| DnsSocket::bind(address, only_v6, config).map(Arc::new))
@@ -175,8 +176,8 @@ fn is_dual_stack(address: SocketAddr, config: &Config) -> bool {
 
 fn listen(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {
     let socket = open(address, Type::STREAM, only_v6)?;
-    // Lets a restarted agent bind while old connections linger in TIME_WAIT; it does not let two
-    // listeners share the port.
+    // This option lets a restarted agent bind while old connections linger in TIME_WAIT. It does
+    // not let two listeners share the port.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
@@ -290,8 +291,9 @@ fn sum_drops(table: &str, inodes: &[u64]) -> u64 {
 }
 
 impl LocalAddress {
-    /// Creates the address of a received IPv6 packet. The interface is retained only for link-local
-    /// addresses; otherwise the route decides.
+    /// Creates the destination address of a received IPv6 packet. The interface is retained only
+    /// for a link-local address. For other addresses, the routing table picks the interface of the
+    /// reply.
     #[cfg(target_os = "linux")]
     pub(crate) fn v6(address: Ipv6Addr, interface: u32) -> Self {
         let scoped = address.is_unicast_link_local();
@@ -476,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_second_agent_names_address_and_port() {
+    fn second_agent_gets_an_error_with_address_and_port() {
         let first = bind(&config(&["127.0.0.1"], 0), 1).unwrap();
         let port = first[0].address.port();
         let error = bind(&config(&["127.0.0.1"], port), 1).unwrap_err();

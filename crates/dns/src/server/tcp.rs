@@ -293,8 +293,9 @@ impl<H: Handler> Connection<H> {
                     // `submit` returns 0 if no answer is to be sent now, or else the length of a
                     // SERVFAIL.
                     match server.slow_path.submit(action, &received, buffer, reply_to) {
-                        // Do not wait for a PTR query: a client agent learns only on the slow
-                        // path that the address is unknown, and may then forward the query.
+                        // Do not wait for the answer to a PTR query. A client agent learns only on
+                        // the slow path that the address is unknown, and may then forward the query
+                        // to a recursor.
                         0 if action == Action::SlowPath && summary.qtype != Some(rtype::PTR) => {
                             return NextStep::Wait(answer);
                         }

@@ -5,7 +5,8 @@
 //! the low four bits of byte 3 are the RCODE: 2 is SERVFAIL and 6 is YXDOMAIN. The slow path is the
 //! pool of tasks for the queries that a handler cannot answer at once.
 //!
-//! Long, since the UDP, TCP, slow path and zone tests share one engine fixture and its clients.
+//! This file is long because the UDP, TCP, slow path and zone tests share one engine fixture and
+//! its clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};

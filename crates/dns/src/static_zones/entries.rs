@@ -116,7 +116,7 @@ fn quoted_length(text: &str) -> Result<usize, &'static str> {
     for (index, byte) in text.bytes().enumerate().skip(1) {
         match (byte, is_escaped) {
             (b'"', false) => return Ok(index + 1),
-            // hickory decodes these differently from RFC 1035 §5.1.
+            // hickory decodes a backslash followed by digits differently from RFC 1035 §5.1.
             (b'0'..=b'9', true) => return Err("an escape of the form \\DDD is not supported"),
             _ => is_escaped = byte == b'\\' && !is_escaped,
         }

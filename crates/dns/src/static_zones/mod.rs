@@ -1,8 +1,8 @@
 //! Static zones: RFC 1035 §5 master files, loaded at startup. They are served on the slow path,
 //! that is, by tokio tasks and not by the UDP worker threads.
 //!
-//! A directory holds one file per zone, `<origin>.zone`. `entries` splits a file into directives
-//! and records, `records` parses them, and `zone` looks up names.
+//! A directory holds one file per zone, `<origin>.zone`. The submodule `entries` splits a file into
+//! directives and records, `records` parses them, and `zone` looks up names.
 //!
 //! **Invariant**: input that the parser cannot handle is rejected before or during parsing. A bad
 //! file is a startup error, never a panic.

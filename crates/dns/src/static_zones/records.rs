@@ -117,7 +117,8 @@ impl ZoneBuilder<'_> {
                 // Identical records are merged (RFC 2181 §5), but a second SOA is an error even if
                 // it is equal.
                 _ if is_duplicate && record_type != RecordType::SOA => return Ok(()),
-                // A name may have only one of these, and hickory would silently drop the other.
+                // A name may have only one SOA or CNAME record, and hickory would silently drop one
+                // of two.
                 RecordType::SOA | RecordType::CNAME => {
                     return Err(format!("{name} has a second {record_type} record"));
                 }

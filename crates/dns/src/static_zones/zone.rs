@@ -104,8 +104,8 @@ impl Zone {
 
     fn find(&self, name: &Name, query_type: RecordType) -> Match<'_> {
         let labels = name.iter().count();
-        // Walk down from the apex, whose own NS records are no delegation, so that the highest zone
-        // cut wins.
+        // Walk down from the apex, so that the highest zone cut wins. The apex itself is skipped,
+        // because its NS records are not a delegation.
         for depth in self.apex.iter().count() + 1..=labels {
             let ancestor = name.trim_to(depth);
             let Some(node) = self.nodes.get(&ancestor) else {

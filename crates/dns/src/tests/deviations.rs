@@ -7,7 +7,7 @@
 //! query to a task that may wait, and `send_without_upstream` answers as that task would if it
 //! could reach no server. `errors` returns the extended errors; code 0 is "Other".
 //!
-//! Long, since all differences are kept in one file, so that each is easy to find.
+//! This file is long because all differences are kept in one file, so that each is easy to find.
 
 use std::time::Duration;
 
@@ -1257,7 +1257,8 @@ mod hyphens {
     }
 }
 
-/// Answers that omit some instances. The log message about them is tested in `answer::partial_answer_log`.
+/// Answers that omit some instances. The log message about them is tested in
+/// `answer::partial_answer_log`.
 mod partial_answer {
     use super::*;
     use crate::Handler;

@@ -177,7 +177,7 @@ fn service_with_a_dot_in_its_name_does_not_resolve() {
 }
 
 #[test]
-fn nodes_answer_address_and_metadata() {
+fn node_name_resolves_to_address_and_metadata() {
     let mut fixture = Fixture::new();
     fixture.node_with("Foo.Bar", "10.0.0.9", |node| {
         node.meta = meta(&[("rack", "7"), ("rfc1035-text", "plain")]);
@@ -306,7 +306,7 @@ fn static_zone_names_are_deferred_to_the_slow_path() {
 }
 
 #[test]
-fn with_recursors_ra_is_set_and_unknown_reverse_names_are_forwarded() {
+fn with_recursors_the_ra_flag_is_set_and_unknown_reverse_names_are_forwarded() {
     let mut fixture = Fixture::with_options(|options| {
         options.recursors.addresses = vec![([192, 0, 2, 53], 53).into()];
     });

@@ -49,7 +49,7 @@ fn mixed_catalog() -> Fixture {
     fixture
 }
 
-/// Names that cover every kind of answer from [`mixed_catalog`].
+/// Names whose queries cover every kind of answer that [`mixed_catalog`] can give.
 const NAMES: [&str; 26] = [
     "web.service.consul",
     "v1.0.web.service.dc1.consul",
@@ -104,7 +104,8 @@ fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport
     }
 }
 
-/// Builds a random query, sometimes with bytes changed, inserted or cut off.
+/// Builds a random query, then corrupts it up to three times by changing, inserting or cutting off
+/// bytes. One packet in eight consists only of random bytes.
 fn random_packet(random: &mut Random) -> Vec<u8> {
     if random.below(8) == 0 {
         let length = random.below(80);
@@ -214,7 +215,8 @@ proptest! {
         }
     }
 
-    /// TC is set exactly when answers were omitted, and no size limit is exceeded.
+    /// TC (the truncation flag) is set exactly when answer records were omitted, and no size limit
+    /// is exceeded.
     #[test]
     fn answer_fits_and_tc_marks_omissions(count in 1..60_usize, size in 0..4096_u16, qtype in 0..3_usize) {
         let mut fixture = Fixture::with_options(|options| options.enable_truncate = true);
@@ -225,7 +227,7 @@ proptest! {
             });
         }
         let question = new_query("web.service.consul", ["A", "SRV", "ANY"][qtype]);
-        // The smallest sizes stand for a client without EDNS.
+        // A `size` below 12 stands for a client without EDNS.
         let sized = if size < 12 { question.without_edns() } else { question.with_edns_size(size) };
         let reply = fixture.send(&sized);
         let max = usize::from(size.max(512));

@@ -440,7 +440,8 @@ fn compression_can_be_turned_off() {
         ("1.0.0.10.in-addr.arpa", "PTR"),
         ("9.0.0.10.in-addr.arpa", "PTR"),
     ];
-    // Returns the size and the records of each answer. SOAs are left out: their serial is the time.
+    // Returns the size and the records of each answer. SOA records are left out, because their
+    // serial is the current time.
     let query_all = |fixture: &mut Fixture| {
         questions.map(|(name, qtype)| {
             let answer = fixture.send(&new_query(name, qtype));
@@ -460,7 +461,8 @@ fn compression_can_be_turned_off() {
         assert!(compressed.0 < uncompressed.0);
     }
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
-    // Between the header and the OPT record there is no pointer to the question name.
+    // The bytes between the header (12 bytes) and the OPT record (11 bytes) contain no compression
+    // pointer to the question name.
     let records = &answer.bytes[12..answer.bytes.len() - 11];
     assert!(!records.windows(2).any(|pair| pair == [0xc0, 0x0c]));
 }

@@ -1,4 +1,5 @@
-//! Tests the limits on answer size and record count, and how omissions are reported.
+//! Tests the limits on answer size and record count, and how the TC (truncation) flag reports
+//! omitted records.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +60,7 @@ fn client_without_edns_gets_three_answers_and_no_tc() {
             .len(),
         3
     );
-    // Limits above 8 are treated as 8.
+    // A `udp_answer_limit` above 8 is treated as 8.
     fixture.reload(|options| options.udp_answer_limit = 100);
     assert_eq!(
         fixture.send(&big_query("A").without_edns()).answers().len(),
@@ -255,7 +256,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
         let complete = fixture.send_from(client, &big_query("SRV").over_tcp());
         assert_eq!(complete.answers().len(), 200);
     }
-    // An explicit limit applies to all clients.
+    // An explicit `max_udp_size` applies to all clients.
     fixture.reload(|options| options.max_udp_size = Some(2000));
     for client in ["127.0.0.1", "11.0.0.1"] {
         let bytes = fixture
@@ -274,7 +275,8 @@ fn tcp_answers_use_the_maximum_message_size() {
         2500
     );
     assert!(fixture.send(&big_query("SRV").over_tcp()).answers().len() > 1400);
-    // Every target gets its address, even beyond the reach of compression pointers.
+    // Every SRV target gets its address record, even past the first 16 KiB of the message, which
+    // compression pointers cannot reach.
     let answer = large_service(800).send(&big_query("SRV").over_tcp());
     let (targets, mut addresses) = (answer.answers(), answer.additionals());
     addresses.retain(|record| record.contains(" A "));

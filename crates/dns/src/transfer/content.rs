@@ -1,8 +1,9 @@
 //! Lists the records of a transfer: the whole zone, or its difference from an earlier serial.
 //!
 //! Records are built from the catalog on demand. Only a [`Summary`] is retained between transfers.
-//! It is needed because services share the `<hex>.addr` names that their SRV records target: such a
-//! name is removed from the zone together with the last SRV record that targets it.
+//! It is needed because several services can target the same `<hex>.addr` name (an IP address in
+//! hexadecimal) in their SRV records. Such a name is removed from the zone together with the last
+//! SRV record that targets it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::once;
@@ -65,8 +66,8 @@ impl Content<'_> {
         name_server.chain(nodes).chain(services).chain(targets)
     }
 
-    /// Computes the difference from `serial`. Returns `None` if that serial is unknown, or the
-    /// difference is larger than the zone.
+    /// Computes the changes since `serial`. Returns `None` if that serial is unknown, or if the
+    /// changes have more records than the whole zone.
     pub(super) fn difference(&self, serial: Serial, summary: &Summary) -> Option<Difference> {
         // The zone keeps a journal of recent changes. `revision` holds those since `serial`.
         let (revision, origin) = (self.zone.since(serial)?, self.origin);
@@ -102,7 +103,8 @@ impl Content<'_> {
                 _ => {}
             }
         }
-        // An estimate is enough. Each node counts twice: with and without the datacenter label.
+        // An estimate of the zone's size is enough. Each node counts twice, because it has one name
+        // with the datacenter label and one without.
         let zone_size = summary.records + summary.targets.len() + 2 * self.catalog.node_count();
         (difference.removed.len() + difference.added.len() <= zone_size).then_some(difference)
     }
@@ -145,7 +147,8 @@ impl Summary {
         };
         for name in changed {
             let (built, before) = (content.service(&name), self.remove(&name));
-            // Warn only when a service first exceeds the record limit, not on every transfer.
+            // Warn only when a service first exceeds the limit on records of one type, not on every
+            // transfer.
             if built.omitted > 0 && before.omitted == 0 {
                 tracing::warn!(
                     "zone transfers omit {} instances of {name}: a name has at most {} records of \

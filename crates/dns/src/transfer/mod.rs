@@ -1,4 +1,5 @@
-//! Serves the catalog as a zone to secondary name servers: SOA, AXFR (RFC 5936) and IXFR (RFC 1995).
+//! Serves the catalog as a zone to secondary name servers: SOA, AXFR (RFC 5936) and IXFR (RFC
+//! 1995).
 //!
 //! This module authorizes requests and picks the response. The submodule `records` builds the
 //! records, `content` lists those of a transfer, `response` packs them into messages, `tsig` signs
@@ -77,7 +78,8 @@ enum Plan {
     Fail(ResponseCode),
     /// The SOA record alone.
     Soa(Serial, Origin),
-    /// The zone, or its difference from the secondary's serial.
+    /// The whole zone (`None`), or the changes since the given serial, which the secondary already
+    /// has.
     Transfer(Option<Serial>),
 }
 
@@ -193,7 +195,8 @@ impl Primary {
         }
     }
 
-    /// Sends the zone, or its difference from the serial `from`. Blocks while the secondary reads.
+    /// Sends the whole zone, or the changes since the serial `from`. Blocks whenever `sender` is
+    /// full because the secondary reads slowly.
     fn transfer(
         &self,
         from: Option<Serial>,
@@ -201,8 +204,8 @@ impl Primary {
         response: Response,
         sender: &mpsc::Sender<Vec<u8>>,
     ) {
-        // The state is loaded while the lock is held, so that the summary never moves back to an
-        // older serial.
+        // The state is loaded while the lock on the cached `summary` is held, so that the summary
+        // never moves back to an older serial.
         let mut summary = self.0.summary.lock();
         let state = self.0.reader.state();
         let Some((serial, origin)) = origin(&state, settings) else {
@@ -216,7 +219,8 @@ impl Primary {
         };
         summary.advance(&content);
         set_count(&self.0.metrics.omitted, summary.omitted);
-        // Without a usable difference, an IXFR is answered with the whole zone (RFC 1995 §4).
+        // If the changes since `from` are unknown or larger than the zone, an IXFR is answered with
+        // the whole zone (RFC 1995 §4).
         let difference = from.and_then(|from| Some((from, content.difference(from, &summary)?)));
         let soa = |serial| once(origin.soa(serial));
         let body: Box<dyn Iterator<Item = _>> = if let Some((from, difference)) = difference {

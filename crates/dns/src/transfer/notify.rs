@@ -32,8 +32,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Primary {
-    /// Starts notifying the secondaries in `settings`, from one of the `local` addresses. Restarts
-    /// whenever `reloaded` changes.
+    /// Starts notifying the secondaries in `settings`, from one of the `local` addresses. Notifying
+    /// restarts whenever `reloaded` signals that the settings were reloaded.
     pub fn start_notifying(
         &self,
         local: Vec<IpAddr>,
@@ -60,7 +60,8 @@ impl Primary {
 
     /// Notifies one secondary, forever.
     async fn notify_loop(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
-        // `scope` selects what to watch: every change of the zone's version.
+        // `scope` is the part of the replicated state to watch. The empty prefix covers every
+        // change of the zone's version.
         let (reader, scope) = (&self.0.reader, Versions::prefix_scope("").into());
         // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
         let mut retry: Option<Duration> = None;

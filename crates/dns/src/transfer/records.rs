@@ -41,13 +41,14 @@ pub(super) struct Record {
 pub(super) struct ServiceRecords {
     /// Its records, sorted.
     pub(super) records: Vec<Record>,
-    /// The addresses whose `addr` names are targets of its SRV records.
+    /// The addresses whose `<hex>.addr` names (the address in hexadecimal) are targets of its SRV
+    /// records.
     pub(super) targets: BTreeSet<IpAddr>,
     /// Number of instances that the record limit omits from the SRV records of its untagged name.
     pub(super) omitted: usize,
 }
 
-/// A type and its RDATA, which several names share.
+/// A record type and its RDATA, which several names can share.
 type Data = (u16, Arc<[u8]>);
 
 /// The zone's name and settings, from which all records are built.
@@ -124,7 +125,8 @@ impl Origin {
             let addresses = self.addresses(&group);
             let is_alias = addresses.iter().any(|(rtype, _)| *rtype == rtype::CNAME);
             let (plain, srv_only) = self.names(&name, tag.as_deref());
-            // A name with a CNAME may have no other records, so its SRV records are omitted there.
+            // A name with a CNAME may have no other records, so in that case only the RFC 2782
+            // names get the SRV records.
             let accompanying = if is_alias { &[][..] } else { &srv };
             let data = [&addresses, accompanying].concat();
             built.records.extend(self.records(plain, &data, ttl));
@@ -139,7 +141,8 @@ impl Origin {
                 built.records.extend(records);
             }
         }
-        // `Difference::add` compares sorted lists.
+        // Incremental transfers compare old and new records in `Difference::add`, which needs
+        // sorted lists.
         built.records.sort_unstable();
         built
     }
@@ -165,14 +168,14 @@ impl Origin {
         (self.with_datacenter(plain), srv_only.collect())
     }
 
-    /// Returns the name with and without the datacenter. A DNAME would suffice, but PowerDNS does
-    /// not follow it.
+    /// Returns the name with and without the datacenter label. One DNAME record could map one form
+    /// to the other, but PowerDNS does not follow DNAME records.
     fn with_datacenter(&self, name: String) -> [String; 2] {
         [format!("{name}.{}", self.datacenter), name]
     }
 
-    /// Derives what an instance contributes. `own_names` are the service's untagged names, with and
-    /// without the datacenter, in wire format.
+    /// Derives the addresses, host name and SRV data of the instance `view`. `own_names` are the
+    /// service's untagged names, with and without the datacenter, in wire format.
     fn endpoint<'a>(
         &self,
         view: &'a InstanceView,
@@ -300,7 +303,7 @@ struct Endpoint<'a> {
     host: Option<&'a [u8]>,
     /// RDATA of its SRV record.
     srv: Option<Arc<[u8]>>,
-    /// The address whose `addr` name is the target of that record.
+    /// The address whose `<hex>.addr` name is the target of the SRV record.
     target_address: Option<IpAddr>,
 }
 
@@ -322,8 +325,9 @@ fn by_tag<'a, 'v>(
     groups
 }
 
-/// Collects the distinct values of the instances, sorted. Instances on nodes that the servers
-/// cannot reach are used only if no other instance has a value.
+/// Applies `value` to each instance in `group`, and returns the distinct results, sorted. Instances
+/// on nodes that the servers cannot reach are used only if `value` returns `None` for all other
+/// instances.
 fn reachable_first<'v, T: Ord>(
     group: &[&Endpoint<'v>],
     value: impl Fn(&Endpoint<'v>) -> Option<T>,
@@ -339,7 +343,7 @@ fn reachable_first<'v, T: Ord>(
         .unwrap_or_else(|| values(true))
 }
 
-/// Returns whether no label of a catalog name is empty or a wildcard.
+/// Returns whether a node name, service name or tag is free of empty labels and `*` labels.
 fn is_literal(name: &str) -> bool {
     name.split('.').all(|label| !matches!(label, "" | "*"))
 }

@@ -82,8 +82,9 @@ impl Response {
         let opt = message.split_off(message.len() - self.empty.edns.as_ref().map_or(0, |_| 11));
         let (mut count, mut previous) = (0_u16, None);
         while let Some(record) = records.next_if(|_| message.len() < MESSAGE_BYTES) {
-            // A repeated owner is a pointer to the previous one. A new owner is its labels, then a
-            // pointer to the zone in the question.
+            // A repeated owner name is written as a pointer to its previous occurrence. A new owner
+            // name is written as its labels, followed by a pointer to the zone name in the
+            // question.
             let offset = match &previous {
                 Some((owner, offset)) if *owner == record.owner && !record.owner.is_empty() => {
                     *offset

@@ -23,7 +23,7 @@ pub(super) fn key(options: &TransferOptions) -> Option<TSigner> {
 pub(super) struct Signer {
     /// `None` if the response reports an error that must not be signed (RFC 8945 §5.3.2).
     key: Option<TSigner>,
-    /// The TSIG record of the request at first, and then that of the previous message.
+    /// The TSIG record of the request, and later that of the response message that was signed last.
     previous: Record<TSIG>,
     is_first: bool,
 }
@@ -92,7 +92,7 @@ impl Signer {
             };
             tsig.mac = key.sign(&signed).ok()?;
         }
-        // The next message's MAC chains to this one.
+        // The MAC of the next message covers the MAC of this message.
         (self.previous, self.is_first) = (make_tsig_record(name, tsig), false);
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);

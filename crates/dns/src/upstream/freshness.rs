@@ -24,9 +24,10 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// The maximum age, used for a server that has not heard from any leader since it started. It
-    /// is below the default of the setting `max_stale`, the age above which queries wait for a
-    /// leader. So by default such a server answers without waiting.
+    /// The maximum value for the age (the time since the last contact with a leader). It is used
+    /// for a server that has not heard from any leader since it started. It is below the default of
+    /// the setting `max_stale`, the age above which queries wait for a leader. So by default such a
+    /// server answers without waiting.
     pub const MAX_AGE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
     /// Creates a tracker with no state loaded. The server counts as the leader until notified

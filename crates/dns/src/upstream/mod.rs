@@ -1,5 +1,6 @@
-//! The upstream that the slow path queries when this agent's memory is not enough, and its results.
-//! The slow path is the pool of tasks for the queries that a worker thread cannot answer at once.
+//! Fetches what a DNS query needs and this agent's memory lacks. The source of that data is called
+//! the upstream: the leader for a server, and the servers for a client agent. Fetching happens on
+//! the slow path, the pool of tasks for the queries that a worker thread cannot answer at once.
 //!
 //! A server asks the leader whether its own memory is up to date. A client agent also fetches names
 //! from the servers, because its memory holds only the names that have been queried before. Both
@@ -104,7 +105,7 @@ pub enum LookupMiss {
     PreparedQuery(Box<PreparedQueryCall>),
     /// The list of the datacenters, on a client agent.
     Datacenters,
-    /// A name that may be missing from the views of a remote datacenter.
+    /// A name that may be missing from this agent's cache of a remote datacenter.
     Remote(RemoteName),
 }
 
@@ -115,7 +116,8 @@ pub struct RemoteName {
     pub(super) key: ViewKey,
     /// Whether the result must reflect the state of that datacenter's leader.
     pub(super) fresh: bool,
-    /// Whether more datacenters may have to be tried after this one.
+    /// Whether this lookup is part of a failover, so that more datacenters may have to be tried
+    /// after this one.
     pub(super) is_failover: bool,
 }
 
@@ -124,7 +126,7 @@ pub struct RemoteName {
 pub struct PreparedQueryCall {
     name: String,
     client: IpAddr,
-    /// The datacenter that has the query.
+    /// The datacenter in which the prepared query is defined.
     datacenter: Datacenter,
     /// The name of this agent's node.
     agent: String,
@@ -160,11 +162,11 @@ pub struct UpstreamResults {
     pub(super) leader: LeaderSync,
     /// Whether there is no upstream to fetch names from.
     pub(super) no_upstream: bool,
-    /// Whether the prepared query that the name refers to has been executed.
+    /// Whether the prepared query that the DNS query name refers to has been executed.
     pub(super) has_run_query: bool,
     /// The result of that prepared query, or `None` if there is no such query.
     pub(super) query: Option<QueryInstances>,
-    /// Whether the servers have just listed the datacenters.
+    /// Whether the list of datacenters has been refreshed from the servers for this query.
     pub(super) has_datacenters: bool,
     /// The results from remote datacenters.
     remote: Vec<(Datacenter, Self)>,
@@ -223,8 +225,8 @@ impl UpstreamResults {
             deadline
         };
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
-        // The next name to be tried would be the spelling with `_` in place of `-`. Prefetch it,
-        // which saves a second round trip.
+        // If this name is missing, the next name to try is its spelling with `_` in place of `-`.
+        // Prefetch that spelling, which saves a second round trip.
         let other = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
         // The prefetch runs only as long as the main lookup, and never decides the result.
         let presence = tokio::select! {
@@ -277,8 +279,8 @@ impl Upstream {
                     results.has_datacenters = true;
                 }
                 // The list of datacenters cannot be refreshed. Try once more with the last known
-                // list, which is enough for a name that a resolver built by appending a search
-                // domain.
+                // list. That is enough to answer a name like `web.consul`, which most likely comes
+                // from a resolver's search list.
                 Err(LookupMiss::Datacenters) => {
                     let error = if clock::now() < deadline {
                         ResolveError::Failed(EdeCode::NotReady)
@@ -290,9 +292,9 @@ impl Upstream {
                 Err(LookupMiss::Remote(name)) => {
                     results.fetch_remote(datacenters, name, wan_deadline).await;
                 }
-                // If a stale result is allowed, reserve half the time for fetching one. Otherwise
-                // give the fresh read all the time, because a prepared query that fails over spends
-                // a second on each unresponsive datacenter.
+                // If a stale result is allowed, reserve half the time for fetching a stale result.
+                // Otherwise give the fresh read all the time, because a prepared query that fails
+                // over spends a second on each unresponsive datacenter.
                 Err(LookupMiss::PreparedQuery(call)) if call.fresh => {
                     let now = clock::now();
                     let attempts = if call.allow_stale { 2 } else { 1 };
@@ -313,7 +315,8 @@ impl Upstream {
                     let fetch = self.fetch_name(datacenters, key.clone(), fresh, deadline);
                     match datacenters.with_failovers(fetch, deadline).await {
                         Ok(presence) => results.names.push((key, presence)),
-                        // Without a leader, start over and settle for stale data.
+                        // A fresh read needs the leader. Without the leader, start over and settle
+                        // for stale data.
                         Err(_) if fresh => {
                             results.leader = LeaderSync::Unreachable;
                             results.names.clear();
@@ -370,7 +373,7 @@ impl Upstream {
         request.source.ip = call.client.to_string().into();
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
-        // WAN addresses are used only if the instances are in another datacenter than this agent.
+        // WAN addresses are used only if the instances are outside this agent's datacenter.
         let translates_wan = api.translates_wan_addresses();
         let local = translates_wan.then(|| api.datacenter().clone());
         let limiter = &limiter.encode_limiter;

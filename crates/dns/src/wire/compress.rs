@@ -50,7 +50,7 @@ pub(crate) enum NameParts<'a> {
     Node(&'a [u8]),
     /// `<labels>.service.<datacenter>.<zone>`, with the labels in the same format as for `Node`.
     Service(&'a [u8]),
-    /// A complete name in wire format, including the root. Never compressed.
+    /// A complete name in wire format, including the root. It is never compressed.
     Whole(&'a [u8]),
 }
 
@@ -74,7 +74,7 @@ pub(crate) enum UncompressedName<'a> {
     Node(&'a [u8]),
     /// `<hex>.<name>`, with the name in wire format, including the root.
     Below(IpAddr, &'a [u8]),
-    /// A host name in wire format with its root.
+    /// A host name in wire format, including the root.
     Host(&'a [u8]),
 }
 
@@ -113,8 +113,8 @@ impl Message<'_> {
         question.is_some_and(|question| question.eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether `name`, in wire format with its root, equals `written`. Only the query name
-    /// and names written uncompressed can match.
+    /// Returns whether `name`, in wire format with its root, equals `written`. `written` can match
+    /// only if it is the query name or a name that was written uncompressed.
     pub(crate) fn is_same_name(&self, written: NameParts<'_>, name: &[u8]) -> bool {
         match written {
             NameParts::Question => self.is_question(name),

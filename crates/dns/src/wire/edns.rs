@@ -57,7 +57,8 @@ impl Edns {
         Some(())
     }
 
-    /// Marks the answer as valid only for the client's subnet (RFC 7871 §7.2.1).
+    /// Marks the answer as valid only for the client's subnet, by setting the SCOPE PREFIX-LENGTH
+    /// field to the subnet's prefix length (RFC 7871 §7.2.1).
     pub(crate) fn scoped(mut self) -> Self {
         if let Some(subnet) = &mut self.subnet {
             let [_, _, prefix, scope, ..] = &mut subnet.data;

@@ -78,7 +78,7 @@ pub(crate) struct ResponseHeader {
 }
 
 impl Message<'_> {
-    /// Writes one record, rolling it back if it fails.
+    /// Writes one record with `write`, and rolls the record back if `write` fails.
     fn write_record(
         &mut self,
         section: Section,
@@ -134,7 +134,8 @@ impl Message<'_> {
             let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
             let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
             let [t0, t1] = rtype::SRV.to_be_bytes();
-            // Type, class IN, TTL, a length to be patched, priority 1, weight and port.
+            // The bytes are: type, class IN, TTL, the RDATA length (filled in below), priority 1,
+            // weight and port.
             message.put(&[
                 t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1,
             ])?;
@@ -252,7 +253,8 @@ impl Message<'_> {
     ) -> Result<(), WriteError> {
         let [t0, t1] = TYPE_OPT.to_be_bytes();
         let [s0, s1] = self.settings.edns_size.to_be_bytes();
-        // Owner root, type, size, extended RCODE, version 0, flags (DO cleared), length.
+        // The bytes are: the owner (the root), type, UDP size, extended RCODE, version 0, flags (DO
+        // cleared) and RDATA length.
         self.put(&[0, t0, t1, s0, s1, rcode, 0, 0, 0, 0, 0])?;
         let start = self.offset;
         if let Some(subnet) = &edns.subnet {

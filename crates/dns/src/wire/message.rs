@@ -7,9 +7,9 @@ use crate::config::settings::{Settings, Zone};
 /// Why a record was not written. No part of it remains in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteError {
-    /// It exceeds the size that the client accepts.
+    /// The record would make the message larger than the client accepts.
     Full,
-    /// It contains a name longer than 255 bytes, which no message can carry.
+    /// The record contains a name longer than 255 bytes, which no message can carry.
     Unencodable,
 }
 
@@ -65,8 +65,8 @@ pub(crate) struct Message<'b> {
 }
 
 impl<'b> Message<'b> {
-    /// Starts an answer to the query whose question ends at `question_end`. It may take up to
-    /// `max_bytes`, including the OPT record. Generated names are placed under `zone`.
+    /// Starts an answer to the query whose question ends at `question_end`. The answer may be at
+    /// most `max_bytes` long, including the OPT record. Generated names are placed under `zone`.
     pub(crate) fn new(
         buffer: &'b mut [u8],
         settings: &'b Settings,

@@ -1,7 +1,7 @@
 //! Domain names in wire format: length-prefixed labels, terminated by the root (RFC 1035 §3.1).
 //!
 //! This module defines the limits on names, and the lowercased copy of a name that lookups use.
-//! `question` reads names from messages, and `encode` writes them.
+//! `question` reads names from messages, and `compress` writes them.
 
 use std::ops::Range;
 
@@ -41,7 +41,7 @@ pub enum DomainError {
 pub(crate) fn wire_from_text(text: &str, max_bytes: usize) -> Result<Box<[u8]>, DomainError> {
     let mut wire = Vec::with_capacity(text.len() + 2);
     let labels = text.strip_suffix('.').unwrap_or(text);
-    // The root has no labels, but splitting an empty string would yield an empty one.
+    // The root has no labels, but splitting an empty string would yield one empty label.
     for label in labels.split('.').filter(|_| !labels.is_empty()) {
         match u8::try_from(label.len()) {
             Ok(length) if (1..=MAX_LABEL_BYTES).contains(&label.len()) => wire.push(length),

@@ -1,7 +1,7 @@
 //! Decodes and validates queries, before any name is looked up.
 //!
-//! The buffer is modified only to complete a truncated question, so that the answer can echo a
-//! whole one.
+//! The buffer is modified only if a question lacks its type or class. The missing fields are filled
+//! in, so that the answer can echo a complete question.
 //!
 //! **Invariant**: no input causes a panic, and the work is bounded by the input's length.
 

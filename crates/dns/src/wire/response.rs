@@ -22,7 +22,8 @@ const EXTENDED_ERROR: u16 = 15;
 /// The TC flag in the third byte of a message.
 const TRUNCATED: u8 = 0x02;
 
-/// Builds the response to `query` from the records, RCODE and extended errors in `found`.
+/// Builds the response to `query` from the records, RCODE and extended errors in `found`, the
+/// result of the lookup.
 pub(crate) fn for_query(
     query: &Message,
     mut found: Message,
@@ -148,8 +149,8 @@ pub(crate) fn encode(
         }
         bytes = emit(&message);
     }
-    // Still too long, so required records must go: first the authority section, then answers from
-    // the end.
+    // If the message is still too long, drop required records: first the authority section, then
+    // answer records from the end.
     if bytes.is_none() {
         message.authorities.clear();
         let all = mem::take(&mut message.answers);
@@ -160,7 +161,8 @@ pub(crate) fn encode(
             emit(&message).is_some()
         });
         message.answers = all.into_iter().take(fitting).collect();
-        // Aliases alone would look like a negative answer, so they always get TC.
+        // An answer with only CNAME records would look like a negative answer, so it always gets
+        // TC.
         is_truncated |= may_truncate || message.answers.iter().all(|it| alias_target(it).is_some());
         bytes = emit(&message);
     }

@@ -5,7 +5,7 @@ use herald_gossip::swim::SwimState;
 use super::{Member, Network, index_of};
 
 impl Network {
-    /// Returns the number of accusations that members have refuted.
+    /// Returns how often members have refuted a claim that they were suspect or dead.
     pub(crate) fn refutations(&self) -> u64 {
         let refutations_by = |member: &Member| {
             let incarnation = member.swim.find(&member.swim.own().name).map(|(.., i)| i);
@@ -19,7 +19,7 @@ impl Network {
     pub(crate) fn check_converged(&self) -> Result<(), String> {
         let running = self.members.iter().filter(|member| member.running).count();
         self.check_each_view(|_, state, running| (state == SwimState::Alive) == running)?;
-        // The check above misses running members that a view does not contain at all.
+        // The check above overlooks a running member that is missing from another member's table.
         for member in self.members.iter().filter(|member| member.running) {
             let known = member
                 .swim

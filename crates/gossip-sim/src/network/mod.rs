@@ -1,9 +1,9 @@
-//! Simulates a pool in one thread, with a virtual clock and network. Every packet and push/pull
-//! passes through the real message encoding and is subject to loss, delay and partitions; packets
-//! can also be duplicated and reordered. One seed determines all random choices.
+//! Simulates a gossip pool in one thread, with a virtual clock and network. Every packet and
+//! push/pull passes through the real message encoding and is subject to loss, delay and partitions;
+//! packets can also be duplicated and reordered. One seed determines all random choices.
 //!
-//! Long, because the event loop, the fault controls and the delivery of packets and streams all
-//! work on the same members, event queue and random generator.
+//! This file is long because the event loop, the fault controls and the delivery of packets and
+//! streams all work on the same members, event queue and random generator.
 
 mod convergence;
 mod delegate;
@@ -94,8 +94,8 @@ enum SimEvent {
     StreamPing(usize, usize, u32),
     /// The ack of a TCP ping, with the member that receives it and the sequence number.
     StreamAck(usize, u32),
-    /// The leader (member 0) updates the set of members that it keeps pinging because they are
-    /// marked unreachable.
+    /// The leader (member 0) updates the set of members that it watches. It keeps pinging every
+    /// member that the servers have marked unreachable, to detect that member's return.
     UpdateWatched,
 }
 
@@ -366,8 +366,8 @@ impl Network {
         self.schedule_tick(index);
     }
 
-    /// Sometimes tries to reconnect to a random failed member. The probability of an attempt is the
-    /// number of failed members divided by the number of alive members.
+    /// Decides at random whether to reconnect to one of the failed members. The probability of an
+    /// attempt is the number of failed members divided by the number of alive members.
     fn reconnect(&mut self, index: usize) {
         self.events
             .schedule(self.now + RECONNECT_INTERVAL, SimEvent::Reconnect(index));
@@ -540,7 +540,7 @@ impl Network {
         if self.is_lost(from, to) || self.partitions.contains(&(to, from)) {
             return;
         }
-        // A second delay stands for the TCP handshake.
+        // The delay is added twice, to account for the TCP handshake.
         let at = self.now + self.delay() + self.delay();
         self.events.schedule(at, event);
     }

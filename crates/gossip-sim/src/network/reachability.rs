@@ -1,7 +1,7 @@
-//! Simulates the servers of a pool, which act as its fast probers: they quickly check any member
-//! that misses a ping, and mark it unreachable if it does not answer. The first server acts as the
-//! leader: it keeps pinging (watches) the marked members to detect their return. The Raft log that
-//! replicates the marks is not simulated.
+//! Simulates the servers of a gossip pool, which act as its fast probers: they quickly check any
+//! member that misses a ping, and mark it unreachable if it does not answer. The first server acts
+//! as the leader. It watches the marked members, which means that it keeps pinging them to detect
+//! their return. The Raft log that replicates the marks is not simulated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

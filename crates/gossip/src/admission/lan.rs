@@ -43,7 +43,7 @@ impl LanAdmission {
         }
     }
 
-    /// Rejects servers of another implementation if this agent is a server.
+    /// Rejects a live server that does not run herald, if this agent is a server.
     fn check_implementation(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         if !self.is_incompatible_server(candidate) {
             return Ok(());

@@ -47,10 +47,11 @@ pub(crate) fn reject(name: &str, reason: &str) -> Result<(), AdmissionError> {
     Err(AdmissionError(format!("Member '{name}' {reason}")))
 }
 
-/// Decides which nodes may be in a pool. Called by the task that owns the pool; must not block.
+/// Decides which nodes may be in a pool. The task that owns the pool calls these methods, so they
+/// must not block.
 pub trait Admission: Send + Sync + 'static {
-    /// Checks whether this agent may join a pool with the members `present`. Called before this
-    /// agent reveals anything about itself to them.
+    /// Checks whether this agent may join a pool with the members `present`. It is called before
+    /// this agent reveals anything about itself to them.
     ///
     /// # Errors
     /// The reason why this agent may not join.
@@ -75,7 +76,7 @@ pub trait Admission: Send + Sync + 'static {
     /// The reason why the node is not admitted.
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError>;
 
-    /// Returns the indexes of the `candidates` that would prevent a merge. A member that has
+    /// Returns the positions in `candidates` of those that would prevent a merge. A member that has
     /// stopped is still listed as alive for a while, so the caller pings these candidates before it
     /// rejects the merge.
     fn merge_blockers(&self, _candidates: &[Candidate<'_>]) -> Vec<usize> {

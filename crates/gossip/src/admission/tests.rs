@@ -281,7 +281,8 @@ fn herald_server_replaces_consul_server_with_same_name_and_address() {
         let moved = predecessor.clone().with_tag("dc", "dc2");
         assert_eq!(admit(&lan(true), &moved), Ok(()));
     }
-    // A member with the same name at another address is a different node, and it is still alive.
+    // A live member with the same name at another address is a different node, so it is rejected as
+    // a Consul server.
     assert!(admit(&lan(true), &predecessor.with_ip([10, 0, 0, 2])).is_err());
 }
 

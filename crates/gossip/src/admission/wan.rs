@@ -10,7 +10,8 @@ use super::{Admission, AdmissionError, Candidate, reject};
 use crate::tags::Server;
 
 /// Returns whether the server with the given node name is known to be outside the local cluster.
-/// While the local server is new, it cannot know that of any server.
+/// While the local server is new, it does not know its cluster yet, and the result is always
+/// `false`.
 type IsOutside = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The rules of a WAN pool: every live member must be a server, and a join must not bring in a

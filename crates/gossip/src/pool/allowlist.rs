@@ -14,7 +14,7 @@ pub(super) struct NetworkAllowlist {
     pub(super) inner: Arc<dyn Admission>,
     /// The allowed networks; empty allows all.
     pub(super) allowed: Vec<Network>,
-    /// This node's address, which is exempt.
+    /// This node's own address, which is admitted even if it is outside the allowed networks.
     pub(super) own: SocketAddr,
 }
 

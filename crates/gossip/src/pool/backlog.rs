@@ -11,7 +11,7 @@ use crate::wire::Message;
 /// Capacity of each stack.
 const MAX_DEPTH: usize = 1_024;
 
-/// Maximum capacity in bytes of a buffer that is reused. Larger ones are freed.
+/// The buffer of a handled message is reused only if its capacity is at most this many bytes.
 const MAX_SPARE_BYTES: usize = 2_048;
 
 /// The stacks of deferred messages.
@@ -31,7 +31,8 @@ struct QueuedMessage {
 }
 
 impl Backlog {
-    /// Whether `message` can be deferred. Pings and acks cannot, because they are timed.
+    /// Whether `message` can be deferred. Pings and acks cannot, because their round-trip time is
+    /// measured.
     pub(super) fn can_defer(message: &Message<'_>) -> bool {
         matches!(
             message,

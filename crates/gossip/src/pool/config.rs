@@ -49,7 +49,8 @@ pub struct GossipPoolConfig {
     pub keyring_file: Option<PathBuf>,
     /// The file that members are persisted to for a restart, if any.
     pub snapshot: Option<PathBuf>,
-    /// Whether to rejoin the persisted members even if this node had left (`rejoin_after_leave`).
+    /// Whether to rejoin the persisted members after a restart, even if this node had left the
+    /// pool.
     pub rejoin_after_leave: bool,
     /// The networks that members may be in; empty allows all (`serf_lan_allowed_cidrs`).
     pub allowed_networks: Vec<Network>,

@@ -19,7 +19,7 @@ use crate::wire::{PushPull, StreamMessage};
 const MAX_REMOTE_ERROR_CHARS: usize = 256;
 
 /// Fetches the state of the pool that `to` belongs to, without revealing this node, and checks
-/// whether admission allows joining it.
+/// whether the admission rules allow joining that pool.
 ///
 /// # Errors
 /// The peer is unreachable, or the pool may not be joined.
@@ -37,7 +37,9 @@ pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), 
     admitted.map_err(|error| JoinFailure::Join(error.0))
 }
 
-/// Exchanges state with the peer at `to` and merges the peer's state.
+/// Exchanges state with the peer at `to` and merges the peer's state. `join` says whether the
+/// exchange is part of a join. With `ignore_old`, user events from before the join are not
+/// delivered.
 ///
 /// # Errors
 /// The peer is unreachable, or its state is rejected.
@@ -107,8 +109,8 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
     });
 }
 
-/// Gets this node's encoded side of a push/pull from the driver. If `offer` is false, it contains
-/// no state.
+/// Gets this node's encoded side of a push/pull from the driver, the task that owns the protocol
+/// state. If `offer` is false, the result contains no state.
 async fn local_state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, JoinFailure> {
     let command = |reply| Command::LocalState { join, offer, reply };
     shared.call(command).await.ok_or_else(stopped)

@@ -63,7 +63,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
 
 /// Reads one request from `stream` and responds to it.
 async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> StreamOutcome {
-    // This only reduces latency, so a failure is harmless.
+    // `TCP_NODELAY` only reduces latency, so a failure to set it is harmless.
     let _ = stream.set_nodelay(true);
     let content = match shared.streams.read(&mut stream).await {
         Ok(content) => content,
@@ -93,7 +93,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
             };
             response
         }
-        // The name is optional in memberlist's pings.
+        // The target's name is optional in memberlist's pings.
         Ok(StreamMessage::Ping(ping)) if ping.node.is_empty() || *ping.node == *shared.name => {
             let ack = Ack {
                 sequence: ping.sequence,

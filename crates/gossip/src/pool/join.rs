@@ -17,7 +17,8 @@ use crate::serf::SavedState;
 use crate::swim::Name;
 use crate::transport::resolve;
 
-/// Minimum delay before retrying an agent that closed the stream because it was busy.
+/// Minimum delay before the next attempt to join an agent that closed the stream because it was
+/// busy.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(750);
 
 /// An agent to join: a host name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
@@ -51,7 +52,8 @@ pub fn format_join_failures(failed: &[(JoinTarget, JoinFailure)]) -> String {
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// Joins `targets` sequentially.
+/// Joins `targets` sequentially. With `ignore_old`, user events from before the join are not
+/// delivered.
 pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bool) -> JoinOutcome {
     let mut outcome = JoinOutcome::default();
     // The semaphore is never closed, so the result can be ignored.
@@ -143,8 +145,8 @@ pub async fn retry_join(
     let scope = pool.shared.scope.as_str();
     let mut attempts: u32 = 0;
     loop {
-        // Skip user events from before the join, so that they are not delivered as if they were
-        // new.
+        // `true` skips the user events from before the join, so that they are not delivered as if
+        // they were new.
         let outcome = pool.join(targets, true).await;
         if outcome.reached > 0 {
             return Ok(outcome.reached);
@@ -164,8 +166,8 @@ pub async fn retry_join(
     }
 }
 
-/// Returns the delay before the next attempt. Jitter spreads out agents that a busy target rejected
-/// at the same time.
+/// Returns the delay before the next attempt. A busy target closes the stream, and the delay is
+/// then shorter. Jitter spreads out the agents that such a target rejected at the same time.
 fn retry_delay(interval: Duration, failed: &[(JoinTarget, JoinFailure)]) -> Duration {
     let closed =
         |(_, failure): &(JoinTarget, JoinFailure)| matches!(failure, JoinFailure::Closed(_));

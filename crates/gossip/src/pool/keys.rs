@@ -12,7 +12,7 @@ use super::shared::{QueryResponses, Shared};
 use crate::keyring::{Key, Keyring, KeyringError};
 use crate::serf::{Input, KeyOperation, KeyResponse, QueryId};
 
-/// The response when encryption is disabled. Peers send the same text.
+/// The response to a keyring change when encryption is disabled. Other agents send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
 
 /// The response to a list query when encryption is disabled.

@@ -29,7 +29,8 @@ pub(super) fn decode_tags(nodes: &[PushPullNode<'_>]) -> Vec<Tags> {
     tags.map(Result::unwrap_or_default).collect()
 }
 
-/// Converts the nodes of a push/pull to admission candidates. Port 0 is replaced by `port`.
+/// Converts the nodes of a push/pull to candidates for the admission rules. A node that reports
+/// port 0 gets `port` instead.
 pub(super) fn candidates<'a>(
     nodes: &[PushPullNode<'a>],
     tags: &'a [Tags],
@@ -87,7 +88,8 @@ pub(super) async fn responds_to_ping(shared: &Shared, name: &str, address: Socke
     matches!(response, Some(Input::StreamAck { .. }))
 }
 
-/// Converts one node to an admission candidate. Port 0 is replaced by `port`.
+/// Converts one node to a candidate for the admission rules. If it reports port 0, it gets `port`
+/// instead.
 fn candidate<'a>(node: &PushPullNode<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {
     let mut address = node.address;
     if address.port() == 0 {

@@ -14,7 +14,8 @@ pub(super) struct ThrottledCounter {
 }
 
 impl ThrottledCounter {
-    /// Counts one occurrence. If a log line is due, returns the count since the previous one.
+    /// Counts one occurrence. If a log line is due, returns the number of occurrences since the
+    /// previous log line.
     pub(super) fn add(&mut self, now: Time) -> Option<u64> {
         self.count += 1;
         let is_recent = |last: Time| now.saturating_sub(last) < INTERVAL;

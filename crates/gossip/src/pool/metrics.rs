@@ -11,7 +11,8 @@ use super::config::Scope;
 use crate::swim::FailureCounts;
 use crate::wire::{Message, MessageType};
 
-/// Why the pool dropped a packet or message. See `DropReason` for the codec's reasons.
+/// Why the pool dropped a packet or message. The reasons for which decoding drops a packet are in
+/// `DropReason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum PoolDropReason {
@@ -71,7 +72,7 @@ metrics! {
 pub(super) struct GossipMetrics {
     pool: &'static str,
     families: Families,
-    // Cached to avoid a label lookup for every packet.
+    // The following counters are cached from `families`, to avoid a label lookup for every packet.
     packets_in: Counter,
     packets_out: Counter,
     bytes_in: Counter,
@@ -80,7 +81,7 @@ pub(super) struct GossipMetrics {
 }
 
 impl GossipMetrics {
-    /// Creates the metrics of the pool `scope`.
+    /// Creates the metrics of the LAN or WAN pool, as `scope` selects.
     pub(super) fn new(scope: Scope, metrics: &Metrics) -> Self {
         let families = metrics.get_or_register(Families::new);
         let pool = scope.as_str();
@@ -124,7 +125,7 @@ impl GossipMetrics {
         self.families.streams.with(labels).inc();
     }
 
-    /// Counts a node that admission rejected.
+    /// Counts a node that the admission rules rejected.
     pub(super) fn record_rejected(&self) {
         self.families.rejected.with([self.pool]).inc();
     }

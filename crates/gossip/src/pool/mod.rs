@@ -198,6 +198,7 @@ impl Pool {
     }
 
     /// Runs a keyring operation on all members, including this one, and collects their responses.
+    /// Each response is also relayed through `relay_factor` other members.
     ///
     /// # Errors
     /// The agent is stopping.
@@ -239,7 +240,7 @@ impl Pool {
         self.shared.protocol().was_member(name)
     }
 
-    /// Whether no member has been heard from for so long that this agent must be partitioned or
+    /// Whether this agent has heard from no member for so long that it must be partitioned or
     /// alone.
     pub fn is_isolated(&self) -> bool {
         self.shared.protocol().swim().is_isolated(self.shared.now())

@@ -28,8 +28,8 @@ pub enum JoinFailure {
     Closed(String),
 }
 
-/// Pings `node` over TCP. Returns the SWIM input for an ack or a refused connection, or `None` if
-/// neither happens within `limit`.
+/// Pings `node` over TCP. Returns the input that reports an ack or a refused connection to the SWIM
+/// protocol, or `None` if neither happens within the time `limit`.
 pub(super) async fn ping(
     shared: &Shared,
     to: SocketAddr,

@@ -28,7 +28,7 @@ use crate::wire::{PushPull, StreamMessage};
 /// A command for the driver, the only task that changes the protocol state. If a reply `Sender` is
 /// dropped without a value, the pool has stopped.
 pub(super) enum Command {
-    /// Feed an input to the protocol.
+    /// Feed an input to the serf protocol, without a reply.
     Feed(Input<'static>),
     /// Feed an input to the protocol, and reply with its outcome.
     Apply(Input<'static>, Sender<Result<Outcome, SerfError>>),
@@ -110,7 +110,8 @@ pub(super) struct Shared {
     pub(super) stream_timeout: Duration,
     /// The last published member list.
     pub(super) members: ArcSwap<Arc<[Member]>>,
-    /// Counts the publications of `members`, to wake their watchers.
+    /// Counts how often `members` has been published. Each increment wakes the tasks that watch the
+    /// member list.
     pub(super) changed: watch::Sender<u64>,
     pub(super) events: broadcast::Sender<UserEvent>,
     pub(super) reachability: broadcast::Sender<Reachability>,

@@ -7,9 +7,9 @@ use super::LamportTime;
 const MAX_AHEAD: u64 = 1 << 32;
 
 /// Maximum time that a joining node adopts from the gossip pool. This is far above `MAX_AHEAD`,
-/// because a joining node must accept the pool's time, however that time got so high. A node whose
-/// clock stayed behind would reject the members' messages, and they would ignore its messages as
-/// too old.
+/// because a joining node must accept the pool's time, no matter how high it has become. A node
+/// whose clock stayed behind would reject the members' messages, and they would ignore its messages
+/// as too old.
 const MAX_JOIN_TIME: u64 = 1 << 62;
 
 /// A Lamport clock. Starts at 1.
@@ -21,7 +21,7 @@ impl LamportClock {
         Self(1)
     }
 
-    /// Returns the time of the next local message.
+    /// Returns the time that the next local message will carry.
     pub(super) fn time(self) -> LamportTime {
         self.0
     }
@@ -33,8 +33,8 @@ impl LamportClock {
         time
     }
 
-    /// Advances past a time seen from another node. Returns `false` and changes nothing if it is
-    /// implausibly far ahead.
+    /// Advances past a time seen from another node. Returns `false` and changes nothing if that
+    /// time is implausibly far ahead.
     pub(super) fn witness(&mut self, time: LamportTime) -> bool {
         if time > self.0.saturating_add(MAX_AHEAD) {
             return false;

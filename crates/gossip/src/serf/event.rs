@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::LamportTime;
 use super::clock::LamportClock;
 
-/// Maximum number of events per Lamport time. Few members send at once, and each new event is
-/// compared with all others of its time.
+/// Maximum number of events per Lamport time. Few members send at once, so it is rarely reached. It
+/// bounds the cost of comparing each new event with all others of its time.
 const MAX_EVENTS_PER_SLOT: usize = 1_024;
 
 /// Number of most recent Lamport times whose events are retained, in one slot each. Older events
@@ -80,8 +80,8 @@ impl RecentEvents {
         self.slots.iter()
     }
 
-    /// Evicts the oldest slots while over the size limit. Also raises the minimum time, or an
-    /// evicted event could be delivered again.
+    /// Evicts the oldest slots while the events exceed [`MAX_BYTES`]. Also raises `min_time`,
+    /// because an evicted event could otherwise be delivered again.
     fn shrink(&mut self) {
         while self.bytes > MAX_BYTES
             && let Some(time) = self.drop_oldest()

@@ -11,7 +11,7 @@ use crate::swim::Name;
 
 /// How long an intent is buffered.
 const INTENT_TTL: Duration = Duration::from_secs(5 * 60);
-/// The buffer's capacity per member.
+/// The buffer's capacity for each member of the pool.
 const CAPACITY_PER_MEMBER: usize = 4;
 const MIN_CAPACITY: usize = 1_024;
 
@@ -22,7 +22,8 @@ pub(super) enum Intent {
     Leave,
 }
 
-/// Returns the capacity of a table keyed by peer-supplied names, for a pool of `members`.
+/// Returns how many names received from peers a table may hold, in a pool with this number of
+/// `members`.
 pub(super) fn capacity(members: usize) -> usize {
     members
         .saturating_mul(CAPACITY_PER_MEMBER)

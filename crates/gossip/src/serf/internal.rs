@@ -33,7 +33,8 @@ impl<E: Into<MessageError>> From<E> for KeyResponseError {
 
 impl Query {
     /// Builds the query that runs a keyring operation on every member, with no acknowledgements and
-    /// the default timeout. Decode the responses with [`KeyResponse::decode`].
+    /// the default timeout. Each response is also relayed through `relay_factor` other members.
+    /// Decode the responses with [`KeyResponse::decode`].
     pub fn for_key_operation(operation: &KeyOperation, relay_factor: u8) -> Self {
         let (name, key): (_, &[u8]) = match operation {
             KeyOperation::Install(key) => (INSTALL, key),
@@ -145,7 +146,7 @@ impl KeyResponse {
     pub(super) fn encode_within(mut self, max_bytes: usize) -> Vec<u8> {
         let total = self.keys.len();
         let mut payload = self.encode();
-        // The message counts towards the size too, so encode again after each removal.
+        // The `message` field counts towards the size too, so encode again after each removal.
         while payload.len() > max_bytes && self.keys.pop().is_some() {
             let shown = self.keys.len();
             self.message =

@@ -84,7 +84,7 @@ pub(super) struct SerfLayer {
     pub(super) newest_query: LamportTime,
     /// The times of the member, event and query clocks that were last sent to the snapshot file.
     persisted_clocks: [LamportTime; 3],
-    /// Until this time, refuting a leave intent about this node is not logged.
+    /// Until this time, this node logs nothing when it refutes a leave intent about itself.
     pub(super) quiet_until: Time,
     pub(super) reap_due: Time,
     pub(super) reconnect_due: Time,
@@ -264,15 +264,16 @@ impl SerfLayer {
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
         self.ensure_not_leaving()?;
-        // Persist before changing the state: no records are emitted once the node is leaving.
+        // Persist before changing `self.leave`, because `persist` emits no records once the node is
+        // leaving.
         self.persist(SnapshotRecord::Leave, actions);
         self.leave = LeaveState::BroadcastingIntent(now + self.config.broadcast_timeout);
         self.broadcast_leave(now);
         Ok(())
     }
 
-    /// Leaves without a broadcast. This is for when another node holds this node's name, because
-    /// peers would conclude that the other node is leaving.
+    /// Leaves without a broadcast. This is used when another node holds this node's name, because a
+    /// broadcast would make peers conclude that the other node is leaving.
     pub(super) fn leave_silently(&mut self, actions: &mut Actions) -> Result<(), SerfError> {
         self.ensure_not_leaving()?;
         self.persist(SnapshotRecord::Leave, actions);
@@ -428,7 +429,7 @@ impl Delegate for SerfLayer {
 impl SerfLayer {
     /// Updates this node's coordinate from the round-trip `time` of a ping and the ack's `payload`.
     fn on_round_trip(&mut self, node: &Node, time: Duration, payload: &[u8]) {
-        // Only measure members, which bounds the number of stored coordinates.
+        // Measure only round trips to members, which bounds the number of stored coordinates.
         let member = self.members.get(&node.name);
         if member.is_none_or(|record| record.status == MemberStatus::None) || payload.is_empty() {
             return;

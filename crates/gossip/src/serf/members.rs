@@ -27,16 +27,16 @@ pub(super) struct MemberRecord {
     pub(super) status_time: LamportTime,
     /// When the member failed or left.
     pub(super) gone_at: Time,
-    /// For a member restored from the snapshot file, how long ago it had failed when this agent
-    /// started. `gone_at` cannot express that, because a `Time` counts from the start of the gossip
-    /// pool.
+    /// For a member restored from the snapshot file, how long it had already been failed when this
+    /// agent started. `gone_at` cannot express that, because a `Time` counts from the start of the
+    /// gossip pool.
     pub(super) failed_before: Duration,
 }
 
 /// The effect of a leave intent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaveEffect {
-    /// The intent is older than the known status.
+    /// The intent is not newer than the known status, or the member is unknown.
     Stale,
     /// The intent was recorded. A member that was alive is now leaving.
     Applied,
@@ -75,9 +75,9 @@ impl MemberRecord {
     }
 
     /// Applies a leave reported by a push/pull. A push/pull carries the peer's `status_time` for
-    /// the member rather than a new intent, so a time equal to the known one is accepted too. Some
-    /// peers add one to the reported time instead, and so keep raising each other's times. This
-    /// function uses the time unchanged, which makes the result independent of the order of
+    /// the member rather than a new intent, so a time equal to the known one is accepted too. Other
+    /// serf implementations add one to the reported time, and so keep raising each other's times.
+    /// This function uses the time unchanged, which makes the result independent of the order of
     /// arrival.
     pub(super) fn merge_leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
         if time < self.status_time {
@@ -148,7 +148,7 @@ pub(super) struct Members {
     prunes: VecDeque<(Time, Name)>,
     /// Maximum number of members, including failed and left ones.
     limit: usize,
-    /// Incremented on every visible change to the members.
+    /// Incremented on every change that is visible in the public member list.
     version: u64,
 }
 
@@ -212,7 +212,8 @@ impl Members {
         let record = self.records.get_mut(name)?;
         let previous = record.status;
         let result = change(record);
-        // The status time is not published, so only a new status counts as a change.
+        // `status_time` is not part of the public `Member`, so only a new status counts as a
+        // change.
         self.version += u64::from(record.status != previous);
         Some(result)
     }

@@ -73,7 +73,7 @@ impl SerfLayer {
             return;
         }
         self.notify(MemberChange::Updated, &node.name, actions);
-        // The snapshot records only addresses, and only those of peers.
+        // The snapshot file records only addresses, and only those of peers.
         if before != Some(node.address) && node.name != self.name {
             let record = SnapshotRecord::Alive(node.name.clone(), node.address);
             self.persist(record, actions);
@@ -97,7 +97,8 @@ impl SerfLayer {
             return intents.insert(leave.node, Intent::Leave, leave.time, now, members);
         };
         let is_self = record.name == self.name;
-        // Refute a leave about this node with a newer join intent.
+        // If the intent is about this node, which is not leaving, refute it with a newer join
+        // intent.
         if is_self && leave.time > record.status_time && self.leave == LeaveState::NotLeaving {
             if self.quiet_until <= now {
                 self.quiet_until = now + LOG_INTERVAL;
@@ -136,9 +137,9 @@ impl SerfLayer {
         state: &PushPullState<'_>,
         actions: &mut Actions,
     ) {
+        let is_first_join = join && self.needs_join_intent();
         // The peer's clocks hold the time of its next message, so subtract one to get the last time
         // used.
-        let is_first_join = join && self.needs_join_intent();
         for (clock, next) in [
             (&mut self.clock, state.time),
             (&mut self.event_clock, state.event_time),
@@ -216,9 +217,9 @@ impl SerfLayer {
     /// later than this node's last join intent. `clock` is the peer's clock, and `listed` is the
     /// status time that the peer has for this node.
     ///
-    /// That can happen if this node first joined another new node, or itself, and so did not learn
-    /// the pool's time. Its first join intent can then be older than a leave that the rest of the
-    /// pool remembers.
+    /// A peer can remember such a leave if this node's first join was to another new node or to
+    /// itself, so that it did not learn the pool's time. Its first join intent can then be older
+    /// than a leave that the rest of the pool remembers.
     fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
         // A peer does not list a member that it considers to be leaving. The peer's clock is then
         // the only upper bound on the time of that leave.
@@ -231,9 +232,9 @@ impl SerfLayer {
         }
     }
 
-    /// Advances the clock past a leave of this node that peers know about at `time`. A peer that
-    /// learned of the leave by push/pull may have recorded it at `time + 1`. That peer would ignore
-    /// a join intent at `time + 1`, and would list this node as `leaving` forever.
+    /// Advances the clock past `time + 1`, where `time` is when peers know this node to have left.
+    /// A peer that learned of the leave by push/pull may have recorded it at `time + 1`. That peer
+    /// would ignore a join intent at `time + 1`, and would list this node as `leaving` forever.
     fn witness_own_leave(&mut self, time: LamportTime) {
         self.clock.witness(time.saturating_add(1));
     }

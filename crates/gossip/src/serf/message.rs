@@ -9,7 +9,7 @@ use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
 use super::LamportTime;
 use crate::wire::{self, is_valid_name};
 
-/// The memberlist type byte that precedes every serf message.
+/// The type byte that marks a memberlist message as a user message. It precedes every serf message.
 pub(super) const USER: u8 = 8;
 const LEAVE: u8 = 0;
 const JOIN: u8 = 1;
@@ -56,7 +56,8 @@ pub(super) enum Message<'a> {
     Relay(Relay<'a>),
 }
 
-/// A leave intent, sent by the node itself or forced by another.
+/// A leave intent, which announces that a node is leaving. The node sends it itself, or another
+/// node sends it to force the leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leave<'a> {
     pub(super) time: LamportTime,

@@ -92,7 +92,8 @@ impl SerfLayer {
     ) -> Result<LamportTime, SerfError> {
         self.ensure_not_leaving()?;
         let limit = self.config.max_event_bytes;
-        // Serf checks the size both before and after encoding, with a different message for each.
+        // Serf checks the size both before and after encoding, with a different error message for
+        // each.
         if name.len() + payload.len() > limit {
             return Err(SerfError::EventTooLarge("before"));
         }
@@ -221,8 +222,8 @@ impl SerfLayer {
                 }
             }
             name => match internal::key_operation(name, query.payload) {
-                // The keyring is managed outside this layer, which answers the query later in
-                // `respond_to_key_query`.
+                // The keyring is managed outside this layer. The result comes back later through
+                // `respond_to_key_query`, which answers the query.
                 Ok(Some(operation)) => {
                     actions.notices.push(Notice::KeyRequest {
                         sender: origin.name.clone(),
@@ -272,7 +273,7 @@ impl SerfLayer {
             tracing::warn!("dropping a query response of {bytes} bytes: the limit is {limit}");
             return;
         }
-        // This node sent the query, so its response skips the network.
+        // Without an address, the query came from this node, so the response skips the network.
         let Some(to) = origin.address else {
             let own = self.name.clone();
             return self.deliver(now, query, &own, payload, actions);
@@ -348,7 +349,7 @@ impl SerfLayer {
         self.deliver(now, query, &Name::from(response.from), payload, actions);
     }
 
-    /// Delivers a response to a local query, at most once per member.
+    /// Delivers a response to a query that this node sent, at most once per member.
     fn deliver(
         &mut self,
         now: Time,

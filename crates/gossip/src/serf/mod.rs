@@ -97,7 +97,8 @@ impl Serf {
             versions: Versions(saved.versions),
         };
         self.layer.members.restore(&node, now, failed_for);
-        // Its reconnect timeout may have expired while this agent was down.
+        // The member's reconnect timeout may have expired while this agent was down, so check for
+        // members to reap at the next tick.
         self.layer.reap_due = now;
     }
 
@@ -215,8 +216,8 @@ impl Serf {
         Ok(())
     }
 
-    /// Advances a graceful leave: broadcast the intent, then the SWIM departure, then wait for both
-    /// to propagate.
+    /// Advances a graceful leave: broadcast serf's leave intent, then the SWIM departure (in which
+    /// this node declares itself gone), then wait for both to propagate.
     fn advance_leave(&mut self, now: Time, actions: &mut Actions) {
         if self.layer.is_intent_broadcast_done(now) {
             self.layer.start_departure(now);

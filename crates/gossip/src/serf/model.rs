@@ -68,7 +68,8 @@ pub enum Input<'a> {
         /// Whether a newer event with the same name supersedes this one.
         coalesce: bool,
     },
-    /// Query all members. Responses arrive as [`Notice::QueryResponse`](super::Notice::QueryResponse).
+    /// Query all members. Responses arrive as
+    /// [`Notice::QueryResponse`](super::Notice::QueryResponse).
     Query(Query),
     /// This node's response to [`Notice::KeyRequest`](super::Notice::KeyRequest).
     RespondToKeyQuery {
@@ -121,7 +122,7 @@ pub enum SerfError {
     /// No member has that name.
     #[error("no node found with name {0:?}")]
     UnknownMember(String),
-    /// Too many local queries are in flight.
+    /// Too many queries that this node sent are still awaiting responses.
     #[error("this node already has {limit} queries in flight")]
     TooManyQueries {
         /// The maximum number.

@@ -124,8 +124,8 @@ pub(super) struct QueryOrigin {
     pub(super) deadline: Time,
 }
 
-/// Inbound queries that the rest of the agent has yet to answer. If the queue is full, a new query
-/// evicts the oldest.
+/// Inbound keyring queries, which wait for a response from outside the serf layer. If the queue is
+/// full, a new query evicts the oldest.
 #[derive(Debug, Default)]
 pub(super) struct InboundQueries(VecDeque<(QueryId, QueryOrigin)>);
 
@@ -172,8 +172,9 @@ impl OutboundQueries {
         self.0.insert(query, pending);
     }
 
-    /// Records a response or acknowledgement. Returns `true` if it is the first of its kind from
-    /// `from`, arrived before the deadline, and fewer than `max_names` nodes had sent one.
+    /// Records a response or acknowledgement. Returns `true` if three conditions hold: it is the
+    /// first of its kind from the node `from`, it arrived before the deadline, and fewer than
+    /// `max_names` nodes have sent that kind.
     pub(super) fn record_response(
         &mut self,
         query: QueryId,

@@ -77,7 +77,8 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
                 _ => reader.skip()?,
             }
         }
-        // Keys come in any order, so the slot's time is known only now.
+        // The map's keys come in any order, so the slot's time is known only after the whole map
+        // has been read.
         for event in events.iter_mut().skip(first) {
             event.0 = time;
         }
@@ -88,9 +89,9 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
 /// Appends this node's state. `times` holds the Lamport clocks for joins and leaves, for user
 /// events and for queries.
 ///
-/// Members that are still leaving are omitted. Their status time is the time of the leave. A peer
-/// would record it as the time of a join, and then ignore the broadcast that announces the leave
-/// (the leave intent).
+/// Members that are still leaving are omitted. Their status time (the Lamport time of their status)
+/// is the time of the leave. A peer would record it as the time of a join, and then ignore the
+/// broadcast that announces the leave (the leave intent).
 pub(super) fn write(
     times: [LamportTime; 3],
     members: &Members,

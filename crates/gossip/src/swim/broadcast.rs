@@ -25,7 +25,8 @@ struct Broadcast {
 pub struct BroadcastQueue {
     by_priority: BTreeMap<Priority, Broadcast>,
     by_key: HashMap<Name, Priority>,
-    /// Number of broadcasts queued so far, which orders them by age.
+    /// Number of broadcasts pushed so far. Each broadcast stores this count, which orders them by
+    /// age.
     pushed: u64,
 }
 
@@ -62,7 +63,8 @@ impl BroadcastQueue {
         retransmit_limit: u32,
         mut on_finished: impl FnMut(Option<&Name>),
     ) {
-        // Requeue packed broadcasts only afterwards, so that none is packed twice.
+        // Packed broadcasts go back into the queue only after the loop, so that none is packed
+        // twice.
         let mut packed = Vec::new();
         let mut cursor = (0, Reverse(usize::MAX), Reverse(u64::MAX));
         loop {
@@ -70,7 +72,7 @@ impl BroadcastQueue {
             if max_len == 0 {
                 break;
             }
-            // Skip broadcasts with the same transmit count that are too long.
+            // Skip the broadcasts that have the cursor's transmit count and are too long.
             cursor = cursor.max((cursor.0, Reverse(max_len), Reverse(u64::MAX)));
             let Some((&priority, _)) = self.by_priority.range(cursor..).next() else {
                 break;

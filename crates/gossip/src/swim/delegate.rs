@@ -18,7 +18,7 @@ pub enum Event<'a> {
     Reachability(&'a Reachability),
     /// A node died or left.
     Left(&'a Node),
-    /// A live node's meta or address changed.
+    /// A live node's metadata (its encoded tags) or address changed.
     Updated(&'a Node),
     /// Another node uses the name of `known`, from another address. Nothing was changed.
     Conflict {
@@ -77,8 +77,9 @@ pub trait Delegate {
     /// Appends the payload of an ack.
     fn write_ack_payload(&mut self, out: &mut Vec<u8>);
 
-    /// Piggybacks the upper layer's broadcasts in the remaining space of a packet. Each counts as
-    /// one transmit, and is dropped at the retransmit limit.
+    /// Piggybacks the upper layer's broadcasts in the remaining space of a packet. This counts as
+    /// one transmission of each added broadcast. A broadcast that reaches `retransmit_limit` is
+    /// dropped.
     fn piggyback(&mut self, budget: &mut PacketBudget<'_>, retransmit_limit: u32);
 
     /// Appends the state of the layer above for a push/pull.

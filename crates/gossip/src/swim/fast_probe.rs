@@ -53,8 +53,8 @@ const DECISION_BEAT: u32 = BEATS_PER_TIMEOUT + 2;
 const LAST_BEAT: u32 = 2 * BEATS_PER_TIMEOUT;
 /// A beat that is this many intervals late shows that this node was starved of CPU.
 const STARVED_BEATS: u32 = 4;
-/// Maximum number of concurrent rounds. Each round opens two TCP streams, and the pool's stream
-/// limit must leave some for regular probes.
+/// Maximum number of concurrent rounds. Each round opens two TCP streams, and the rounds must not
+/// use up the pool's limit on open streams, which regular probes need too.
 const MAX_RUNNING_ROUNDS: usize = 32;
 /// Maximum number of queued rounds. Regular gossip detects any further dead nodes.
 const MAX_QUEUED_ROUNDS: usize = 1_024;
@@ -178,8 +178,8 @@ impl Swim {
 
     /// Starts a probe round for a node that has missed a ping, if this node is a prober.
     pub(super) fn request_probe_round(&mut self, now: Time, name: &str) {
-        // A suspect node has already had a round. Repeat it only if that delays no round for
-        // another node.
+        // A suspect node has already had a round. Give it another only if no other node's round is
+        // waiting in the queue.
         let is_suspect = matches!(self.find(name), Some((_, SwimState::Suspect, _)));
         if !is_suspect || self.fast_prober.queued.is_empty() {
             self.queue_round(now, name, false);
@@ -206,8 +206,8 @@ impl Swim {
         // Take the rounds out, because advancing one needs all of `self`.
         let mut running = std::mem::take(&mut self.fast_prober.running);
         if step.now > due + self.beat_interval() * STARVED_BEATS {
-            // Restart the rounds: acks may still be in the socket, or the whole host may have been
-            // paused.
+            // This node was stalled. Restart the rounds, because acks may still be waiting in the
+            // socket, or the whole host may have been paused.
             for round in &mut running {
                 round.beat = 0;
             }
@@ -237,7 +237,8 @@ impl Swim {
         let prober = &mut self.fast_prober;
         let mut all = prober.running.iter_mut().chain(&mut prober.queued);
         if let Some(round) = all.find(|it| *it.target.name == *name) {
-            // A closed connection makes a refused stream conclusive for the existing round too.
+            // Record the closed connection in the existing round, so that a refused TCP ping is
+            // enough to report the node unreachable.
             round.disconnected |= disconnected;
             return;
         }
@@ -357,8 +358,8 @@ impl Swim {
         }
     }
 
-    /// Sends a UDP ping. Like all fast probes it carries no broadcasts, which would waste their
-    /// retransmits on a node that is probably dead.
+    /// Sends a UDP ping. Like all fast probes, it carries no broadcasts, because their limited
+    /// retransmits would be wasted on a node that is probably dead.
     fn ping_directly(&mut self, step: &mut StepContext<'_>, target: &Target, address: SocketAddr) {
         let ping = Ping {
             sequence: target.sequence,

@@ -49,7 +49,8 @@ impl Swim {
         self.emit(step, to.address, false);
     }
 
-    /// Sends exactly two messages to a node in one packet, without broadcasts.
+    /// Sends exactly two messages in one packet, without broadcasts, to the node at `slot` in the
+    /// node table.
     pub(super) fn send_pair(
         &mut self,
         step: &mut StepContext<'_>,
@@ -110,8 +111,8 @@ impl Swim {
             .choose(&mut self.random, selection, chosen, predicate);
     }
 
-    /// Normalizes an address. Old peers send port 0 to mean the pool's own port. Returns `None` if
-    /// no node can have the address.
+    /// Normalizes an address, or returns `None` if no node can have it. Old peers send port 0 to
+    /// mean the port that this node uses.
     pub(super) fn normalize_address(&self, address: SocketAddr) -> Option<SocketAddr> {
         let ip = address.ip().to_canonical();
         let port = match address.port() {

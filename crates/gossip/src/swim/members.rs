@@ -84,8 +84,8 @@ pub(super) struct NodeTable {
     hasher: RandomState,
     /// The nodes that may be chosen to receive gossip, in no particular order.
     targets: Vec<Slot>,
-    /// The order in which nodes are probed. `cursor` is the position of the next one. Includes dead
-    /// nodes.
+    /// The order in which nodes are probed, including dead nodes. `cursor` is the position of the
+    /// next node to probe.
     ring: Vec<Slot>,
     cursor: usize,
     /// The dead and left nodes, ordered by when they entered that state.
@@ -168,7 +168,8 @@ impl NodeTable {
         self.gone.insert((now, slot));
         self.ring.push(slot);
         let last = self.ring.len() - 1;
-        // Appending alone would make every member probe the new node at about the same time.
+        // Swap the node to a random position. If it were only appended, every member would probe it
+        // at about the same time.
         self.swap_in_ring(random.random_range(0..=last), last);
         slot
     }
@@ -382,8 +383,8 @@ impl NodeTable {
 
     /// Removes a ring entry so that no other node is skipped or probed twice in this round.
     fn remove_from_ring(&mut self, mut position: usize) {
-        // Move the entry to the unvisited part first, or an unvisited node would land before the
-        // cursor.
+        // If the entry was already visited in this round, first move it to the unvisited part.
+        // Otherwise the swap with the last entry would put an unvisited node before the cursor.
         if position < self.cursor {
             self.cursor -= 1;
             self.swap_in_ring(position, self.cursor);

@@ -23,7 +23,7 @@ const EARLY_INTERVAL_DIVISOR: u32 = 50;
 
 impl Swim {
     /// Appends the local side of a push/pull to `out`. If `offer` is false, it contains no nodes
-    /// and no state, so that a peer can be inspected without revealing this node.
+    /// and no state. That lets this node fetch a peer's members without revealing itself.
     pub fn write_push_pull(
         &mut self,
         join: bool,
@@ -63,8 +63,8 @@ impl Swim {
         delegate: &mut dyn Delegate,
     ) -> Result<(), SwimError> {
         self.validate_versions(&remote.nodes)?;
-        // As in memberlist, only a join is checked as a whole. Otherwise nodes are admitted one by
-        // one.
+        // As in memberlist, the remote nodes are checked as a group only on a join. In other
+        // push/pulls they are admitted one by one.
         if remote.join {
             let nodes: Vec<_> = (remote.nodes.iter())
                 .filter_map(|node| self.candidate(node))
@@ -100,7 +100,7 @@ impl Swim {
             };
             match SwimState::from_repr(node.state) {
                 Some(SwimState::Alive) => self.on_alive(step, &alive_message(node)),
-                // A dead message from the node itself is how a leave is expressed.
+                // A leave is expressed as a dead message that a node sends about itself.
                 Some(SwimState::Left) => self.on_dead(step, &accusation(node.name)),
                 // A node that the peer considers dead may be alive, so give it time to refute.
                 Some(SwimState::Suspect | SwimState::Dead) => {
@@ -109,7 +109,8 @@ impl Swim {
                 None => {}
             }
         }
-        // Merge the upper layer's state last, because it refers to the nodes merged above.
+        // Merge the state of the layer above (serf) last, because it refers to the nodes that were
+        // just merged.
         if !remote.user_state.is_empty() {
             let delegate = &mut *step.delegate;
             delegate.merge_state(step.now, remote.join, remote.user_state, step.actions);

@@ -2,7 +2,8 @@
 //! with the Lifeguard extensions, as in memberlist).
 //!
 //! The protocol is pure: time arrives with each input, randomness derives from a seed, and side
-//! effects are returned in [`Actions`]. The layer above, serf, hooks in through [`Delegate`].
+//! effects are returned in [`Actions`]. The layer above, serf, hooks in through the [`Delegate`]
+//! trait. A node's *meta* is the opaque metadata in which serf stores the node's tags.
 //!
 //! `state_updates` handles alive, suspect and dead messages, and `merge` handles push/pulls.
 //! `probe` detects failures, `name_conflicts` resolves name conflicts, `fast_probe` reports
@@ -180,7 +181,7 @@ struct Schedule {
     push_pull: Option<Time>,
     /// Number of known nodes at this node's last push/pull.
     nodes: usize,
-    /// Remaining push/pulls that run early because the pool has grown quickly.
+    /// Number of remaining push/pulls that run early because the pool has grown quickly.
     early_push_pulls: u32,
 }
 
@@ -208,7 +209,7 @@ impl Buffers {
     }
 }
 
-/// Failure counters since the start.
+/// Failure counters since the pool started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailureCounts {
     /// Probes sent by this node that were not acked.
@@ -234,7 +235,7 @@ pub struct Swim {
     health_score: u32,
     leaving: LeavePhase,
     failures: FailureCounts,
-    /// Suppresses warnings about unusual input until this time.
+    /// Until this time, warnings about unusual input are suppressed.
     quiet_until: Time,
     /// When a packet or TCP ack last arrived from another node.
     last_heard: Time,
@@ -382,8 +383,9 @@ impl Swim {
         }
     }
 
-    /// Whether nothing has arrived from any peer for several probe intervals. That is long enough
-    /// to hear from any reachable peer, but ends before this node would declare a silent peer dead.
+    /// Whether nothing has arrived from any peer for several probe intervals. That period is long
+    /// enough to hear from any reachable peer, but it ends before this node would declare a silent
+    /// peer dead.
     pub fn is_isolated(&self, now: Time) -> bool {
         now.saturating_sub(self.last_heard) > self.config.probe_interval * ISOLATION_PROBES
     }
@@ -464,8 +466,8 @@ impl Swim {
         }
     }
 
-    /// Whether a warning about unusual input may be logged. Limited to once a minute, so that a
-    /// peer cannot fill the disk.
+    /// Whether a warning about unusual input may be logged. At most one is allowed per minute, so
+    /// that a peer cannot fill the disk.
     fn may_log(&mut self, now: Time) -> bool {
         let allowed = self.quiet_until <= now;
         if allowed {

@@ -23,7 +23,8 @@ const MAX_CLAIMS: usize = 256;
 const MIN_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between pings of the holder for one claim.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
-/// When the holder is gone, an earlier claim succeeds only if it was last made within this time.
+/// When the holder is gone, a rejected claim succeeds only if the claimant last made it within this
+/// time.
 const FRESH_CLAIM_AGE: Duration = Duration::from_secs(60);
 /// How long a rejected claim is retained.
 const CLAIM_TTL: Duration = Duration::from_secs(10 * 60);
@@ -42,11 +43,11 @@ struct Claim {
     last_pinged: Time,
     /// The sequence number and deadline of the ping in flight.
     pending_ping: Option<(u32, Time)>,
-    /// Whether the holder has acked.
+    /// Whether the claim was rejected because the holder acked.
     rejected: bool,
     /// Whether a node with this name, possibly the claimant, has since announced a leave.
     withdrawn: bool,
-    /// Suppresses conflict notifications until this time.
+    /// Until this time, conflict notifications are suppressed.
     quiet_until: Time,
 }
 
@@ -127,8 +128,9 @@ impl NameClaims {
 }
 
 impl Swim {
-    /// Handles a node that claims the name in `slot` from a different address. It gets the name
-    /// immediately if the holder is dead or has left. Otherwise the holder is pinged first.
+    /// Handles a node that claims, from a different address, the name of the node at `slot` in the
+    /// node table. The claimant gets the name immediately if the holder is dead or has left.
+    /// Otherwise the holder is pinged first.
     pub(super) fn on_name_claim(
         &mut self,
         step: &mut StepContext<'_>,
@@ -255,8 +257,8 @@ impl Swim {
         }
     }
 
-    /// Handles a refused TCP connection to a name's holder or a challenged node, which means that
-    /// it is gone.
+    /// Handles a refused TCP connection to a name's holder or to a challenged node. The refusal
+    /// means that the pinged node is gone.
     pub(super) fn on_holder_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         if let Some(key) = self.name_claims.find_by_ping(|sent, _| sent == sequence) {
             self.grant_claim(step, &key);
@@ -339,7 +341,7 @@ impl Swim {
             && holder_is_live
         {
             // The holder acked earlier, so it may only be restarting. The claim is reconsidered
-            // once the pool declares it dead.
+            // once the pool declares the holder dead.
             claim.pending_ping = None;
             return;
         }

@@ -238,8 +238,9 @@ impl Swim {
         let chosen = &self.buffers.chosen;
         let peers = chosen.iter().filter_map(|&slot| self.members.get(slot));
         let peers = peers.map(|peer| (peer.node.address, max_protocol_version(peer) >= NACK_SINCE));
-        // Also send the request to a fast prober, but without asking for a nack. Missing nacks
-        // worsen the health score, and a busy server must not do that to every node.
+        // Also send the request to a fast prober, but without asking for a nack. A missing nack
+        // worsens the requester's health score, so a busy server would otherwise worsen the score
+        // of every node.
         let prober = self.prober_to_notify(slot, chosen).map(|it| (it, false));
         let peers: Vec<_> = peers.chain(prober).collect();
         let mut expected = 0;
@@ -264,7 +265,7 @@ impl Swim {
     /// Handles a probe that got neither a direct nor an indirect ack.
     fn probe_failed(&mut self, step: &mut StepContext<'_>, probe: &Probe) {
         self.failures.probes_failed += 1;
-        // Missing nacks suggest that the problem is local.
+        // Missing nacks suggest that the problem is this node's own connectivity.
         self.degrade_health(match probe.nacks_expected {
             0 => 1,
             expected => expected.saturating_sub(probe.nacks),

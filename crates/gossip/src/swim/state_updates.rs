@@ -14,13 +14,13 @@ use crate::wire::{Accusation, Alive, Message, Versions, is_valid_name};
 /// a message with that incarnation.
 const INCARNATION_HEADROOM: u32 = 1 << 20;
 
-/// The highest incarnation that a message may claim for a node whatever its known incarnation is. A
-/// node refutes every false message up to this value, however far ahead it is, because other nodes
-/// may believe the message and consider the node dead.
+/// The highest incarnation that a message may claim for a node, regardless of the node's known
+/// incarnation. A node refutes every false message up to this value, however far ahead the message
+/// is, because other nodes may believe the message and consider the node dead.
 const MAX_CLAIMED_INCARNATION: u32 = u32::MAX - INCARNATION_HEADROOM;
 
-/// How far a claim above `MAX_CLAIMED_INCARNATION` may exceed the known incarnation. Only an attack
-/// pushes an incarnation that high, and the node itself advances in steps of one.
+/// How far a claimed incarnation above `MAX_CLAIMED_INCARNATION` may exceed the known incarnation.
+/// Only an attack pushes an incarnation that high, and the node itself advances in steps of one.
 const MAX_INCARNATION_STEP: u32 = 1_024;
 
 /// The worst local health score. In SWIM's Lifeguard extensions, this score rises when this node
@@ -50,7 +50,8 @@ impl Swim {
                 return;
             }
         } else if alive.incarnation == 0 || alive.incarnation > MAX_CLAIMED_INCARNATION {
-            // A node starts at incarnation 1, and needs higher incarnations to refute with.
+            // A node starts at incarnation 1, and the highest incarnations must stay free for its
+            // refutations.
             return;
         }
         let known = self.members.by_name(alive.node);
@@ -60,7 +61,7 @@ impl Swim {
         let node = Node {
             name: known.map_or_else(|| alive.node.into(), |(_, r)| r.node.name.clone()),
             address,
-            // Share the stored meta if it is unchanged.
+            // Reuse the stored `meta` (serf's encoded tags) if it is unchanged.
             meta: known
                 .map(|(_, record)| &record.node.meta)
                 .filter(|meta| ***meta == *alive.meta)
@@ -210,8 +211,8 @@ impl Swim {
         }
         let is_leave = accusation.from == accusation.node;
         if is_leave && slot != LOCAL_SLOT && self.is_disputed(accusation.node) {
-            // The leave may come from another node that was denied this name. If the holder of the
-            // name has really left, probes will soon detect that.
+            // Two nodes have claimed this name, and the leave may come from the one that was denied
+            // it. If the holder of the name has really left, probes will soon detect that.
             return self.withdraw_claims(accusation.node);
         }
         if slot == LOCAL_SLOT && self.leaving == LeavePhase::NotLeaving {
@@ -225,7 +226,7 @@ impl Swim {
             SwimState::Dead
         };
         self.members.set_state(slot, state, step.now);
-        // The layer above tracks this node's own leave itself.
+        // The layer above needs no event for this node's own leave, which it already tracks.
         if let Some(record) = self.members.get(slot).filter(|_| slot != LOCAL_SLOT) {
             step.notify(Event::Left(&record.node));
             self.reconsider_claims(step, slot);
@@ -340,7 +341,8 @@ impl Swim {
         }
     }
 
-    /// Queues a broadcast about a node, replacing the previous one.
+    /// Queues a broadcast about the node in `slot`, replacing any earlier broadcast about that
+    /// node.
     fn broadcast(&mut self, slot: Slot, message: &Message<'_>) {
         let Some(record) = self.members.get(slot) else {
             return;

@@ -1,7 +1,7 @@
 //! The suspicion timeout, which shrinks as more nodes independently confirm the suspicion.
 //!
 //! If no other node confirms a suspicion, the accuser itself is probably at fault, so the timeout
-//! is six times as long as with all confirmations (Lifeguard).
+//! is six times as long as with all confirmations. This is one of SWIM's Lifeguard extensions.
 
 use std::time::Duration;
 

@@ -29,11 +29,11 @@ pub fn consul_release() -> &'static str {
     release
 }
 
-/// Prefix of the `impl` tag of herald agents. The herald version follows.
+/// Prefix of the `impl` tag of herald agents. The herald version follows the prefix.
 const HERALD_IMPL_PREFIX: &str = "herald/";
-/// Role of a server.
+/// The `role` tag of a server.
 const ROLE_SERVER: &str = "consul";
-/// Role of a client agent.
+/// The `role` tag of a client agent.
 const ROLE_CLIENT: &str = "node";
 /// The current, minimum and maximum version of the protocol between agents and servers.
 const PROTOCOL: [(&str, &str); 3] = [("vsn", "2"), ("vsn_min", "2"), ("vsn_max", "3")];
@@ -87,7 +87,7 @@ impl AgentTags {
         tags
     }
 
-    /// Returns the tags for the WAN pool, or `None` for a client agent, which is not a member.
+    /// Returns the tags for the WAN pool, or `None` for a client agent, which is not in that pool.
     pub fn wan_tags(&self) -> Option<Tags> {
         self.server.as_ref().map(|server| self.server_tags(server))
     }
@@ -114,7 +114,7 @@ impl AgentTags {
     }
 
     fn server_tags(&self, server: &ServerTags) -> Tags {
-        // Readers only test whether a flag tag is present, so a false one is omitted.
+        // Other agents only test whether a flag tag is present, so a false flag is omitted.
         let flag = |set: bool| set.then(|| "1".to_owned());
         let expect = (server.expect > 0).then(|| server.expect.to_string());
         let extra = [

@@ -151,7 +151,8 @@ fn parse_optional<T: std::str::FromStr>(tags: &Tags, name: &str) -> Option<Optio
     }
 }
 
-/// Checks that feature tags (`ft_`) are numbers and segment addresses (`sl_`) have a port.
+/// Checks that feature tags (prefix `ft_`) are numbers, and that the addresses of network segments
+/// (prefix `sl_`) have a port.
 fn extra_tags_are_valid(tags: &Tags) -> bool {
     tags.iter().all(|(name, value)| {
         if name.starts_with("ft_") {

@@ -21,9 +21,9 @@ const RECEIVE_BUFFER_BYTES: usize = 2 * 1_024 * 1_024;
 pub(crate) struct Sockets {
     /// The address that both are bound to.
     pub(crate) address: SocketAddr,
-    /// For packets.
+    /// The UDP socket.
     pub(crate) datagrams: PacketSocket,
-    /// For streams.
+    /// The listener for TCP streams.
     pub(crate) listener: TcpListener,
 }
 
@@ -87,8 +87,8 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
 /// Binds TCP to `address`, then UDP to the same port.
 fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let listener = socket(address, Type::STREAM, Protocol::TCP)?;
-    // Lets a restarted agent bind while old streams linger in TIME_WAIT; it does not let two
-    // listeners share the port. The UDP socket allows no reuse at all.
+    // `SO_REUSEADDR` lets a restarted agent bind while old streams linger in TIME_WAIT. It does not
+    // let two listeners share the port. The UDP socket allows no reuse at all.
     listener.set_reuse_address(true)?;
     listener.bind(&address.into())?;
     listener.listen(BACKLOG)?;
@@ -97,7 +97,8 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let address = listener.local_addr()?;
     let datagrams = socket(address, Type::DGRAM, Protocol::UDP)?;
     datagrams.bind(&address.into())?;
-    // Best effort: an unprivileged process gets what the system allows.
+    // The result is ignored: an unprivileged process gets the largest buffer that the system
+    // allows.
     let _ = datagrams.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
     let sender = std::net::UdpSocket::from(datagrams);
     let datagrams = PacketSocket {

@@ -36,7 +36,7 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<Tcp
 }
 
 /// Resolves `target`, an IP address or host name with an optional port that defaults to `port`.
-/// Returns at most 64 distinct addresses.
+/// Returns at most 64 distinct addresses. The lookup gives up after the time `limit`.
 ///
 /// # Errors
 /// The target is malformed, or the name does not resolve.

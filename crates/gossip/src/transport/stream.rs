@@ -114,7 +114,7 @@ pub(crate) struct StreamContent {
     share: BudgetShare,
 }
 
-/// One stream's share of the memory bound, released on drop.
+/// One stream's share of the memory budget, released on drop.
 #[derive(Debug)]
 struct BudgetShare {
     bytes: usize,

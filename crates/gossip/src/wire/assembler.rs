@@ -21,7 +21,7 @@ pub const MAX_STREAM_BYTES: usize = 20 << 20;
 /// Maximum size of a stream's plaintext content.
 pub const MAX_CONTENT_BYTES: usize = 40 << 20;
 
-/// Maximum size of a message or header that does not grow with the pool.
+/// Maximum size of a message or header whose size does not depend on the number of members.
 const MAX_SMALL_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Size of the type and length that precede the ciphertext.
@@ -98,7 +98,8 @@ enum EndScanner {
     Map(Scanner),
     /// The message starts with a header map, which gives the size of the rest.
     Head { kind: u8, scanner: Scanner },
-    /// The header has been read. It is followed by the nodes, then by the user state.
+    /// The header has been read. It is followed by the nodes, then by the user state (serf's part
+    /// of a push/pull, or a user message).
     Body {
         head_bytes: usize,
         nodes: Scanner,
@@ -241,7 +242,8 @@ impl Assembler {
         Ok(Some(Stage::Content))
     }
 
-    /// Decompresses the compression message, whose map takes `bytes` bytes after the type byte.
+    /// Decompresses a compressed message whose msgpack map occupies the `bytes` bytes after the
+    /// type byte.
     fn inflate(&mut self, bytes: usize) -> Result<Stage, DropReason> {
         let body = self.buffer.get(1..=bytes).unwrap_or_default();
         let compressed = read_compressed(body)?;

@@ -52,7 +52,7 @@ impl Compressor {
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let header_len = 1 + PACKET_HEADER.len() + 2;
         // Leave only enough space for a result that is shorter than the payload, so that the
-        // encoder stops early otherwise.
+        // encoder stops early if the result would be longer.
         let space = payload.len().checked_sub(header_len + 1)?;
         u16::try_from(space).ok()?;
         out.push(kind::COMPRESSED);
@@ -206,7 +206,7 @@ mod tests {
         assert!(pack(&all).is_none());
         assert!(pack(&[7; 99]).is_none());
         assert!(pack(&[]).is_none());
-        // Its compressed length would not fit in the packet header.
+        // The compressed length of this payload would not fit in the packet header.
         let noise: Vec<u8> = (0..70_000_u32)
             .flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes())
             .collect();

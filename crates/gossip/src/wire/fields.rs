@@ -118,7 +118,8 @@ impl PingSource<'_> {
         source.map_or(0, |source| 2 + usize::from(!source.node.is_empty()))
     }
 
-    /// Writes the source fields, which are adjacent in key order. An empty name is omitted.
+    /// Writes the source fields, which are adjacent when a map's keys are sorted. An empty name is
+    /// omitted.
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
         let ip = self.address.ip().to_canonical();
         writer.key("SourceAddr").ip(ip);

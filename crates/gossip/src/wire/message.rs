@@ -43,7 +43,7 @@ pub enum Message<'a> {
     Suspect(Accusation<'a>),
     /// Reports that a node is alive, and its address.
     Alive(Alive<'a>),
-    /// Reports that a node is dead, or that it has left if it is the sender.
+    /// Reports that a node is dead. If the node sent the message about itself, it has left.
     Dead(Accusation<'a>),
     /// An opaque message for serf, the layer above memberlist.
     User(&'a [u8]),
@@ -120,7 +120,7 @@ pub struct Alive<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Decodes a type byte and body. Trailing bytes are ignored, as peers do.
+    /// Decodes a type byte and body. Like memberlist, it ignores trailing bytes.
     ///
     /// # Errors
     /// The message is malformed or exceeds a limit.

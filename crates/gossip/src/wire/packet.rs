@@ -191,7 +191,8 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
 }
 
 /// Decodes a message or an enclosing layer. No layer may be nested in itself, so the recursion
-/// passes no decompressor inside compressed data and allows no compound inside a compound.
+/// passes `None` for `decompression` inside compressed data, and `false` for `allow_compound`
+/// inside a compound.
 fn open_layer(
     content: &[u8],
     decompression: Option<&mut Decompression>,

@@ -39,7 +39,8 @@ pub struct PushPullNode<'a> {
     pub address: SocketAddr,
     /// Metadata from the layer above (tags).
     pub meta: &'a [u8],
-    /// Its incarnation.
+    /// The node's incarnation number, which the node raises to refute a claim that it is suspect or
+    /// dead.
     pub incarnation: u32,
     /// 0 alive, 1 suspect, 2 dead, 3 left.
     pub state: u8,
@@ -52,7 +53,7 @@ pub struct PushPullNode<'a> {
 pub struct PushPull<'a> {
     /// Whether the initiator is joining.
     pub join: bool,
-    /// The nodes that the sender knows.
+    /// The nodes that the sender knows about.
     pub nodes: Vec<PushPullNode<'a>>,
     /// State of the layer above.
     pub user_state: &'a [u8],

@@ -60,8 +60,8 @@ pub(super) async fn run(
 }
 
 /// Returns the result of the worst check, or of the first one if several are equally bad. The
-/// output is truncated to `max_bytes`. Aliases that form a cycle quote each other's output, which
-/// would otherwise grow forever.
+/// output is truncated to `max_bytes`, because aliases that form a cycle quote each other's output,
+/// which would otherwise grow forever.
 fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
     let failing = checks
         .iter()

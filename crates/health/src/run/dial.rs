@@ -48,8 +48,8 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    /// Resolves `target` to the addresses that checks may reach, in resolver order. Never returns
-    /// an empty list. The caller applies the timeout.
+    /// Resolves `target` to the addresses that checks may reach, in the order that the resolver
+    /// returned them. Never returns an empty list. The caller applies the timeout.
     pub(super) async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
         self.filter.retain_allowed(self.look_up(target).await?)
     }

@@ -53,8 +53,8 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
     Ok(report(status, output.tail.into_string()))
 }
 
-/// Sends one request on a new connection: POST if there is a body, otherwise GET. An error status
-/// fails with the engine's message, if it has one.
+/// Sends one request on a new connection: POST if there is a body, otherwise GET. If the response
+/// has an error status, returns an error with the engine's message, if there is one.
 async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<Body, String> {
     let name = socket.display();
     let dial_error =

@@ -17,7 +17,8 @@ const WINDOW_BYTES: u32 = 64 * 1024;
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
 
 /// Connects, optionally over TLS, and performs the HTTP/2 handshake. The caller must keep polling
-/// the returned connection during requests, as `drive` does.
+/// the returned connection during requests, for example by passing the request's future and the
+/// connection to `drive`.
 pub(super) async fn open(
     run: RunContext<'_>,
     target: &Target,

@@ -105,8 +105,8 @@ struct RunContext<'a> {
 type RunResult = Result<CheckResult, String>;
 
 impl RunContext<'_> {
-    /// Connects to `target`, over TLS if `tls_options` is given. `on_timeout` builds the error for a
-    /// handshake timeout.
+    /// Connects to `target`, over TLS if `tls_options` is given. If the TLS handshake times out,
+    /// `on_timeout` builds the error message.
     async fn connect(
         self,
         target: &Target,
@@ -148,8 +148,8 @@ impl CheckRunner {
         self.dialer.filter.set_allowed(networks);
     }
 
-    /// Sends the request `http` the way an HTTP check would, for callers that are not checks.
-    /// Returns the output that the check would have.
+    /// Sends the request that `http` describes, as an HTTP check would. This is for callers that
+    /// are not checks. Returns the output that a check would have.
     ///
     /// # Errors
     /// No response within `timeout`, or a status other than 2xx.

@@ -150,8 +150,8 @@ impl CheckMachine {
     }
 
     /// Restores `before`, the result from before the agent restarted, and returns the result to
-    /// publish now. For a TTL check, `until` is when that result expires; it is limited to one TTL
-    /// from now. If `until` has passed, the check expires immediately, unless it was already
+    /// publish now. For a TTL check, `until` is when `before` expires; the expiry is capped at one
+    /// TTL from now. If `until` has passed, the check expires immediately, unless it was already
     /// critical.
     pub fn restore(
         &mut self,

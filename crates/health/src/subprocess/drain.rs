@@ -1,4 +1,5 @@
-//! Keeps the output pipe of an exited process readable for the daemons it started.
+//! Keeps reading the output pipe of an exited process, so that the daemons it started can still
+//! write to the pipe.
 //!
 //! A write to a pipe without a reader raises SIGPIPE, so a `cat` process discards the output until
 //! the last writer is gone. Unlike a task in the agent, that process survives an agent restart and
@@ -15,7 +16,8 @@ use tokio::runtime::Handle;
 
 use super::group::ProcessGroup;
 
-/// Discards all further output of `pipe`. Starts nothing if no writer is left, which is the usual case.
+/// Discards all further output of `pipe`. Starts nothing if no writer is left, which is the usual
+/// case.
 pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
     // The pipe is non-blocking: `Ok(0)` means EOF, and a live writer yields data or `EAGAIN`.
     if unistd::read(&pipe, &mut [0]) == Ok(0) {
@@ -32,7 +34,7 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
         return Ok(());
     }
     // A container image may have no `cat`, so fall back to a thread. The thread runs until the last
-    // writer exits, so shutdown does not wait for it.
+    // writer exits, so it is detached and shutdown does not wait for it.
     let thread = std::thread::Builder::new().name("herald-drain".to_owned());
     thread
         .spawn(move || io::copy(&mut pipe, &mut io::sink()))

@@ -49,8 +49,8 @@ pub enum StdinMode {
 /// How a command handles signals while its child runs.
 #[derive(Clone, Copy, Debug)]
 pub struct SignalPolicy {
-    /// Selects the signals that interrupt [`ForegroundProcess::wait`]. The others are forwarded to the
-    /// child.
+    /// Selects the signals that interrupt [`ForegroundProcess::wait`]. The other signals are
+    /// forwarded to the child.
     pub interrupts: fn(Signal) -> bool,
     /// Whether job control may suspend the command along with its child.
     pub may_suspend: bool,
@@ -143,8 +143,8 @@ impl ForegroundProcess {
         self.stdin.take()
     }
 
-    /// Waits for the child to exit, forwarding signals and lending the terminal meanwhile. Cancel
-    /// safe.
+    /// Waits for the child to exit. Meanwhile, forwards signals to the child and lends it the
+    /// terminal when it needs it. Cancel-safe.
     pub async fn wait(&mut self, signals: &mut Signals) -> WaitOutcome {
         loop {
             // Reap before waiting, since the child may have changed state before this call.

@@ -39,8 +39,9 @@ impl ProcessGroup {
     pub(super) fn waits_for_terminal(self) -> bool {
         let processes = procfs::process::all_processes().into_iter().flatten();
         let mut stats = processes.flat_map(|process| process?.stat());
-        // The exit code of a stopped process is its signal, or 0 if the kernel does not report it.
-        // State `T` means stopped. A stop by SIGSTOP was not caused by the terminal.
+        // State `T` means stopped. For a stopped process, `exit_code` holds the signal that stopped
+        // it, or 0 if the kernel does not report it. A stop by SIGSTOP was not caused by the
+        // terminal.
         stats.any(|stat| {
             stat.state == 'T'
                 && stat.pgrp == self.0.as_raw()

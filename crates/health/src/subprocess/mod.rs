@@ -43,7 +43,8 @@ const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// pipe.
 const MAX_READS_AFTER_EXIT: usize = 128;
 
-/// The final output of a process that tried to use the terminal.
+/// The text that is appended to the output of a process that was killed for trying to use the
+/// terminal.
 const NO_TERMINAL: &str = "killed: a program that the agent runs cannot use the terminal\n";
 
 /// Environment variables that child processes do not inherit: the agent's tokens and its systemd
@@ -128,7 +129,7 @@ impl Subprocess {
             .kill_on_drop(true)
             .spawn()
             .map_err(to_error)?;
-        // The command holds this process's copies of the pipe's write end.
+        // Dropping `command` closes the agent's own copies of the pipe's write end.
         drop(command);
         Ok(Self {
             child,

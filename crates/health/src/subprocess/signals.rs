@@ -98,8 +98,8 @@ pub fn is_fatal(signal: Signal) -> bool {
     )
 }
 
-/// Returns whether a shell could resume this process after it is suspended. That is not the case if
-/// the process is in the group of its session's leader.
+/// Returns whether a shell could resume this process after it is suspended. No shell can do so if
+/// this process is in the same process group as the leader of its session.
 pub(super) fn has_job_control() -> bool {
     getsid(None).is_ok_and(|session| session != getpgrp())
 }

@@ -19,7 +19,7 @@ impl TailBuffer {
         }
     }
 
-    /// Appends output. The buffer holds at most twice the limit, plus the latest chunk.
+    /// Appends output. The buffer holds at most twice `max_bytes`, plus the latest chunk.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.total = self.total.saturating_add(bytes.len() as u64);
         self.buffer.extend_from_slice(bytes);

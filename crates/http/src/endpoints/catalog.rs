@@ -20,7 +20,8 @@ use crate::json::{self, Json};
 use crate::read::{Get, lookup_local};
 use crate::routes::Routes;
 
-/// Response header that names the node whose agent owns the removed entry and will restore it.
+/// Response header of a deregistration. It names the node that had the removed entry, if that
+/// node's agent is alive and will register the entry again.
 const OWNER: HeaderName = HeaderName::from_static("x-herald-owner");
 
 /// Adds this group's routes.
@@ -107,7 +108,8 @@ async fn deregister(
 /// Returns the node that has the entry to be removed, if its agent is alive.
 async fn live_owner(call: &Call, deregistration: &Deregistration) -> Option<NodeName> {
     let name = deregistration.node();
-    // The header is only a hint, so a stale read is good enough.
+    // The result only fills the `X-Herald-Owner` header, which is a hint, so a stale read is good
+    // enough.
     let context = RequestContext {
         consistency: Consistency::Stale,
 

@@ -95,7 +95,8 @@ async fn catalog_overview(get: Get) -> ApiResult<Response> {
 async fn overview(get: Get) -> ApiResult<Response> {
     let (app, context) = (&get.app, &get.context);
     let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
-    // Servers of a remote datacenter are members of the WAN pool only.
+    // The argument selects the WAN pool, which is the only pool that contains the servers of a
+    // remote datacenter.
     let members = || app.control.members(app.api.is_remote(context));
     let respond = |overview: &Overview<'_>, meta| {
         Ok(get.with_read_headers(json::body_response(json::to_vec(overview)?), meta))

@@ -89,7 +89,7 @@ impl From<CoordinateUpdateError> for ApiError {
     fn from(error: CoordinateUpdateError) -> Self {
         let text = error.to_string();
         match error {
-            // Clients expect Consul's status here.
+            // Clients expect status 500 here, as Consul returns it.
             CoordinateUpdateError::Coordinate(_) => Self::internal(text),
             CoordinateUpdateError::NoNode
             | CoordinateUpdateError::Name(_)

@@ -106,7 +106,7 @@ async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
 async fn list(call: Call) -> ApiResult<Response> {
     let (app, context) = (&call.app, &call.context);
     let name_filter = call.query.get_non_empty("name");
-    // Computed once, so that events with other names do not extend the wait.
+    // The deadline is computed only once, so that events with other names do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(context);
     let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
     let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));

@@ -17,7 +17,7 @@ use crate::extract::Call;
 use crate::json::Json;
 use crate::routes::Routes;
 
-/// How long a client agent waits for a server to supply check timestamps.
+/// How long a client agent waits for a server to report when each failing check started to fail.
 const CHECK_TIMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Adds this group's routes.

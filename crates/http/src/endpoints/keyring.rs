@@ -332,7 +332,7 @@ mod tests {
             };
             body.validate().map_err(|error| error.text().to_owned())
         };
-        // The first key is 16 times `b`, in base64.
+        // The valid key is the base64 encoding of 16 `b` bytes.
         assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg=="), Ok(vec![b'b'; 16]));
         assert_eq!(
             check("AAAA"),

@@ -76,7 +76,8 @@ async fn remove_peer(call: Call) -> ApiResult<()> {
 /// encoded.
 async fn digest(Call { app, context, .. }: Call) -> ApiResult<Response> {
     app.api.require_local(&context)?;
-    // Called only to reject the request on a client agent.
+    // The list of servers is not needed. This call fails on a client agent, which rejects the
+    // request.
     cluster_servers(&app)?;
     let state = app.api.local_state(&context)?;
     // Hashing the whole catalog is slow. So it runs on another thread, under the limit on how many

@@ -51,7 +51,8 @@ impl ApiBody for SessionBody {
     const DIALECT: Dialect = Dialect::LenientBody;
     const READER: fn(&mut Fields<'_>) -> Self = |fields| {
         let checks: Option<Vec<_>> = fields.get("Checks");
-        // An empty list in the legacy `Checks` field requests a session without any checks.
+        // By default a session depends on `serfHealth`. An empty list in the legacy `Checks` field
+        // turns that default off.
         let default_checks = checks.as_ref().is_none_or(|it| !it.is_empty());
         let default_checks = default_checks.then(|| vec![SERF_HEALTH.into()]);
         let service_check = |field: &mut Field<'_>| {
@@ -101,7 +102,7 @@ fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
     // `serfHealth` check.
     if let Value::Object(entries) = &mut body.value {
         for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
-            // Matches `Checks`, `NodeChecks` and `ServiceChecks`.
+            // This condition matches `Checks`, `NodeChecks` and `ServiceChecks`.
             if entry.key.to_ascii_lowercase().ends_with("checks") {
                 entry.node.value = Value::List(Vec::new());
             }
@@ -227,7 +228,8 @@ async fn list(get: Get) -> ApiResult<Response> {
     let mut time_left = HashMap::new();
     if get.context.consistency != Consistency::Stale {
         let api = &get.app.api;
-        // With an empty key, this returns the remaining TTL of each session, by session ID.
+        // With an empty string as the KV key, this returns the remaining TTL of each session, by
+        // session ID.
         let session_ttls = api.remaining_lock_delay_or_session_ttls(&get.context, "");
         time_left = session_ttls.await;
     }

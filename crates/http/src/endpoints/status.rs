@@ -20,7 +20,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/status/peers", lookup_in_datacenter::<Peers>)
 }
 
-/// Serves a lookup on a server of the requested datacenter.
+/// Serves a lookup (an API method without arguments, which any server answers by itself) on a
+/// server of the requested datacenter.
 async fn lookup_in_datacenter<M: Lookup>(call: Call) -> ApiResult<Json<M::Reply>> {
     Ok(Json(call.app.api.lookup::<M>(&call.context).await?))
 }

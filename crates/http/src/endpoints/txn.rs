@@ -27,7 +27,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes.write("/v1/txn", transact)
 }
 
-/// The body's list of operations, wrapped in an `Ops` field because body readers expect an object.
+/// The list of operations in a request body. `read_operations` wraps the list in an object with the
+/// field `Ops`, because `ApiBody::READER` can only read an object.
 pub(crate) struct TxnBody(Vec<TxnOperation<'static>>);
 
 impl ApiBody for TxnBody {

@@ -248,7 +248,8 @@ fn responses(operation: &Operation, named: &NamedSchemas) -> Json {
             responses[status]["description"] = reason.into();
         }
     }
-    // Applied last, so that an operation's own description of a status replaces the shared one.
+    // The operation's own errors are applied last, so that its description of a status replaces the
+    // shared one.
     for (status, reason) in &operation.errors {
         responses[status]["description"] = reason.as_str().into();
     }

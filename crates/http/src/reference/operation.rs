@@ -62,7 +62,7 @@ impl Operation {
             let comment = comment
                 .map(|line| line.trim_start_matches('/').trim())
                 .join("\n");
-            // The line after the comment shows whether the handler takes a `Get`.
+            // The line after the comment shows whether the handler has a parameter of type `Get`.
             let signature = lines.next().unwrap_or_default();
             all.extend(Self::parse(&comment, signature));
         }

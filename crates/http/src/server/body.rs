@@ -98,7 +98,7 @@ pub(crate) async fn discard(mut rest: impl HttpBody<Data = Bytes> + Unpin) -> bo
     if rest.is_end_stream() {
         return true;
     }
-    // Closing the connection is cheaper than reading that much.
+    // Closing the connection is cheaper than reading a large remainder.
     if rest.size_hint().lower() > MAX_DISCARD_BYTES as u64 {
         return false;
     }

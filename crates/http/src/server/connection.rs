@@ -84,7 +84,8 @@ impl Drop for RequestGuard {
 /// aborted; EOF after it may be just a half-close.
 #[derive(Debug)]
 pub(crate) struct RequestBody<B> {
-    /// Never contended: the handler reads first, and the connection afterwards.
+    /// The lock is never contended: the handler reads the body first, and the connection reads the
+    /// rest afterwards.
     body: Arc<Mutex<B>>,
     phase: Arc<Phase>,
 }
@@ -259,8 +260,8 @@ impl<S> TimeoutStream<S> {
         self.expire(limit)
     }
 
-    /// Reports the client's EOF as soon as either no request is being served or the half-close
-    /// timeout has expired.
+    /// Reports the client's EOF if no request is being served, or once the half-close timeout has
+    /// expired.
     fn check_half_closed(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.half_closed {
             Some(timer) if self.phase.get() == SERVING => timer.as_mut().poll(context).map(Ok),

@@ -94,7 +94,8 @@ fn local_names(hosts_file: &str) -> impl Iterator<Item = String> {
 
 /// Returns whether `ip` belongs to this machine. The kernel only allows binding to local addresses.
 fn is_local_address(ip: IpAddr) -> bool {
-    // Binding to `0.0.0.0` always succeeds, and block lists map foreign names to it.
+    // Exclude `0.0.0.0`: binding to it always succeeds, and ad-blocking hosts files map other
+    // machines' names to it.
     ip.is_loopback() || (!ip.is_unspecified() && UdpSocket::bind((ip, 0)).is_ok())
 }
 

@@ -77,7 +77,7 @@ pub(crate) async fn listen(
                 .inspect(|listener| sockets.store(listener)),
         };
         let listener = listener.map_err(error)?;
-        // Differs from `address` if that has port 0.
+        // The bound address differs from `address` if `address` has port 0.
         let bound = listener.local_addr().map_err(error)?;
         listeners.push((bound, listener));
     }
@@ -186,7 +186,8 @@ impl Server {
         let Ok(permit) = Arc::clone(&self.rejection_permits).try_acquire_owned() else {
             return;
         };
-        // Written by hand: the request is never parsed, so this connection does not reach hyper.
+        // The response is formatted by hand, because this connection is never passed to hyper and
+        // its request is never parsed.
         let raw_response = format!(
             "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nRetry-After: 1\r\n\
              Connection: close\r\nContent-Length: {}\r\n\r\n{text}",
@@ -204,8 +205,9 @@ impl Server {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            // `TimeoutStream` enforces the real timeouts. Setting hyper's timeout only makes hyper
-            // read again after a response, which starts the idle timer of the stream.
+            // `TimeoutStream` enforces the real timeouts. hyper's own timeout is set only because
+            // it makes hyper read again after a response, and that read starts the stream's idle
+            // timer.
             .header_read_timeout(self.config.idle_timeout + self.config.header_timeout)
             .max_headers(self.config.max_header_fields)
             .max_header_size(self.config.max_header_bytes)
@@ -245,8 +247,8 @@ async fn serve_connection(server: &Server, stream: TcpStream, client: SocketAddr
     let mut connection = server
         .builder()
         .serve_connection(TokioIo::new(timed_stream), service);
-    // Poll without shutdown, so that the stream can be taken back for a 408 or a lingering
-    // close.
+    // Poll the connection without letting hyper shut down the stream, so that the stream can be
+    // taken back to send a 408 or to close it with `linger`.
     let result = tokio::select! {
         result = poll_fn(|context| connection.poll_without_shutdown(context)) => result,
         () = server.stopping.cancelled() => {
@@ -315,7 +317,8 @@ async fn handle_request(
     response
 }
 
-/// Returns a 301 to the cleaned path if the path is not clean, or a 400 if the target has no path.
+/// Returns a 301 to the normalised path if the path has empty, `.` or `..` segments. Returns a 400
+/// instead for a KV write to such a path, or if the request target has no path.
 fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
     let path = uri.path();
     if !path.starts_with('/') {

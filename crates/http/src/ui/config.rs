@@ -28,7 +28,7 @@ fn path(field: &mut Field<'_>) -> Option<String> {
         _ if !text.bytes().all(is_allowed) => {
             field.reject("the path may contain only letters, digits, '-', '_' and '/'")
         }
-        // Either would collide with the API's routes.
+        // A console at `/` or under `/v1/` would collide with the API's routes.
         None | Some(&"v1") => field.reject("the path must not be / or under /v1/"),
         Some(_) => Some(format!("/{}/", segments.join("/"))),
     }

@@ -1,5 +1,5 @@
-//! Serves the web console: embedded static files, and a page at the path `plain` for browsers
-//! without JavaScript.
+//! Serves the web console: embedded static files, and a page named `plain` (by default at
+//! `/ui/plain`) for browsers without JavaScript.
 //!
 //! The files in `files/` are served as written, without a build step; start reading at `main.js`.
 //! They contain no data, so they need no token. A new file needs an entry in `FILES`, and a test
@@ -136,7 +136,8 @@ impl Asset {
     fn new(name: &'static str, bytes: Bytes) -> Self {
         Self {
             name,
-            // A weak tag, because both encodings share it (RFC 9110 §8.8.1).
+            // The ETag is weak (`W/`), because the plain and the gzipped file share it
+            // (RFC 9110 §8.8.1).
             etag: format!("W/\"{:08x}\"", crc32c::crc32c(&bytes)),
             gzipped: gzip(&bytes, Compression::best()),
             bytes,

@@ -38,7 +38,7 @@ const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 /// 500: a client agent cannot reach a server.
 pub(super) async fn page(LocalCall(call): LocalCall, uri: Uri) -> ApiResult<Response> {
     let (app, mut context, query) = (call.app, call.context, call.query);
-    // A stale read, so that the page also works without a leader.
+    // Use a stale read, so that the page also works without a leader.
     context.consistency = Consistency::Stale;
     let leader = app.api.lookup::<Leader>(&context).await?;
     let node = &app.control.description().node;
@@ -105,7 +105,8 @@ impl Page {
         let matching = services.filter(|entry| self.matches_filter(entry.name.as_str()));
         let row = |entry: &Arc<ServiceEntry>| {
             let health = match budget.checked_sub(entry.len()) {
-                // Over budget: show unknown health, to bound the cost of one page.
+                // The service has more instances than the budget has left. Show its health as
+                // unknown, to bound the cost of one page.
                 None => ["?"; 3].map(str::to_owned),
                 Some(rest) => {
                     budget = rest;

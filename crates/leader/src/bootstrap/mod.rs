@@ -137,7 +137,8 @@ fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<
 }
 
 /// Returns the next server to query, or a reason to wait: no cluster is bootstrapped while a peer
-/// is already in a cluster or is unreachable. Returns `None` if no peer is in a cluster.
+/// is already in a cluster or is unreachable. Returns `None` if every peer has reported that it is
+/// in no cluster.
 fn check_peers(
     others: &[GossipServer],
     responses: &BTreeMap<ServerId, PeerState>,

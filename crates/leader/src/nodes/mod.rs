@@ -48,7 +48,7 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 const RECHECK_AFTER_REMOVAL: Duration = Duration::from_secs(5);
 /// Interval between rounds while this server is, or just was, partitioned from the pool.
 const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between rounds while a member's absence is being verified.
+/// Interval between rounds while this leader is verifying that a member has failed or left.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long after a partition this server still ignores failed members. It considered all members
 /// dead during the partition, and gossip tries to reconnect to failed members only every 30 s.
@@ -68,7 +68,8 @@ enum RoundError {
     },
 }
 
-/// The duty that keeps the catalog's nodes in line with the gossip members.
+/// The duty (a task that runs only on the leader) that keeps the catalog's nodes in line with the
+/// gossip members.
 pub(super) struct Reconciler<M> {
     config: ReconcilerConfig,
     members: M,
@@ -87,7 +88,8 @@ pub(super) struct Reconciler<M> {
 /// members have failed is unreliable.
 #[derive(Debug, Default)]
 struct Isolation {
-    /// Whether the pool was silent (no member was being heard) at the last observation.
+    /// Whether the pool was silent at the last observation, which means that this server heard no
+    /// gossip from any member.
     is_silent: bool,
     /// The end of the grace period after the partition, if it is still running.
     until: Option<Instant>,
@@ -236,8 +238,8 @@ impl<M: MemberSource> Reconciler<M> {
         Ok(!removed.is_empty())
     }
 
-    /// Proposes the operations in batches. A rejected batch is retried node by node, so that one
-    /// node cannot block the others.
+    /// Proposes the operations in batches. A rejected batch is retried node by node, so that a
+    /// rejection for one node cannot block the others.
     async fn propose(&self, operations: &[Operation]) -> Result<(), RoundError> {
         let mut rejected = 0;
         let mut last = None;
@@ -307,8 +309,8 @@ fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
     while !rest.is_empty() {
         let mut length = 0;
         for node_operations in rest.chunk_by(same_node) {
-            // The first node is always taken, even if it exceeds the limit alone, so the loop
-            // advances.
+            // The first node's operations are always taken, even if they alone exceed
+            // `MAX_OPERATIONS`, so that the loop advances.
             if length > 0 && length + node_operations.len() > MAX_OPERATIONS {
                 break;
             }

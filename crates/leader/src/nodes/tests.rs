@@ -427,7 +427,8 @@ async fn isolation_lasts_for_a_grace_period_after_gossip_resumes() {
     assert!(isolation.observe(true) && !isolation.observe(true));
     tokio::time::advance(Duration::from_secs(600)).await;
     assert!(!isolation.observe(true));
-    // The steps add up: the grace period ends 35 s after the last silent observation.
+    // The clock advances by each step in turn. The grace period ends 35 s after the last silent
+    // observation.
     for (seconds, is_isolated) in [(0, true), (34, true), (1, false), (60, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         assert!(!isolation.observe(false));

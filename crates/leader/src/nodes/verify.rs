@@ -26,7 +26,7 @@ const DISTRUSTED_MISSES: u32 = 5;
 /// Maximum pings in flight. Each uses a socket.
 const MAX_PINGS: usize = 64;
 
-/// The verification state of one leadership.
+/// The state of the verifications that this server has made since it became the leader.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
     /// Members whose failed or left status is distrusted. Either they had that status before this

@@ -61,7 +61,8 @@ pub(super) fn plan(
             continue;
         };
         let Ok(name) = member.name.parse::<NodeName>() else {
-            // Such a member would get no node anyway, so its name deserves no warning.
+            // An `Untouched` member would get no node anyway, so its invalid name deserves no
+            // warning.
             if !matches!(presence, Presence::Untouched) {
                 plan.invalid_names.push(member.name.clone());
             }
@@ -70,7 +71,8 @@ pub(super) fn plan(
         // Node names ignore case while member names do not, so two members can share one node.
         let before = presences.get(&name).map_or(0, Presence::rank);
         if presence.rank() >= before {
-            // `insert` would keep the old spelling of an equal key.
+            // Remove the entry first, because `insert` would keep the old spelling of a key that
+            // differs only by case.
             presences.remove(&name);
             presences.insert(name, presence);
         }
@@ -197,8 +199,8 @@ impl Planner<'_> {
             let id = id.filter(|id| self.owners.get(id) == Some(name));
             match self.catalog.node(name) {
                 None => operations.push(self.add(name, member, id)),
-                // The node was created without an ID while another node still had this ID. Remove
-                // it, so that the other node can be renamed to this name.
+                // This node was created without an ID, because another node still had the member's
+                // ID. Remove this node, so that the other node can be renamed to this name.
                 Some(entry) if self.is_placeholder(entry, id) => {
                     operations.push(deregister(entry));
                     operations.push(self.add(name, member, id));
@@ -239,7 +241,8 @@ impl Planner<'_> {
             .parse()
             .expect("the constant is a valid service ID");
         let stored = entry.instance(&service_id).map(|stored| &*stored.service);
-        // The member is no longer a server. A `consul` service that a user registered stays.
+        // If the member is no longer a server, remove its `consul` service, unless a user
+        // registered that service.
         if desired.is_none() && stored.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), service_id);
             operations.push(Operation::Deregister(service));

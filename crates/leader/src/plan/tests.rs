@@ -1,7 +1,8 @@
 //! Tests the operations that the leader plans to make the catalog match the gossip members, by
 //! applying them to a real catalog.
 //!
-//! Long, since each test lists the members before and after a change, and all share one fixture.
+//! This file is long because each test lists the members before and after a change, and all share
+//! one fixture.
 
 use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_store as store;
@@ -544,7 +545,7 @@ fn rename_keeps_services_if_new_name_joins_before_old_name_fails() {
 #[test]
 fn invalid_node_names_are_reported() {
     let leader = Leader::new();
-    // Too long for a node name.
+    // This name is too long for a node name.
     let long = "n".repeat(181);
     let plan = leader.plan(
         &[

@@ -37,10 +37,10 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before a closed connection is reported a second time. A stopping agent closes its gossip
 /// port last, so it may still ack the probe that the first report starts.
 const SECOND_REPORT_DELAY: Duration = Duration::from_millis(300);
-/// Minimum interval between two scans for the members behind closed connections.
+/// Minimum interval between two scans of the member list for the addresses of closed connections.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for committing a verdict. It is longer than an election. A verdict that takes even
-/// longer is stale.
+/// Timeout for committing a verdict. It is longer than an election takes. A verdict that is still
+/// not committed by then is stale.
 const WRITE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A pool in which this server runs fast probes.
@@ -90,7 +90,8 @@ pub fn start_reachability(
     tracker.clone().start(&tracker.raft, tasks);
 }
 
-/// Reports the members behind each closed connection to the pool, after `delay`.
+/// Waits `delay` after each connection closes, then reports the members at the connection's address
+/// to the pool.
 async fn report_disconnects(
     pool: impl ProbingPool,
     mut closed: broadcast::Receiver<IpAddr>,
@@ -134,7 +135,7 @@ impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
     }
 
     async fn step_down(&mut self) {
-        // Stop probing: the next leader watches the marked nodes.
+        // Stop probing the marked nodes. The next leader takes that over.
         let input = FastProbeInput::Watch(Vec::new());
         self.pool.send_probe_input(input).await;
     }

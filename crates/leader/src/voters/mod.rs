@@ -38,13 +38,14 @@ const MIN_CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout for committing a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of rejected membership changes that are logged per minute. The limit is needed
-/// because any gossip member can announce many servers with invented names.
+/// Maximum number of rejections (membership changes that gossip calls for but that the leader
+/// refuses) that are logged per minute. The limit is needed because any gossip member can announce
+/// many servers with invented names.
 const MAX_REJECTIONS_PER_MINUTE: usize = 10;
 /// Interval at which a rejection that still applies is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The duty that adds, promotes and removes servers.
+/// The duty (a task that runs only on the leader) that adds, promotes and removes servers.
 pub(super) struct VoterReconciler<M> {
     pub(super) local: LocalServer,
     pub(super) members: M,

@@ -189,7 +189,8 @@ impl Planner<'_> {
                     };
                     let proven = identity.relation == ClusterRelation::SameCluster
                         && identity.peer == member.peer;
-                    // A learner that never received any of the log cannot prove its identity.
+                    // A learner that never received any of the log cannot prove its identity, so it
+                    // may move without proof.
                     let is_empty_learner =
                         identity.relation == ClusterRelation::NoCluster && !server.voter;
                     if !(proven || is_empty_learner) {
@@ -214,7 +215,8 @@ impl Planner<'_> {
     fn remove_left(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
             let has_status = |status| self.has_status(server.id, status);
-            // A server that rejoined under another name is both left and alive.
+            // If a server rejoined under another name, gossip lists its ID both as left and as
+            // alive.
             if !has_status(MemberStatus::Left) || has_status(MemberStatus::Alive) {
                 continue;
             }
@@ -373,8 +375,9 @@ impl Planner<'_> {
         None
     }
 
-    /// Promotes stable learners if that raises the fault tolerance: one if the number of alive
-    /// voters is even, otherwise two together.
+    /// Promotes stable learners (those that have been caught up for `stabilization_time`) if that
+    /// raises the fault tolerance: one if the number of alive voters is even, otherwise two
+    /// together.
     fn promote_learners(&self, plan: &mut Plan) -> Decision {
         let may_vote = |server: &&Server| {
             let mut alive = self.alive();

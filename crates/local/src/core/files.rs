@@ -83,8 +83,8 @@ impl FileEntries {
 struct Plan {
     services: BTreeMap<ServiceId, (Arc<Service>, Checks)>,
     checks: Checks,
-    /// Existing checks that must move to another ID, because two services request the same check
-    /// ID.
+    /// Existing checks that must move (be renamed) to another ID, because two services request the
+    /// same check ID.
     moves: Vec<CheckMove>,
 }
 
@@ -113,8 +113,9 @@ impl Core {
             self.limit_outputs(now);
         }
         self.apply_plan(now, plan);
-        // After a restart, checks that were added over HTTP to a service from the files are
-        // restored from the journal only now that their service exists.
+        // After a restart, the journal (the on-disk record of HTTP registrations) may hold checks
+        // of a service that the files define. They can be restored only now that the service
+        // exists.
         self.finish_restore(now);
         Ok(())
     }
@@ -136,7 +137,7 @@ impl Core {
             }
             plan.services.insert(id, (Arc::new(service), checks));
         }
-        // Services first, because standalone checks may refer to them.
+        // The services were planned first, because standalone checks may refer to them.
         let mut standalone = Vec::with_capacity(definitions.checks.len());
         for located in &definitions.checks {
             let prepared = self.prepare_check(&located.definition, &plan);
@@ -149,7 +150,7 @@ impl Core {
     }
 
     /// Assigns a unique ID to each check of the files, and adds the standalone checks to the plan.
-    /// Each of those is given as (file location, requested ID, definition).
+    /// Each standalone check is given as (file location, requested ID, definition).
     fn assign_ids(
         &self,
         plan: &mut Plan,
@@ -184,7 +185,7 @@ impl Core {
             plan.checks.insert(id, check);
         }
         // An existing check that came from the files moves only if the move gives it back the ID
-        // that it requested.
+        // that it requested. `definition.id` holds that ID while the check has a different one.
         let should_move = |check_move: &CheckMove| {
             let local = self.state.check(&check_move.from);
             let regains_id =
@@ -284,10 +285,11 @@ impl Core {
             self.move_check(now, check_move);
         }
         let defined: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
-        // `check.id` is set only if the check did not get the ID that it requested. The result that
-        // was saved under the requested ID before a restart may belong to another service's check,
-        // so discard it. Keep it only if the files define no check with that ID, and a check with
-        // that ID from the journal is still waiting for its service to be loaded.
+        // `check.id` holds the ID that the check requested, and is set only if the check got a
+        // different one. The result that was saved under the requested ID before a restart may
+        // belong to another service's check, so discard it. The exception is a result whose own
+        // check is in the journal and still waits for its service, provided that no check of the
+        // files has that ID.
         for id in plan.all_checks().filter_map(|(_, check)| check.id.as_ref()) {
             if defined.contains(id) || !self.unsaved.is_waiting(id) {
                 drop(self.unsaved.take_saved_report(id));
@@ -304,7 +306,7 @@ impl Core {
         // Replace `self.files` before removing or adding anything, because check types and journal
         // records depend on it.
         let before = std::mem::replace(&mut self.files, files);
-        // Entries that were registered over HTTP until now must be removed from the journal.
+        // The files now own these entries, so the journal must drop any HTTP registration of them.
         for id in plan.services.keys() {
             self.unsaved.mark_service(id);
         }

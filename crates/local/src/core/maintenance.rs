@@ -148,8 +148,8 @@ impl Core {
         }
         if self.expiring_drains.remove(id) {
             // An expiring drain is one that ends with its hold time, because the service has
-            // registered again. This drain no longer is one, so its record in the journal on disk
-            // must be rewritten.
+            // registered again. This drain is no longer expiring, so its record in the journal on
+            // disk must be rewritten.
             self.unsaved.mark_check(id);
         }
         self.timers

@@ -60,13 +60,14 @@ pub(super) struct Core {
     first_runs: FirstRunLimiter,
     /// The entries that have yet to be synced to the catalog.
     pending: DirtyEntries,
+    /// A counter that increases whenever something needs to be synced to the catalog.
     generation: u64,
     /// The entries that come from configuration files.
     files: FileEntries,
     /// The entries that have yet to be written to the journal on disk.
     unsaved: UnsavedChanges,
-    /// Drains that end when their hold time is over, because the instance was registered again
-    /// during the hold time.
+    /// The drains whose service registered again during the hold time. They end when that time is
+    /// over.
     expiring_drains: BTreeSet<CheckId>,
 }
 
@@ -119,8 +120,9 @@ impl Core {
         let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
-        // If another service's check has one of these IDs, that check moves to a new ID. Planning
-        // the moves is the last step that can fail, so a rejected registration changes nothing.
+        // Check IDs are unique per node, so if another service's check has one of these IDs, that
+        // check is moved (renamed) to a new ID. Planning the moves is the last step that can fail,
+        // so a rejected registration changes nothing.
         for check_move in self.plan_moves(&checks)? {
             self.move_check(now, &check_move);
         }
@@ -295,7 +297,8 @@ impl Core {
         self.reset_timer(id);
     }
 
-    /// Validates a service that is registered over HTTP, including the limit on services.
+    /// Validates a service that is registered over HTTP, and enforces the maximum number of
+    /// services.
     fn admit_service(&self, service: &Service) -> Result<(), RegisterError> {
         let limit = self.limits.max_services;
         self.validate_service(service)?;
@@ -307,7 +310,7 @@ impl Core {
         Ok(())
     }
 
-    /// Validates the rules that apply to every service, however it is registered.
+    /// Validates a service against the rules that apply however it is registered.
     fn validate_service(&self, service: &Service) -> Result<(), RegisterError> {
         if service.address.is_unspecified() {
             Err(RegisterError::ServiceAddress)
@@ -319,7 +322,7 @@ impl Core {
         }
     }
 
-    /// Validates checks that are registered over HTTP, including the limit on checks.
+    /// Validates checks that are registered over HTTP, and enforces the maximum number of checks.
     fn admit_checks(&self, checks: &Checks) -> Result<(), RegisterError> {
         let limit = self.limits.max_checks;
         // A check that takes the ID of another service's check counts as new, because the other
@@ -441,7 +444,7 @@ impl Core {
 
     fn remove_check(&mut self, now: Instant, id: &CheckId) {
         // `wake_aliases_of_check` looks up the check, so it must precede the removal. It only
-        // schedules the alias checks, which run after the removal.
+        // schedules the alias checks that watch this check, so they run after the removal.
         self.wake_aliases_of_check(now, id);
         if let Some(local) = self.state.check(id) {
             self.aliases.remove(id, &local.definition.kind);

@@ -52,8 +52,8 @@ impl Core {
         })
     }
 
-    /// Records the end of a run; `report` is `None` if it had no result. A run that is no longer
-    /// current is ignored.
+    /// Records the end of a run; `report` is `None` if it had no result. The run is ignored if
+    /// `number` is not that of the check's current run, because the check was replaced or removed.
     pub(crate) fn finish_run(
         &mut self,
         now: Instant,
@@ -93,8 +93,9 @@ impl Core {
     }
 
     /// Schedules a check at a random offset within its interval. A critical check keeps its service
-    /// from being discovered, so it also runs as soon as [`FirstRunLimiter`] allows. An alias check
-    /// only reads state, so it starts immediately.
+    /// from being discovered, so it also runs as soon as [`FirstRunLimiter`] allows. An alias
+    /// check, which mirrors the health of another service or node, only reads state, so it starts
+    /// immediately.
     pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, kind: &CheckKind) {
         // A run in flight belongs to the previous definition.
         self.run_queue.cancel(id);
@@ -123,15 +124,15 @@ impl Core {
         };
         let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
         match local.check.service_id.clone() {
-            // This is an alias check without a service. Alias checks ignore such checks, so none
-            // needs to be woken.
+            // The check `id` is itself an alias check and has no service. No alias check watches
+            // such a check, so none needs to be woken.
             None if is_alias => {}
             owner => self.wake_aliases(now, owner.as_ref()),
         }
     }
 
     /// Wakes the alias checks that watch `service`. `None` stands for a change of a node check,
-    /// which wakes all alias checks that have a local target.
+    /// which wakes all alias checks that watch this node or one of its services.
     pub(super) fn wake_aliases(&mut self, now: Instant, service: Option<&ServiceId>) {
         for id in self.aliases.watching(service) {
             if let Some(machine) = self.machines.get_mut(&id) {

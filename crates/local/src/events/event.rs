@@ -9,7 +9,8 @@ use herald_gossip::serf::LamportTime;
 
 use super::filters::{FilterError, Filters};
 
-/// Maximum combined size of the prefixed name and the encoded event.
+/// Maximum combined size of the event's name, including the prefix `consul:event:`, and of the
+/// encoded event.
 pub const MAX_EVENT_BYTES: usize = 512;
 /// The format version of the events that this agent sends.
 const VERSION: u64 = 1;
@@ -106,13 +107,13 @@ impl Event {
         Ok(event)
     }
 
-    /// Sends the event to all agents in the pool, including this one.
+    /// Sends the event to all agents in the gossip pool, including this one.
     ///
     /// # Errors
     /// The pool rejected the event; nothing was sent.
     pub async fn fire(&self, pool: &Pool) -> Result<(), PoolError> {
         let name = format!("{EVENT_PREFIX}{}", self.name);
-        // `false`: receivers must not coalesce events of the same name.
+        // The argument `false` tells receivers not to coalesce events of the same name.
         pool.fire_event(&name, &self.encode(), false).await?;
         Ok(())
     }
@@ -141,7 +142,8 @@ impl Event {
                 _ => reader.skip()?,
             }
         }
-        // `try_parse` also accepts other notations, from which clients would derive another index.
+        // `try_parse` also accepts other notations of a UUID, from which clients would derive a
+        // different blocking-query index.
         if id.len() != ID_CHARACTERS {
             return Err(ReceiveError::Id);
         }
@@ -149,7 +151,7 @@ impl Event {
         Ok(event)
     }
 
-    /// Compiles its filters.
+    /// Compiles the event's filters.
     ///
     /// # Errors
     /// A filter is not a valid regular expression.
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn index_matches_what_consul_clients_derive() {
+    fn blocking_query_index_matches_what_consul_clients_derive() {
         let mut event = Event::new("a", b"", "", "", "").unwrap();
         event.id = "644bd222-a0fb-f654-dc14-b6e4dfff7339".parse().unwrap();
         assert_eq!(event.index(), 13_285_448_229_463_557_485);

@@ -103,7 +103,7 @@ fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
         return None;
     }
     let (event, filters) = decode(user_event)
-        // Debug level only, since any member of the pool can send invalid events.
+        // This is logged only at debug level, since any member of the pool can send invalid events.
         .inspect_err(
             |error| tracing::debug!(name = %user_event.name, "ignoring an invalid event: {error}"),
         )

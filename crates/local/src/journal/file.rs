@@ -83,8 +83,8 @@ impl Journal {
         let path = directory.join(kind.name);
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
-            // A missing file is treated as empty. An empty file counts as torn, so the rewrite
-            // below creates it.
+            // A missing file is treated as empty. `read` sets `torn` for an empty file, so the
+            // rewrite below creates the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(FileError::new("read", &path, source).into()),
         };
@@ -174,7 +174,7 @@ impl Journal {
     }
 }
 
-/// Parses all lines. Fails with the file's version if that is too new.
+/// Parses all lines. If the file's version is too new, the error is that version.
 fn read(bytes: &[u8], kind: JournalKind) -> Result<Content, u32> {
     let mut content = Content::default();
     let mut lines = bytes.split(|byte| *byte == b'\n').enumerate().peekable();
@@ -263,7 +263,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
         Ok((file, directory))
     };
     let (file, directory) = write().map_err(|source| {
-        // Best effort: the next attempt removes it too.
+        // A failure to remove the file is ignored, because the next attempt removes it too.
         drop(std::fs::remove_file(&temporary));
         failed(source)
     })?;

@@ -98,7 +98,7 @@ pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Objec
     out.optional("success_before_passing", &check.success_before_passing);
     out.optional("failures_before_warning", &check.failures_before_warning);
     out.optional("failures_before_critical", &check.failures_before_critical);
-    // The key's spelling is part of the file format.
+    // The key says "octets" for bytes. That spelling is part of the file format.
     out.optional("output_octets_max", &check.max_output_bytes);
     if let Some(schedule) = check.kind.schedule() {
         out.required("interval", schedule.interval);
@@ -111,7 +111,8 @@ pub(super) fn read_check(
     fields: &mut Fields<'_>,
 ) -> Result<(CheckId, CheckDefinition), DefinitionError> {
     let id = fields.get::<String>("id").parse()?;
-    // The journal's `id` is the current ID. The definition's own ID is the one that was requested.
+    // The journal's `id` is the check's current ID. The definition's `ID` field is the ID that the
+    // check requested, which the journal calls `asked_id`.
     fields.alias("asked_id", "ID");
     fields.alias("deregister_after", "DeregisterCriticalServiceAfter");
     fields.alias("output_octets_max", "OutputMaxSize");

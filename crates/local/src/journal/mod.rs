@@ -168,7 +168,7 @@ impl JournalFiles {
     /// [`OpenError`].
     pub(super) fn open(data_dir: &Path) -> Result<(Self, JournalContent), OpenError> {
         let directory = data_dir.join("local");
-        // Owner only, since registrations may hold secrets.
+        // Only the owner may access the directory, since registrations may hold secrets.
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)

@@ -100,7 +100,7 @@ fn persisted_records_are_read_back() {
 }
 
 #[test]
-fn torn_line_is_dropped_and_appends_continue() {
+fn truncated_last_line_is_dropped_and_appends_continue() {
     for cut in [1, 2, 20] {
         let data_dir = with_three_services();
         data_dir.edit_registrations(|bytes| bytes.truncate(bytes.len() - cut));

@@ -6,9 +6,9 @@ use herald_types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
 use crate::core::Core;
 use crate::pending::DirtyEntries;
 
-/// Returns this node's entries that are missing from the catalog's `entry`, differ from it, or are
-/// unknown to the agent. Ignores the service `consul` and the check `serfHealth` if only the
-/// catalog has them, because the servers manage those.
+/// Compares the agent's node, services and checks with `entry`, which is what the catalog has for
+/// this node. Returns those that differ or that only one side has. Ignores the service `consul` and
+/// the check `serfHealth` if only the catalog has them, because the servers manage those.
 ///
 /// A service that allows tag overrides adopts the catalog's tags.
 pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {
@@ -36,7 +36,8 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
     let Some(entry) = entry else {
         return differences;
     };
-    // Entries that only the catalog has. Marking an unknown ID as dirty deregisters it.
+    // Now add what only the catalog has. The sync deregisters every ID that the agent does not
+    // know.
     for id in entry.instances().map(|instance| &instance.service.id) {
         if state.service(id).is_none() && !id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
             differences.add_service(id.clone());

@@ -73,8 +73,9 @@ impl DeferredEntries {
         self.entries.take()
     }
 
-    /// Schedules the next retry. Called at the end of each sync round, whether or not that round
-    /// retried any deferred entries. Returns an event if there is something to log.
+    /// Schedules the next retry. The sync task calls this after each successful round (one pass of
+    /// syncing), whether or not that round retried any deferred entries. Returns an event if there
+    /// is something to log.
     pub(super) fn finish_round(&mut self, config: &SyncConfig) -> Option<CapacityEvent> {
         let count = self.entries.len() + usize::from(self.entries.node);
         if count == 0 {

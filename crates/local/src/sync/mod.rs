@@ -10,7 +10,7 @@
 //!
 //! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
 //! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
-//! because it is full are retried separately (`deferred`).
+//! because it has reached its size limit are retried separately, by the module `deferred`.
 
 mod compare;
 mod deferred;
@@ -45,12 +45,13 @@ const JOIN_GRACE: Duration = Duration::from_secs(10);
 /// often start servers by hand, one at a time.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
 
-/// Returns whether `error` is expected for an agent of this `age` that has not reached the catalog
-/// yet.
+/// Returns whether `error` is expected while the agent, which started `age` ago, has not reached
+/// the catalog yet.
 fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool {
     match error {
         MethodError::NoServers => age < JOIN_GRACE,
-        // A client agent only receives this error as a string from a server.
+        // The text is compared because a client agent receives this error from a server only as a
+        // string.
         _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
     }
 }
@@ -268,17 +269,17 @@ impl Syncer {
         Ok(!rejected)
     }
 
-    /// Sends one command, conditional on this machine owning the node. Returns the catalog's error
-    /// if it rejected the command.
+    /// Sends one command, which takes effect only if the catalog's node of this name belongs to
+    /// this agent. Returns the catalog's error if it rejected the command.
     ///
     /// # Errors
-    /// The command could not be sent, or the node belongs to another agent. In that case nothing
-    /// can be written until that agent is gone.
+    /// The command could not be sent, or the node belongs to another agent. In the latter case
+    /// nothing can be written until that agent is gone.
     async fn write(&self, operations: &[Operation]) -> Result<Option<MethodError>, MethodError> {
         self.metrics.commands.inc();
         let node = self.shared.node.load();
         // Deregistrations and registrations with `skip_node_update` do not verify the node ID.
-        // Without this check, they could change another machine's node of the same name.
+        // Without `CheckOwnership`, they could change another machine's node of the same name.
         let check_ownership = |id| Operation::CheckOwnership(node.name.clone(), id);
         let ownership = node.id.map(check_ownership);
         let operations = ownership.into_iter().chain(operations.iter().cloned());

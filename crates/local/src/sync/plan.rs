@@ -15,7 +15,8 @@ use crate::state::LocalState;
 /// service's check may have taken over the former ID of an existing check.
 ///
 /// Checks are removed last, because a client agent sends the operations one by one. If a critical
-/// check were removed first, its instance would briefly appear in answers with its old address.
+/// check were removed before its service is updated, the instance would briefly appear in DNS
+/// answers with its old address.
 pub(super) fn operations(
     node: &Node,
     state: &LocalState,

@@ -61,7 +61,7 @@ pub(super) fn with_jitter(duration: Duration) -> Duration {
 /// doubles beyond [`SCALE_THRESHOLD`].
 fn scale_factor(nodes: usize) -> u32 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
-    // This is ceil(log2(nodes)), as in Consul's anti-entropy scaling.
+    // `doublings` is ceil(log2(nodes)), as in Consul's anti-entropy scaling.
     let power = nodes.checked_next_power_of_two();
     let doublings = power.map_or(u64::BITS, u64::trailing_zeros);
     doublings.saturating_sub(SCALE_THRESHOLD.trailing_zeros()) + 1

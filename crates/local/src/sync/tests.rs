@@ -1,7 +1,7 @@
 //! Tests of what is synced to the catalog, when, and what is retried.
 //!
-//! Long, because the tests share a large fixture: an agent, a catalog, and an API that can reject
-//! writes.
+//! This file is long because the tests share a large fixture: an agent, a catalog, and an API that
+//! can reject writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,8 +80,8 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         tasks,
         raft_tasks,
     };
-    // Register a service named `first`, which returns once the first full sync is done. Then wait
-    // until the leader has registered the gossip member, which adds `serfHealth`.
+    // Register a service named `first`; the call returns once the first full sync is done. Then
+    // wait until the leader has registered the gossip member, which adds `serfHealth`.
     agent.register("first", &[]).await;
     eventually(|| agent.check("serfHealth").is_some()).await;
     agent
@@ -245,7 +245,7 @@ async fn node_is_registered_with_the_consul_service() {
 }
 
 #[tokio::test]
-async fn unknown_entries_are_removed_from_this_node_only() {
+async fn entries_unknown_to_the_agent_are_removed_from_its_own_node_only() {
     let before = vec![registration("n1", "stray"), registration("n2", "theirs")];
     let agent = start(NEVER, before).await;
     eventually(|| agent.instance("stray").is_none() && agent.check("check-stray").is_none()).await;
@@ -377,7 +377,7 @@ async fn rejected_entry_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn agent_without_an_id_syncs_to_a_node_that_has_one() {
+async fn agent_without_a_node_id_syncs_to_a_catalog_node_that_has_one() {
     let mut taken = node("n1");
     taken.id = Some(herald_types::NodeId::random());
     let before = Operation::Register(Box::new(Registration {

@@ -172,19 +172,19 @@ impl Core {
     /// Waits until `index` is applied locally.
     pub(super) async fn wait_applied(&self, index: Index) {
         let mut applied = self.applied.subscribe();
-        // Cannot fail: `self` owns the sender.
+        // The wait cannot fail, because `self` owns the sender.
         drop(applied.wait_for(|applied| *applied >= index).await);
     }
 
     /// Waits until [`Status::leader_lost`] is true.
     pub(super) async fn leader_lost(&self) {
         let mut status = self.status.subscribe();
-        // Cannot fail: `self` owns the sender.
+        // The wait cannot fail, because `self` owns the sender.
         drop(status.wait_for(|status| status.leader_lost).await);
     }
 
-    /// Waits until the status changes, or for a short random time, so that callers do not all retry at
-    /// once.
+    /// Waits until the status changes, or for a short random time, so that callers do not all retry
+    /// at once.
     pub(super) async fn wait_for_leader(&self) {
         let mut status = self.status.subscribe();
         let delay = Duration::from_millis(20 + rand::random::<u64>() % 80);

@@ -56,8 +56,8 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         election_timeout_max: scaled(LEASE_MS, multiplier),
         // A server that returns from a partition must not depose the leader with a higher term.
         enable_pre_vote: Some(true),
-        // A leader that hears from no majority for this long stops sending for the same time.
-        // Otherwise a leader that can send but not receive would prevent an election.
+        // A leader that hears from no majority for this long pauses its heartbeats for equally
+        // long. Otherwise a leader that can send but not receive would prevent an election.
         quorum_loss_probe_interval: Some(2 * scaled(LEASE_MS, multiplier)),
         // A snapshot of a million instances takes seconds to send and to read.
         install_snapshot_timeout: 300_000,
@@ -70,8 +70,8 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         // A restarted leader must win a new election. It may not have stored everything that it had
         // sent, so in its old term it would reuse indexes that followers have already filled.
         enable_leader_restore: Some(false),
-        // A server whose log was removed starts again from an empty log. `VoteGuard` makes that
-        // safe.
+        // A server whose log was removed starts again from an empty log. That is safe because
+        // `VoteGuard` keeps such a server from voting until it has caught up.
         allow_log_reversion: Some(true),
         // Keep the backoff short, so that a returning server is contacted soon.
         backoff: "50ms 100ms 200ms ...300ms".to_owned(),

@@ -95,8 +95,8 @@ impl VoteGuard {
         }
     }
 
-    /// Compares the leader's commit index, `committed`, with the local one. Returns `true` if the
-    /// log has just become complete.
+    /// Compares the leader's commit index, `committed`, with the local one. `vote` identifies the
+    /// leader and its term. Returns `true` if the log has just become complete.
     pub(crate) fn observe_commit(
         &self,
         vote: &Vote,
@@ -186,9 +186,9 @@ mod tests {
     }
 
     #[test]
-    fn new_server_votes_only_for_bootstrap_until_caught_up() {
+    fn new_server_votes_only_in_a_bootstrap_election_until_it_has_caught_up() {
         let directory = TempDir::new();
-        // `true`: the server starts without a log.
+        // The argument `true` means that the server starts without a log.
         let guard = VoteGuard::open(Some(&directory.0), true).unwrap();
         assert!(votes_for(&guard, at(0, 0)));
         assert!(!votes_for(&guard, at(2, 5)));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn bootstrapping_server_is_complete() {
+    fn log_marked_complete_at_bootstrap_stays_complete() {
         let directory = TempDir::new();
         let guard = VoteGuard::open(Some(&directory.0), true).unwrap();
         guard.mark_complete();

@@ -45,7 +45,7 @@ impl CommitFile {
     }
 
     /// Records that the log is committed up to `position`. A failure is not fatal, since the log
-    /// records the same shortly afterwards.
+    /// file records the same index shortly afterwards.
     pub(super) fn write(&self, position: &LogId) {
         let content = add_checksum(FILE_NAME.as_bytes(), encode(position));
         if let Err(error) = self.0.write_all_at(&content, 0) {
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn commit_index_must_be_confirmed_by_the_log() {
-        // The entry is there.
+        // The log has the stored entry.
         let (stored, last) = (at(2, 7), Some(at(2, 9)));
         assert_eq!(verify_commit(stored, Some(at(2, 7)), last), Some(stored));
         // The log has a different entry at that index, which was about to be overwritten.

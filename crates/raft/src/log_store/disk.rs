@@ -36,7 +36,7 @@ const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts")
 const FORMAT_KEY: &str = "format";
 
 /// Size of redb's page cache. It can be small, because the recent entries that followers still need
-/// are cached in [`Window`], and old ones are rarely read.
+/// are cached in [`Window`], the in-memory state of the log, and old ones are rarely read.
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// One change to the file. Changes must be applied in order.
@@ -238,7 +238,8 @@ fn initialize(database: &Database) -> Result<(), redb::Error> {
     Ok(transaction.commit()?)
 }
 
-/// Reads and verifies the whole log. `committed` is the commit index from the commit file, if any.
+/// Reads and verifies the whole log, and returns its in-memory state. `committed` is the commit
+/// index from the commit file, if any.
 fn scan(
     database: &Database,
     path: &Path,

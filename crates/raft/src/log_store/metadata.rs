@@ -65,6 +65,7 @@ metadata! {
     "cluster" cluster: Cluster(u128),
     /// The server that owns this log.
     "owner" owner: Owner(ServerId),
-    /// Reserved for a record about snapshots. It is part of the format, but no server writes it.
+    /// This value is reserved for a record about snapshots. It is part of the format, but no server
+    /// writes it.
     "snapshot" snapshot: Snapshot(Bytes),
 }

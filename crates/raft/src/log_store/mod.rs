@@ -372,7 +372,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
-        // No need to wait: changes are written in order, so later acknowledgements cover this one.
+        // This does not wait for the disk: changes are written in order, so the truncation is
+        // durable before any later change is acknowledged.
         self.shared().modify(Waiter::Nobody, |log| {
             Some(LogChange::Truncate(log.truncate(position)))
         })

@@ -207,7 +207,7 @@ impl Field for bool {
     }
 }
 
-/// Takes all the remaining bytes of the value.
+/// `Bytes` has no length prefix, so decoding it takes all the remaining bytes of the value.
 impl Field for Bytes {
     fn put(&self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(self);

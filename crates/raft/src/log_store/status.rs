@@ -46,6 +46,6 @@ pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
 /// `statvfs` failed.
 pub(crate) fn free_space(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
-    // Available rather than free blocks: those reserved for root do not help.
+    // Count available blocks rather than free ones, which include those reserved for root.
     Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
 }

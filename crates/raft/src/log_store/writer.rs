@@ -12,7 +12,8 @@
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
 //! **Invariant**: nothing is acknowledged before it is durable.
 //!
-//! Long, since the queue and the thread that drains it share one lock and its invariants.
+//! This file is long because the queue and the thread that drains it share one lock and its
+//! invariants.
 
 use std::io;
 use std::ops::Range;
@@ -231,12 +232,13 @@ impl Shared {
             .unwrap_or_else(|_| Err(closed_error("it is closed")))
     }
 
-    /// Records the commit index. A later transaction writes it.
+    /// Records the commit index in memory and in the commit file. A later transaction writes it to
+    /// the log file.
     ///
     /// # Errors
     /// The log is closed. Nothing changed.
     pub(super) fn set_committed(&self, position: LogId) -> io::Result<()> {
-        // Outside the lock, since this is a system call.
+        // The commit file is written outside the lock, since the write is a system call.
         if let Some(disk) = &self.disk {
             disk.commit_file.write(&position);
         }
@@ -283,9 +285,10 @@ impl Shared {
                 }
             }
         }
-        // After a failure this keeps the earlier reason.
+        // After a failure, `close` keeps the reason that it was given above.
         self.close("the agent is shutting down", disk);
-        // Published last: subscribers may reopen the file as soon as they see it.
+        // The status is published last, because subscribers may reopen the file as soon as they see
+        // it.
         self.status.send_replace(status);
     }
 
@@ -426,7 +429,7 @@ impl Shared {
         loop {
             // Register before checking, or a notification in between would be missed.
             let available = self.capacity_available.notified();
-            // In a block, so that the lock is not held across the await.
+            // The block keeps the lock from being held across the await.
             {
                 let state = self.state.lock();
                 state.ensure_open()?;

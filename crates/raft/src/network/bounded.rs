@@ -45,7 +45,7 @@ pub(super) fn append<'de, D: Deserializer<'de>>(
     })
 }
 
-/// The fields of [`AppendRequest`].
+/// The fields of [`AppendRequest`], with a limit on the number of entries.
 #[derive(Deserialize)]
 struct WireAppendRequest {
     vote: Vote,

@@ -162,8 +162,8 @@ impl Connection {
             {
                 self.on_idle()?;
             }
-            // Answered here rather than by the node, so that a slow disk does not look like a dead
-            // peer.
+            // The ping is answered here rather than by the Raft node, so that a slow disk does not
+            // look like a dead peer.
             let body = Response::Pong;
             return message::encode_into(&mut self.out, &Envelope { number, body });
         }

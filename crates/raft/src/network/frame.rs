@@ -95,7 +95,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Ok(Some(frame));
             }
             self.charge_quota()?;
-            // `None` between messages: an idle connection has no deadline here.
+            // The deadline is `None` between messages, so an idle connection does not time out
+            // here.
             let deadline = self.deadline();
             self.buffer.reserve(READ_RESERVE_BYTES);
             let read = self.inner.read_buf(&mut self.buffer);

@@ -25,7 +25,7 @@ pub(super) struct InboundPeer {
     /// that cluster once it accepts the peer's log entries.
     pub(super) joining: Option<u128>,
     pub(super) voted_cluster: Arc<VotedCluster>,
-    /// Whether another server of this cluster has the peer's address.
+    /// Whether a member of this cluster, other than this server, has the peer's IP address.
     pub(super) is_member: bool,
     pub(super) _permit: ConnectionPermit,
 }

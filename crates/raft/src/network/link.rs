@@ -105,7 +105,8 @@ impl Link {
             permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             closed: CancellationToken::new(),
         });
-        // Weak, so that the reader task does not keep the writer's queue open.
+        // The sender for pings is weak, so that the reader task does not keep the writer's queue
+        // open.
         let pings = outgoing.downgrade();
         let writer = Arc::clone(&shared);
         tasks.spawn(async move {
@@ -164,7 +165,7 @@ impl Link {
             term: body.term(),
             _permit: permit,
         };
-        // `None` means that the connection has closed. A call that was registered now would wait
+        // `None` means that the connection has closed. A call registered after that would wait
         // forever.
         match &mut *self.shared.pending.lock() {
             Some(all) => all.insert(number, pending),
@@ -249,7 +250,7 @@ impl Shared {
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
         let mut pending = self.pending.lock();
         let pending = pending.as_mut().and_then(|it| it.remove(&message.number));
-        // No call waits for a pong. Its arrival has already shown that the server is alive.
+        // Nothing is pending for a pong, whose arrival has already shown that the server is alive.
         let Some(pending) = pending else {
             return Ok(());
         };

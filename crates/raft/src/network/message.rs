@@ -229,8 +229,8 @@ enum WireConsistency {
     Stale,
 }
 
-/// The wire form of an [`Outcome`]. Earlier releases can decode only the first three variants. Any
-/// outcome that does not fit those is sent as `Any`.
+/// The wire form of an [`Outcome`], the result of applying a command. Earlier releases can decode
+/// only the first three variants. An outcome that does not fit those is sent as `Any`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WireOutcome {
     Applied(u64),

@@ -6,7 +6,8 @@
 //!
 //! Four kinds of traffic use separate connections, so that none blocks another: log entries;
 //! heartbeats and votes; snapshots; and the requests that followers forward to the leader. Each
-//! connection starts with a handshake, which identifies both servers and their cluster.
+//! connection starts with a handshake, which identifies both servers and their cluster. A `Target`
+//! is one such connection to one server, and is dialled on demand.
 //!
 //! **Invariant**: network input never causes a panic, an allocation for a length that a peer has
 //! only announced, or a wait without a deadline.

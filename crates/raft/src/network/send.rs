@@ -25,7 +25,7 @@ type SendError = StreamingError<Types>;
 /// Sends `snapshot` from the start and waits until it is installed.
 ///
 /// # Errors
-/// [`StreamingError`]. The receiver discards what it has.
+/// [`StreamingError`]. The receiver then discards the part that it has received.
 pub(super) async fn send_snapshot(
     link: &Link,
     vote: Vote,
@@ -33,8 +33,8 @@ pub(super) async fn send_snapshot(
 ) -> Result<SnapshotResponse, SendError> {
     let begun = link.send(&Request::SnapshotBegin).await;
     let mut in_flight = VecDeque::from([begun.map_err(network_error)?.1]);
-    // The file may be gone because a newer snapshot has replaced it. openraft retries after this
-    // error.
+    // The snapshot file may be gone because a newer snapshot has replaced it. openraft retries
+    // after this error.
     let read_error = |error| unreachable_error(format!("cannot read the snapshot: {error}"));
     let open = async { spawn_blocking(move || snapshot.snapshot.open()).await? };
     let mut reader = open.await.map_err(read_error)?;

@@ -49,8 +49,8 @@ const MAX_MEMBER_CONNS: usize = 512;
 const MAX_MEMBER_CONNS_PER_ADDRESS: usize = 128;
 /// Maximum message size on connections that carry no large messages.
 const MAX_SHORT_MESSAGE_BYTES: usize = 1 << 20;
-/// Maximum addresses for which it is remembered that a warning was logged. At the limit, all are
-/// forgotten.
+/// Maximum size of the set of addresses whose rejection has been logged as a warning. When the set
+/// is full, it is cleared.
 const MAX_LOGGED_ADDRESSES: usize = 1_024;
 
 /// The end of the message that rejects a caller without a cluster id.
@@ -100,7 +100,8 @@ impl Server {
 
     /// Performs the handshake, then serves the connection until it closes.
     async fn run(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> Result<(), Rejection> {
-        // Taken before reading, so that silent peers cannot hold an unbounded number of tasks.
+        // The permit is taken before reading, so that silent peers cannot hold an unbounded number
+        // of tasks.
         let handshake_permit = self.handshakes.try_acquire(peer.ip());
         let full = |_| Rejection(RejectReason::Crowded, "too many connections".to_owned());
         let handshake_permit = handshake_permit.map_err(full)?;
@@ -146,7 +147,8 @@ impl Server {
         let Purpose::Identity(challenge) = purpose else {
             return Ok(Welcome::Accepted {
                 id: self.id,
-                // A handshake-only caller has not shown that it knows the cluster id.
+                // A handshake-only caller (an inquiry or an identity request) has not shown that it
+                // knows the cluster id.
                 cluster: cluster.filter(|_| !purpose.is_handshake_only()),
                 initialized,
             });
@@ -183,7 +185,7 @@ impl Server {
         }
     }
 
-    /// Validates the hello and acquires a connection permit for the caller.
+    /// Validates the caller's handshake message and acquires a connection permit for the caller.
     fn admit(&self, hello: &Hello, address: IpAddr) -> Result<InboundPeer, Rejection> {
         let Hello { from, purpose, .. } = *hello;
         // An address may have been reused by another server since the caller learned it.
@@ -221,8 +223,9 @@ impl Server {
 
     /// Returns the caller's cluster id if this server has not joined a cluster yet.
     ///
-    /// A caller without a cluster id may only make handshake-only requests. This does not hinder
-    /// bootstrap, since a bootstrapping server creates its cluster id before it requests votes.
+    /// A caller without a cluster id may only make an inquiry or an identity request, which end
+    /// with the handshake. This does not hinder bootstrap, since a bootstrapping server creates its
+    /// cluster id before it requests votes.
     fn cluster_to_join(&self, hello: &Hello) -> Result<Option<u128>, Rejection> {
         let (from, purpose) = (hello.from, hello.purpose);
         match (hello.cluster, self.service.cluster_id()) {

@@ -232,7 +232,7 @@ impl Target {
     /// # Errors
     /// [`PeerError::NotSent`].
     pub(super) async fn link(self: &Arc<Self>) -> DialOutcome {
-        // In a block, so that the lock is released before the await.
+        // The block releases the lock before the await.
         let mut dialling = {
             let mut slot = self.state.lock();
             match &*slot {

@@ -48,7 +48,8 @@ pub(super) fn validate_request(
     service: &dyn PeerService,
     request: &Request,
 ) -> io::Result<()> {
-    // Lazy, since reading the log position takes a lock that not every request needs.
+    // The validator is built lazily, since reading the log position takes a lock that not every
+    // request needs.
     let validator = || Validator {
         id: from,
         local: service.log_position(),
@@ -112,8 +113,9 @@ impl Validator {
         for entry in &request.entries {
             match &entry.payload {
                 EntryPayload::Blank => {}
-                // Accept a command that only a newer release understands. It stops this server with
-                // a clear error, and is applied after the upgrade.
+                // Accept a command that only a newer release understands. When the command is due
+                // to be applied, Raft stops on this server with a clear error, and applies it after
+                // the upgrade.
                 EntryPayload::Normal(command) => stored::verify(&command.0).map_err(invalid)?,
                 EntryPayload::Membership(servers) => validate_membership(servers)?,
             }
@@ -198,8 +200,8 @@ impl Validator {
         check_plausible("index", id.index, self.local.index, MAX_INDEXES_AHEAD)
     }
 
-    /// Checks that a term is plausible. A server that has no state yet accepts any term up to the
-    /// absolute limit.
+    /// Checks that a term is plausible. A server that has neither voted nor stored an entry accepts
+    /// any term up to `MAX_TERM_OR_INDEX`.
     fn check_term(&self, term: u64) -> io::Result<()> {
         let ahead = match self.local {
             LogPosition { term: 0, index: 0 } => MAX_TERM_OR_INDEX,

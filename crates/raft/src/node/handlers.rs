@@ -139,8 +139,8 @@ impl PeerService for Node {
             }
             SubmitError::Unknown => ProposeError::Deadline { limit },
         };
-        // An oversized entry could never be replicated, so check the size again, although the
-        // follower should have done so.
+        // An oversized entry could never be replicated, so check the size here, although the
+        // follower should already have checked it.
         let size = commands.iter().try_for_each(proposer::validate_size);
         if let Err(too_large) = size {
             return vec![Err(too_large); commands.len()];

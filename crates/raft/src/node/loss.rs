@@ -1,4 +1,5 @@
-//! Detects when this server has lost the leader. See [`Status::leader_lost`].
+//! Detects when this server has lost the leader, and so may be missing committed writes. The result
+//! is published as [`Status::leader_lost`].
 
 use std::time::Duration;
 
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_counts_as_lost_from_900_ms_without_one_until_the_next_election() {
+    fn leader_is_lost_after_900_ms_without_one_and_until_a_new_one_is_known() {
         let steps = [
             (0, true, 1, 1),
             (100, false, 1, 1),

@@ -65,7 +65,8 @@ impl Node {
         Ok(())
     }
 
-    /// See [`super::super::Raft::change_membership`]. Continues even if the caller is cancelled.
+    /// Changes the membership and returns once the change is committed. The change continues even
+    /// if the caller is cancelled.
     pub(crate) async fn change_membership(
         &self,
         change: MembershipChange,
@@ -82,8 +83,8 @@ impl Node {
         .await
     }
 
-    /// Runs `work` on openraft's thread, where it continues even if the caller is cancelled and
-    /// uses openraft's clock.
+    /// Runs `work` on openraft's thread, where it uses openraft's clock and continues even if the
+    /// caller is cancelled.
     pub(crate) async fn run_change<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
@@ -109,7 +110,7 @@ impl Core {
         self.openraft.runtime_config().elect(true);
     }
 
-    /// See [`super::super::Raft::contacts`].
+    /// Returns how responsive and up to date each other server is, as seen by the leader.
     pub(crate) fn contacts(&self) -> BTreeMap<ServerId, Contact> {
         let metrics = self.openraft.metrics();
         let metrics = metrics.borrow_watched();
@@ -158,7 +159,7 @@ impl Core {
             MembershipChange::Update(id, peer) => {
                 (ChangeMembers::SetNodes([(id, peer)].into()), true)
             }
-            // An empty change, which only makes openraft leave joint consensus.
+            // This is an empty change, which only makes openraft leave joint consensus.
             MembershipChange::LeaveJoint => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
         };
         let changing = self.openraft.change_membership(members, retain);
@@ -186,7 +187,7 @@ impl Core {
             return false;
         };
         let requested = self.openraft.trigger().transfer_leader(successor).await;
-        // openraft has stopped, so this server is no longer the leader.
+        // An error means that openraft has stopped, so this server is no longer the leader.
         if requested.is_err() {
             return true;
         }

@@ -40,7 +40,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
         loss: LossDetector::new(core.timers),
         leader_changes,
     };
-    // Publish once now, so that the status is valid as soon as the start returns.
+    // Publish once now, so that the status is valid as soon as this function returns.
     observer.refresh();
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
@@ -116,10 +116,10 @@ impl Observer {
         let mut state_changes = self.core.openraft.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
-            // Indexes and contact times are polled, but a new leader is published immediately. A
-            // leader that no quorum has confirmed yet refreshes at every change of the metrics, so
-            // that it sees the confirmation early. The first applied entry is published immediately
-            // too, since reads wait for it.
+            // Log indexes and contact times are polled once per heartbeat interval, but three
+            // things are published immediately: a new leader, the confirmation of this server's
+            // leadership by a quorum, and the first applied entry, which reads wait for. To see the
+            // confirmation, an unconfirmed leader refreshes at every change of the metrics.
             let unconfirmed = self.refresh();
             let nothing_applied = self.core.status.borrow().applied == Index::ZERO;
             let tick = tokio::time::sleep(self.core.timers.heartbeat);
@@ -215,7 +215,7 @@ impl Observer {
             term: metrics.current_term,
             leader,
             leader_address: address,
-            // Set by `publish`.
+            // `publish` sets this field.
             leader_lost: false,
             last_heard,
             servers,
@@ -258,8 +258,9 @@ impl Observer {
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {
-            // No warning if Raft has stopped, which is logged elsewhere, or if this server is
-            // leaving the cluster, when it is expected to hear from no leader.
+            // Do not warn if Raft has stopped, which `log_stop_reason` logs. Do not warn either if
+            // this server is leaving the cluster, because it is then expected to hear from no
+            // leader.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
                 tracing::warn!("no leader in term {term}: writes fail, DNS is still served");
             }

@@ -28,7 +28,8 @@ type PendingRead = oneshot::Sender<Result<Index, FreshnessError>>;
 /// The queues of reads waiting for a round, by consistency mode.
 #[derive(Debug)]
 pub(super) struct ReadQueues {
-    /// Default reads, which rely on the leader's lease.
+    /// Reads with the default consistency. They rely on the leader's lease, the time during which
+    /// no other leader can be elected.
     leased: mpsc::Sender<PendingRead>,
     /// Consistent reads, for which a majority confirms the leadership.
     confirmed: mpsc::Sender<PendingRead>,
@@ -69,7 +70,8 @@ impl Core {
             Destination::Local => self.read_index(consistency).await,
             Destination::Remote(leader, address) => {
                 let request = self.peer_client.read_index(leader, address, consistency);
-                // Longer than the leader's own timeout, so that its error arrives first.
+                // This timeout is longer than the leader's own, so that the leader's error arrives
+                // first.
                 let limit = self.timers.max_silence + Duration::from_secs(1);
                 match timeout(limit, request).await {
                     Ok(Ok(response)) => response,
@@ -125,7 +127,8 @@ impl Node {
         (index <= *self.core.applied.borrow()).then_some(index)
     }
 
-    /// See [`super::super::Raft::wait_until_fresh`].
+    /// Waits until the local state is as fresh as `consistency` requires, and returns a Raft index
+    /// that is applied locally.
     pub(crate) async fn wait_until_fresh(
         &self,
         consistency: Consistency,

@@ -57,7 +57,7 @@ pub(crate) async fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
-    // A runtime of its own, so that a busy main runtime cannot delay heartbeats.
+    // Raft gets a runtime of its own, so that a busy main runtime cannot delay heartbeats.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .thread_name("herald-raft-io")
@@ -67,7 +67,8 @@ pub(crate) async fn start(
     let (ready, started) = oneshot::channel();
     let (metrics, thread_tasks) = (metrics.clone(), tasks.clone());
     let main = async move {
-        // Opened on the new thread, so that openraft spawns its tasks on that runtime.
+        // `open` runs on the new thread, so that openraft spawns its tasks on that thread's
+        // runtime.
         let opened = open(storage, writer, network_parts, &metrics, &thread_tasks).await;
         let stopping = thread_tasks.stopping();
         drop((metrics, thread_tasks));

@@ -34,14 +34,15 @@ impl Storage {
         let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
         let fresh = log.owner().is_none() && !log.has_vote_or_entries();
         // For a fresh log, the vote guard writes a marker file that keeps this server from voting
-        // until it has caught up. That must happen before the owner is recorded: a log with an
-        // owner no longer looks fresh, so after a crash between the two steps the marker would
-        // never be written.
+        // until it has caught up. That must happen before this server is recorded as the log's
+        // owner. A log with an owner no longer looks fresh, so in the other order a crash between
+        // the two steps would leave the marker unwritten for good.
         let vote_guard = VoteGuard::open(config.directory.as_deref(), fresh).map_err(log_error)?;
         claim_ownership(&log, &config).await?;
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
-        // Entries between the snapshot and the start of the log would be missing from the state.
+        // If the log starts after the snapshot ends, the entries in between would be missing from
+        // the state.
         if state.last_purged_log_id > snapshot_end {
             return Err(StartError::Log(gap_message(&config)));
         }

@@ -157,7 +157,7 @@ impl ForwardInbox {
             return vec![Err(SubmitError::Stopped); count];
         }
         let outcomes = outcomes.await;
-        // The batch was dropped after it was queued, so it may be in the log.
+        // An error means that the batch was dropped after it was queued, so it may be in the log.
         outcomes.unwrap_or_else(|_| vec![Err(SubmitError::Unknown); count])
     }
 }
@@ -204,8 +204,8 @@ impl Proposer {
     /// `hold_timeout` (the setting `performance.rpc_hold_timeout`).
     ///
     /// # Errors
-    /// [`ProposeError`]. After `Deadline`, the command may have been applied. After any other
-    /// error, it was not.
+    /// [`ProposeError`]. After `ProposeError::Deadline`, the command may have been applied. After
+    /// any other error, it was not.
     pub(super) async fn propose(
         &self,
         context: &RequestContext,

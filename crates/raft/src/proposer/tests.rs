@@ -130,7 +130,7 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
 }
 
 #[tokio::test]
-async fn corrupt_catalog_stops_writes_but_not_reads() {
+async fn command_that_cannot_be_applied_stops_writes_but_not_reads() {
     let tasks = Tasks::new();
     // The store has already applied index 7, so it cannot apply the first command, which gets index
     // 2.

@@ -1,8 +1,8 @@
 //! Snapshot files: written locally, sent to other servers, and received from them.
 //!
 //! This module owns the files and their lifetime. A file starts with a `header`, which records the
-//! log position and the membership. The rest of the file is the state, in the format of
-//! `store::snapshot`.
+//! log position and the membership. The rest of the file is the replicated state, in the format of
+//! `herald_store::snapshot`.
 //!
 //! **Invariant**: a file gets a snapshot's name only once it is complete and synced.
 
@@ -122,7 +122,7 @@ enum Sink {
 /// The slot for the one snapshot that may be received at a time.
 #[derive(Debug, Default)]
 struct ReceiveSlot {
-    /// Another transfer has taken over the slot.
+    /// Whether another transfer has taken over the slot.
     preempted: AtomicBool,
 }
 
@@ -233,7 +233,8 @@ pub(super) fn write(
     let mut out = io::BufWriter::with_capacity(1 << 18, out);
     header::write(meta, &mut out)?;
     store::snapshot::write(state, &mut out)?;
-    // Flushes explicitly, since dropping the writer would swallow a write error.
+    // `into_inner` flushes the buffer and reports a write error, which dropping the writer would
+    // swallow.
     let out = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     out.finish()
 }

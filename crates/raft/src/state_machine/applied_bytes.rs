@@ -15,7 +15,7 @@ const COMPACTION_BYTES: u64 = 64 << 20;
 pub(crate) struct AppliedBytes {
     /// The number of bytes that triggers a snapshot, and that the log retains.
     threshold: u64,
-    /// The minimum number of applied bytes between two consecutive `marks`.
+    /// The minimum number of applied bytes between two consecutive samples in `marks`.
     step: u64,
     total: u64,
     /// The total when the last snapshot was taken.
@@ -46,7 +46,8 @@ impl AppliedBytes {
     pub(super) fn add(&mut self, index: Index, bytes: u64) -> bool {
         self.total += bytes;
         let marked = self.marks.back().map_or(0, |(_, total)| *total);
-        // Mark only once per step, which bounds both the marks and the compaction checks.
+        // Add a mark only once per `step` bytes, which bounds both the number of marks and the
+        // number of compaction checks.
         if self.total < marked + self.step {
             return false;
         }
@@ -110,7 +111,7 @@ mod tests {
             assert_eq!(applied.purge_index(), Some(Index(index - 8)));
             assert!(applied.marks.len() <= 9);
         }
-        // One entry larger than the whole threshold.
+        // This entry is larger than the whole threshold.
         applied.add(Index(1_001), 5_000);
         assert_eq!(applied.purge_index(), Some(Index(1_000)));
     }

@@ -231,7 +231,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let (snapshots, expected) = (self.snapshots.clone(), meta.clone());
         let image = snapshot.clone();
         let load = move || {
-            // The request handler has usually read the snapshot already, to verify it.
+            // The handler that received the snapshot has usually read it already, to verify it.
             let (meta, state) = match snapshots.take_verified(&expected) {
                 Some(LoadedSnapshot { meta, state }) => (meta, state),
                 None => image.read().map_err(|error| match error {
@@ -245,8 +245,8 @@ impl RaftStateMachine<Types> for StateMachine {
             }
             Ok((meta, state))
         };
-        // The log already depends on this snapshot, so there is no way to continue if it is corrupt
-        // or missing.
+        // The log already depends on this snapshot, so there is no way to continue if the snapshot
+        // is corrupt or missing.
         let is_fatal = |error: &io::Error| {
             matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound)
         };
@@ -311,8 +311,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     }
 }
 
-/// Runs blocking `work`, retrying until it succeeds or `is_fatal` returns true for its error. Any
-/// error that is returned to openraft stops it permanently.
+/// Runs blocking `work`, retrying until it succeeds or `is_fatal` returns true for its error. The
+/// retries matter because openraft stops permanently on any error that is returned to it.
 async fn retry<T: Send + 'static>(
     progress: &ApplyProgress,
     is_fatal: fn(&io::Error) -> bool,

@@ -18,7 +18,7 @@ use super::recovery::decode;
 #[derive(Debug)]
 pub(super) struct CommittedEntry {
     pub(super) index: Index,
-    /// The encoded command; `None` for openraft's own entries.
+    /// The encoded command; `None` for blank entries and membership entries.
     pub(super) command: Option<Bytes>,
 }
 

@@ -40,7 +40,7 @@ fn large_command(bytes: usize) -> Command {
 }
 
 #[tokio::test]
-async fn few_large_entries_trigger_compaction() {
+async fn a_few_large_entries_trigger_compaction() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let context = RequestContext::default();

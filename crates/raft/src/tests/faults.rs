@@ -130,7 +130,7 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
 }
 
 #[tokio::test]
-async fn follower_behind_the_purged_log_gets_a_snapshot() {
+async fn follower_that_lacks_purged_entries_gets_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let lagging = cluster

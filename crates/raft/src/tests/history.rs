@@ -129,7 +129,7 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
             let others = servers.iter().filter(|server| server.id() != leader.id());
             others.for_each(|other| network.cut(other.id(), leader.id()));
         }
-        // Drop up to 20% of the messages, or (next case) only delay them.
+        // Case 4 drops up to 20% of the messages, and case 5 only delays them.
         4 => network.set_faults(random.random_range(0..200), Duration::from_millis(30)),
         5 => network.set_faults(0, Duration::from_millis(random.random_range(0..300))),
         6 => drop(leader.raft.step_down().await),
@@ -188,8 +188,8 @@ async fn run_schedule(seed: u64) -> OperationCounts {
             outcome != OperationOutcome::Unknown
         })
         .await;
-        // There may never have been a leader during the faults, and an empty history proves
-        // nothing.
+        // The cluster may have had no leader during all of the faults, and a history without
+        // successful operations proves nothing.
         eventually("each kind of operation succeeds", async || {
             let counts = count(&keys);
             counts.writes > 0 && counts.reads > 0 && counts.leased > 0

@@ -1,4 +1,5 @@
-//! Tests of membership changes and leadership transfer.
+//! Tests of membership changes and leadership transfer. In these tests, `server.write()` commits a
+//! command and returns its Raft index.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +7,8 @@ use openraft::ChangeMembers;
 
 use super::*;
 
-/// Returns the match index of server `id`, or `None` if that server is not responding to the
-/// leader.
+/// Returns the match index of server `id` (the highest log index known to be replicated to it), or
+/// `None` if that server is not responding to the leader.
 fn matched(leader: &TestServer, id: ServerId) -> Option<Index> {
     let contacts = leader.raft.contacts();
     contacts.get(&id).filter(|it| it.responsive)?.matched
@@ -144,7 +145,7 @@ async fn cluster_size_is_limited() {
 }
 
 #[tokio::test]
-async fn server_never_reached_has_no_match_index() {
+async fn server_that_was_never_reached_has_no_match_index() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();

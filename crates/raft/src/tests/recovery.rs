@@ -1,4 +1,5 @@
-//! Tests of recovery from a lost quorum.
+//! Tests of recovery from a lost quorum. In these tests, `server.write()` commits a command and
+//! returns its Raft index.
 
 use super::*;
 use crate::peer::PeerService as _;

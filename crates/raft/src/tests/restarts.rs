@@ -1,4 +1,5 @@
-//! Tests of server restarts.
+//! Tests of server restarts. In these tests, `server.write()` commits a command and returns its
+//! Raft index, and `cluster.converge()` waits until all servers have applied the same index.
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::RaftLogReader as _;
@@ -94,7 +95,7 @@ async fn single_server_becomes_leader_soon_after_a_restart() {
 }
 
 #[tokio::test]
-async fn log_without_its_snapshot_is_rejected_with_the_remedy() {
+async fn missing_snapshot_fails_the_start_with_advice_for_the_operator() {
     let directory = TempDir::new();
     let cluster = Cluster::from_configs(directory.configs(1)).await;
     cluster.servers[0].write().await;

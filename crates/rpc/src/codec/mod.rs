@@ -1,6 +1,7 @@
 //! RPC framing: a header followed by a body, both self-delimiting msgpack values.
 //!
-//! Based on recorded traffic between Consul agents and servers. Headers are maps with sorted keys.
+//! The format was derived from recorded traffic between Consul agents and servers. Headers are maps
+//! with sorted keys.
 
 use std::future::poll_fn;
 use std::io;
@@ -199,6 +200,8 @@ impl RequestHeader {
     /// The value is not a header.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, ReadError> {
         let mut reader = Reader::new(bytes);
+        // For each key, `read_map!` declares the variable after `=>` and assigns the expression to
+        // it. The variable of a missing key keeps its default value.
         read_map!(reader {
             b"Seq" => sequence = reader.unsigned()?,
             b"ServiceMethod" => method = read_string_lossy(&mut reader)?,

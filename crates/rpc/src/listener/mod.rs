@@ -203,9 +203,9 @@ fn build_server(
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
-    // Lets a restarted server bind while its old connections are in `TIME_WAIT`.
+    // This option lets a restarted server bind while its old connections are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
-    // Connections inherit the options.
+    // Accepted connections inherit `TCP_NODELAY` and the keepalive settings from this socket.
     set_socket_options(&socket);
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

@@ -59,7 +59,7 @@ pub struct PoolConfig {
     #[default(32)]
     pub max_idle_streams: usize,
     /// Maximum streams in use on one mux; further calls wait. Default 256, because Consul 1.8
-    /// servers reset streams once that many are waiting to be accepted.
+    /// servers reset new streams once 256 are waiting to be accepted.
     #[default(256)]
     pub max_streams: usize,
     /// Maximum size of a response, in bytes. Default 2 GiB.
@@ -196,8 +196,8 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
         let inner = &self.inner;
-        // Counted here rather than in `Inner::call`, so that the pings that the module `probe`
-        // sends are not counted.
+        // The call is counted here rather than in `Inner::call`, so that the liveness pings of the
+        // module `probe` are not counted.
         inner.metrics.calls.inc();
         let permits = self.limits.for_server(server);
         let outcome = inner.call(server, permits, method, body, deadline).await;
@@ -248,13 +248,14 @@ impl Inner {
             source,
         })?;
         let mux = Arc::clone(&checkout.mux);
-        // Stops the idle timer from dropping the mux during a long blocking query.
+        // The guard stops the idle timer from dropping the mux during a long blocking query.
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
         let response = mux.exchange(&mut checkout.stream, method, body, max_bytes);
         let timeout = deadline.saturating_duration_since(started);
         let timed_out = |_| Err(CallError::Deadline(timeout));
-        // Biased, so that a response that has already arrived wins over an eviction.
+        // The `select!` is biased, so that a response that has already arrived wins over an
+        // eviction.
         let result = tokio::select! {
             biased;
             result = timeout_at(deadline, response) => result.unwrap_or_else(timed_out),
@@ -329,7 +330,7 @@ impl Inner {
 
     /// Returns the open mux to `server`, dialling if there is none.
     async fn get_or_dial(&self, server: &Arc<ServerState>) -> io::Result<Arc<Mux>> {
-        // Read before locking, to detect a dial that finishes while this caller waits.
+        // Read the count before locking, to detect a dial that finishes while this caller waits.
         let dials_before = server.dials.load(Ordering::Acquire);
         let mut slot = server.slot.lock().await;
         if let Some(mux) = slot.mux.as_ref().filter(|it| it.is_open()) {
@@ -371,7 +372,7 @@ impl Inner {
 
     /// Spawns a task that drops the mux once it is idle. The mux closes with its last stream.
     fn close_when_idle(&self, server: &Arc<ServerState>, mux: &Arc<Mux>) {
-        // Weak references, so that the timer does not keep an evicted server's mux open.
+        // The task holds weak references, so that it does not keep an evicted server's mux open.
         let (server, mux) = (Arc::downgrade(server), Arc::downgrade(mux));
         let timeout = self.config.idle_timeout;
         self.tasks.spawn(async move {

@@ -41,7 +41,8 @@ impl Pool {
         sleep(INTERVAL).await;
         let server = self.inner.server_state(address);
         let mut probe = server.probe.lock().await;
-        // A ping that failed for another waiting call counts, if it failed after this call started.
+        // A ping that was sent for another waiting call also ends this wait, if it failed after
+        // this call started.
         while probe.last_missed.is_none_or(|missed| missed < started) {
             sleep_until(probe.last_sent.map_or(started, |sent| sent + INTERVAL)).await;
             let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;

@@ -1,5 +1,6 @@
 //! Tests of the connection pool over real sockets. Tests of timeouts pause the clock once they are
-//! connected. A mux is a yamux session.
+//! connected. A mux is a yamux session. The pool allows a limited number of concurrent calls, each
+//! of which holds a permit.
 //!
 //! The name of a method tells `TestServer` how to respond. `Test.Echo` returns the request, and
 //! `Test.Park` never responds, so a call to it stays "parked".

@@ -185,7 +185,7 @@ pub struct Caller {
     pool: Pool,
     rotation: Arc<Rotation>,
     policy: RotatePolicy,
-    /// See [`Caller::blocking`].
+    /// Whether the calls are blocking queries. See [`Caller::blocking`].
     is_blocking: bool,
 }
 
@@ -236,7 +236,8 @@ impl Caller {
     }
 
     /// Calls `method`. After `No cluster leader`, retries for up to 7 s, as long as half a second
-    /// remains before the deadline. After a failure to connect, tries each other server once.
+    /// remains before the deadline. After a failure to connect, tries each of the other servers
+    /// once.
     ///
     /// # Errors
     /// [`CallerError`], which says whether the call may have been executed.
@@ -272,7 +273,7 @@ impl Caller {
         let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
         loop {
             let (body, sent) = (body(), clock::now());
-            // Boxed to keep the future of non-blocking calls small.
+            // The future is boxed, so that it does not enlarge the future of a non-blocking call.
             let unresponsive = async { Box::pin(self.pool.wait_until_unresponsive(server)).await };
             let error = tokio::select! {
                 biased;
@@ -281,7 +282,7 @@ impl Caller {
                     Err(error) => error,
                 },
                 () = unresponsive, if self.is_blocking => {
-                    // Makes the next `ensure_reachable` check all servers.
+                    // This flag makes the next `ensure_reachable` ping all servers.
                     self.rotation.maybe_partitioned.store(true, Ordering::Relaxed);
                     let message = "the server does not respond to pings";
                     CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, message))

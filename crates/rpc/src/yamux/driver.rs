@@ -79,7 +79,8 @@ impl<C: IoStream> Driver<C> {
                 CloseReason::Closed
             }
             StopReason::Closed(CloseReason::Protocol(reason)) => {
-                // Polled only once: a peer that violates the protocol is not worth waiting for.
+                // Poll only once, because a peer that violates the protocol is not worth waiting
+                // for.
                 poll_fn(|cx| {
                     self.send_go_away(cx);
                     Poll::Ready(())
@@ -183,7 +184,7 @@ impl<C: IoStream> Driver<C> {
                 }
                 Poll::Ready(Err(error)) => return Err(error.into()),
                 Poll::Pending => {
-                    // Starts the write timeout, which closes the mux if the peer never reads.
+                    // This starts the write timeout, which closes the mux if the peer never reads.
                     self.timers.on_write_blocked();
                     return Ok(progressed);
                 }
@@ -226,7 +227,8 @@ impl<C: IoStream> Driver<C> {
         for id in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), id));
         }
-        // Reported only now, so that every stream opened before the violation has a handle.
+        // Report a protocol violation only after the loop, so that each stream opened before it
+        // gets a `Stream`, which releases it on drop.
         parsed.map_err(|Violation(reason)| CloseReason::Protocol(reason))?;
         Ok(true)
     }

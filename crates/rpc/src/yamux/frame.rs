@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn unknown_versions_and_types_are_violations() {
-        // Version 1, then type 4.
+        // The first header has version 1, and the second has type 4.
         assert!(Header::read([1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
         assert!(Header::read([0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
     }

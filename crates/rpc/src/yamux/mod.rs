@@ -10,7 +10,7 @@
 //! bounded.
 //! **Invariant**: a stalled stream does not block the others.
 //! **Invariant**: every stream that the peer opens is acknowledged or reset immediately, because
-//! agents limit their unacknowledged streams.
+//! Consul agents limit the number of their unacknowledged streams.
 
 mod buffer;
 mod control;
@@ -76,7 +76,7 @@ impl Settings {
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum CloseReason {
-    /// The peer closed the connection, which is how agents end a session.
+    /// The peer closed the connection, which is how Consul agents end a session.
     #[error("closed by the peer")]
     Closed,
     /// The peer violated the protocol.

@@ -54,7 +54,8 @@ enum Reset {
     Done,
 }
 
-/// What to do with a stream whose handle was dropped.
+/// What to do with a stream whose handle (the `Stream` through which it is read and written) was
+/// dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReleaseAction {
     /// Remove it. Nothing remains to be sent.
@@ -254,7 +255,7 @@ impl StreamState {
         if self.reset != Reset::No {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        // Checked before FIN and a closed mux, so that buffered data is still delivered.
+        // Check the buffer before FIN and a closed mux, so that buffered data is still delivered.
         if !self.received.is_empty() {
             let limit = buf.remaining();
             let taken = self.received.take(limit, |part| buf.put_slice(part));
@@ -285,7 +286,7 @@ impl StreamState {
         let max_unsent = if self.unsent.total_len() < CONGESTION_THRESHOLD_BYTES {
             MAX_UNSENT_BYTES
         } else {
-            // Never zero, so that each stream can continue once its own bytes are sent.
+            // This limit is not zero, so that each stream can continue once its own bytes are sent.
             MAX_UNSENT_BYTES_CONGESTED
         };
         let capacity = max_unsent.saturating_sub(self.unsent.len());
@@ -422,7 +423,7 @@ impl StreamState {
             Reset::Done => return !self.has_handle,
             Reset::No => {}
         }
-        // Before any data, so that the ACK is the first frame of the stream.
+        // Write these frames before any data, so that the ACK is the first frame of the stream.
         self.write_window_updates(stream, out);
         self.write_data(stream, out, wakes);
         if self.sending == SendPhase::Finishing && self.unsent.is_empty() {

@@ -133,7 +133,7 @@ fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check])
 fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, CatalogError> {
     let node = &registration.node;
     let by_name = state.nodes.get(&node.name);
-    // `SkipNodeUpdate` only protects an existing node; a missing one is still added.
+    // Consul's `SkipNodeUpdate` flag protects only an existing node; a missing one is still added.
     if registration.skip_node_update && by_name.is_some() {
         return Ok(NodePlan::Keep);
     }

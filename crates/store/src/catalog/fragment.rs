@@ -35,9 +35,9 @@ pub struct FragmentError;
 /// The create and modify indexes of a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RowIndexes {
-    /// The index that created the entry.
+    /// The Raft index that created the entry.
     pub create: Index,
-    /// The index that last modified the entry.
+    /// The Raft index that last modified the entry.
     pub modify: Index,
 }
 
@@ -165,8 +165,8 @@ impl Fragment {
                 nodes: index,
                 services: index,
                 checks: index,
-                // Rows do not say how often instances changed, but the index advances whenever they
-                // do.
+                // Rows do not say how often instances changed, but the Raft index advances whenever
+                // they do, so it can serve as the counter.
                 instance_changes: index.0,
                 ..TableIndexes::default()
             },

@@ -103,20 +103,20 @@ impl DnsIndex {
         };
         let owners = owners.load();
         let cached = owners.get(&ip)?;
-        // Read by `take_owner_used`, which reports whether this address is still being queried.
+        // `take_owner_used` reads this flag to report whether the address is still being queried.
         set_flag(&cached.used);
         Some(cached.owner.clone())
     }
 
-    /// Returns whether the owner of an address was looked up since the last call. Only applies to a
-    /// partial catalog.
+    /// Returns whether the owner of an address was looked up since the last call. Always returns
+    /// `false` on a server.
     pub fn take_owner_used(&self, ip: IpAddr) -> bool {
         let cached = self.owners.as_ref();
         let cached = cached.and_then(|owners| owners.load().get(&ip).cloned());
         cached.is_some_and(|cached| cached.used.swap(false, Ordering::Relaxed))
     }
 
-    /// Creates the index of a client agent, which holds only part of the catalog.
+    /// Creates the name index of a client agent, which holds only part of the catalog.
     pub(super) fn partial() -> Self {
         Self {
             owners: Some(ArcSwap::default()),

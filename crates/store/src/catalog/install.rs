@@ -46,8 +46,8 @@ fn reuse_service_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) 
         };
         let entry = Arc::make_mut(entry);
         entry.slot = Arc::clone(&old_entry.slot);
-        // The view holds the name as spelled, so a change of case makes the service dirty even if
-        // no instance changed.
+        // The view holds the name as spelled, so a change of case marks the service as dirty (its
+        // view must be rebuilt) even if no instance changed.
         if !entry.name.same_spelling(&old_entry.name) {
             changes.dirty.mark_service(entry.name.clone());
         }

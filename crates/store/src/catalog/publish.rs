@@ -45,7 +45,7 @@ impl DnsIndex {
         Ok(())
     }
 
-    /// Publishes all views of `catalog` in an empty index.
+    /// Publishes all views of `catalog`. The name index must be empty.
     pub(crate) fn publish_all(&self, catalog: &Arc<Catalog>) {
         let nodes = catalog.nodes().map(|entry| link_node(entry)).collect();
         // Every instance looks up its node, and a hash map is faster for that than the catalog's
@@ -162,7 +162,8 @@ fn patch_view(
     entry: &ServiceEntry,
     instance_keys: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<ServiceView>, InvariantViolation> {
-    // Cheap: the view's collections are persistent, and readers keep the old version.
+    // This clone is cheap, because the view's collections are persistent. Readers keep the old
+    // version.
     let mut view = current.clone();
     let mut changed = !view.name.same_spelling(&entry.name);
     view.name = entry.name.clone();

@@ -24,7 +24,7 @@ pub(super) fn labels(name: &str) -> Option<Box<[u8]>> {
         bytes.push(length);
         bytes.extend_from_slice(label.as_bytes());
     }
-    // Strictly less, to leave one byte for the root label.
+    // The comparison is strict, to leave one byte for the root label.
     (bytes.len() < MAX_NAME_BYTES).then(|| bytes.into())
 }
 

@@ -148,8 +148,8 @@ impl<T: Clone> Node<T> {
             }
             Self::Branch(children) => {
                 let last = children.len() - 1;
-                // `<` rather than `<=`: a position on a boundary appends to the earlier child, so
-                // that inserting at the very end works.
+                // Compare with `<` rather than `<=`: a position on a boundary then appends to the
+                // earlier child, so that inserting at the very end works.
                 let child_index = children
                     .partition_point(|child| child.end < position)
                     .min(last);

@@ -33,7 +33,7 @@ pub struct ServiceView {
 }
 
 impl ServiceView {
-    /// Creates a view of just these instances, without a tag index.
+    /// Creates a view of just these instances, in which none can be looked up by tag.
     pub fn untagged(name: ServiceName, instances: Vec<Arc<InstanceView>>) -> Self {
         Self {
             name,
@@ -179,7 +179,8 @@ pub(super) fn with_reversed_suffix(
     lowercase: &[u8],
     predicate: impl FnOnce(&[u8]) -> bool,
 ) -> bool {
-    // Prefilled with dots, so the byte after the reversed suffix is already the separator.
+    // The buffer is prefilled with dots, so the byte after the reversed suffix is already the
+    // separator.
     let mut reversed = [b'.'; MAX_NAME_BYTES];
     let Some(reversed_suffix) = reversed.get_mut(..=lowercase.len()) else {
         return false;

@@ -2,7 +2,7 @@
 //!
 //! An estimate depends only on the entry's contents, so servers with equal states report equal
 //! sizes. The constants were measured with 50,000 entries of each kind, and cover an entry's share
-//! of tables, lists and DNS views.
+//! of tables, of lists, and of the data that is prepared for DNS answers.
 
 use herald_types::{
     Address, Check, CheckDefinition, Meta, Node, PassthroughFields, Service, ServiceName,

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arc_swap::{ArcSwapOption, Guard};
 use smart_default::SmartDefault;
 
-/// Holds the latest view of one name. A slot is never replaced while the DNS index maps a name to
-/// it, so DNS workers can cache it.
+/// Holds the latest view of one name. A slot is never replaced while its name is in the catalog, so
+/// DNS workers can cache it.
 #[derive(Debug, SmartDefault)]
 pub struct Slot<V> {
     view: ArcSwapOption<V>,

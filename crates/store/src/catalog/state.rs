@@ -85,7 +85,8 @@ pub struct NodeEntry {
     /// The combined status of the node's own checks.
     pub(super) check_summary: CheckSummary,
     /// Whether the node's agent is unreachable although gossip has not declared it dead. DNS
-    /// answers include the node's instances only if their service has no others to offer.
+    /// answers include an instance on such a node only if its service has no other instance to
+    /// offer.
     pub unreachable: bool,
     /// The node's data, prepared for DNS answers.
     pub(super) view: Arc<NodeView>,
@@ -233,7 +234,7 @@ impl ServiceEntry {
         &self,
         node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
     ) -> ServiceView {
-        // An instance always has a node: see `edit`.
+        // The node of an instance always exists, because `edit` removes a node's instances with it.
         let eligibility_of = |it: &Instance| Some(eligibility(node(&it.node)?, it));
         let members = self
             .instances()
@@ -253,7 +254,8 @@ impl ServiceEntry {
         if self.name.same_spelling(&service.name) {
             service.name = self.name.clone();
         }
-        // Instances of one service tend to have the same passthrough fields.
+        // Passthrough fields are registration fields that herald stores without interpreting them.
+        // They tend to be the same for all instances of a service.
         let known = sibling.and_then(|sibling| sibling.service.passthrough.as_ref());
         PassthroughFields::share(&mut service.passthrough, known);
         let sibling = sibling.filter(|sibling| sibling.service.tags == service.tags);

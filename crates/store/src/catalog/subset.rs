@@ -206,7 +206,8 @@ impl Eligible {
             group.add_to_counts(view);
         }
         group.instances = views.into_iter().collect();
-        // Last, because `count_repeats` reads the ranges and the sorted instances.
+        // Count the repeats last, because `count_repeats` reads the ranges and the sorted
+        // instances.
         for family in [Family::V4, Family::Both, Family::V6, Family::Host] {
             group.repeats[family as usize] = group.count_repeats(family);
         }

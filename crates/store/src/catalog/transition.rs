@@ -1,4 +1,4 @@
-//! The catalog changes that the history records.
+//! The catalog changes that the store records in its history of recent changes.
 
 use std::sync::Arc;
 

@@ -49,7 +49,7 @@ pub enum Target {
     Host(Box<[u8]>),
 }
 
-/// The address records that an instance has. The order is that of `Eligible::instances`.
+/// The address records that an instance has. Instances are sorted in the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// Only A.
@@ -62,7 +62,7 @@ pub enum Family {
     Host,
 }
 
-/// The view of one eligible instance for DNS.
+/// The DNS view of one instance that may appear in answers.
 #[derive(Debug)]
 pub struct InstanceView {
     /// Its node.
@@ -83,7 +83,8 @@ pub struct InstanceView {
     pub weight: u16,
     /// Whether any check of the instance or its node has a warning.
     pub warning: bool,
-    /// Whether its node is marked unreachable: see [`super::NodeEntry::unreachable`].
+    /// Whether its node is marked unreachable: the servers cannot reach it, but gossip has not
+    /// declared it dead.
     pub unreachable: bool,
 }
 
@@ -193,7 +194,8 @@ impl InstanceView {
         }
     }
 
-    /// Compares in the order of `Eligible::instances`.
+    /// Compares by family, warning state, address, port, node and ID. This is the order in which
+    /// the instances of a service are kept.
     pub(super) fn compare(&self, other: &Self) -> Ordering {
         (self.family(), self.warning)
             .cmp(&(other.family(), other.warning))

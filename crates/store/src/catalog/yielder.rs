@@ -1,5 +1,6 @@
-//! Keeps the writer from occupying a CPU core for long. When a node fails, all of its services
-//! change at once, and on a busy machine DNS workers should not have to wait for that to finish.
+//! Keeps the thread that applies Raft commands from occupying a CPU core for long. When a node
+//! fails, all of its services change at once, and on a busy machine DNS workers should not have to
+//! wait for that to finish.
 
 /// The number of steps, of a few microseconds each, between two yields.
 const STEPS_PER_YIELD: usize = 16;

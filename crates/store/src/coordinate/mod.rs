@@ -10,8 +10,8 @@ use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{Row, Table, Value};
 
-/// The number that identifies both this table and its operation in the Raft log. In a snapshot,
-/// each coordinate is stored with its node.
+/// The number that identifies this table among the tables, and its operation in the Raft log. In a
+/// snapshot, each coordinate is stored with its node.
 pub(super) const KIND: u16 = 3;
 
 /// Coordinates by lowercase node name.
@@ -139,6 +139,8 @@ impl Stored for [f64; Coordinate::DIMENSIONS] {
     }
 }
 
+// `record!` defines the stored encoding: the fields in order, of which a `required` one is always
+// written. The string is the error text for unknown bytes after the last field.
 record!(Coordinate, "bytes after the last field of a coordinate" {
     vector: required,
     error: required,

@@ -1,5 +1,5 @@
-//! The datacenters to which queries for each service name fail over. A service's row remains after
-//! its last instance is gone.
+//! For each service name, the datacenters to which its queries fail over. A service's row remains
+//! after its last instance is gone.
 //!
 //! A registration lists the datacenters in its service metadata, under `dns-failover`. The server
 //! that accepts the registration adds an operation for this table to the Raft command. While any
@@ -15,7 +15,7 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use super::{Command, Operation as AnyOperation, txn};
 
-/// The number that identifies both this table and its operation in the log.
+/// The number that identifies this table among the tables, and its operation in the Raft log.
 pub(super) const KIND: u16 = 24;
 /// Maximum number of rows. A new row evicts the oldest, preferring services without instances.
 pub const MAX_ROWS: usize = 4_096;
@@ -138,6 +138,8 @@ impl Stored for Failover {
     }
 }
 
+// `record!` defines the stored encoding: the fields in order, of which a `required` one is always
+// written. The string is the error text for unknown bytes after the last field.
 record!(Operation, "bytes after the last field of a failover" {
     node: required,
     id: required,

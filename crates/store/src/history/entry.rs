@@ -49,7 +49,7 @@ pub struct Entry {
     pub instance: Option<(ServiceName, ServiceId)>,
     /// The check that has changed.
     pub check: Option<CheckId>,
-    /// The state before; empty if there was none. Its meaning depends on the kind.
+    /// The state before; empty if there was none. Its meaning depends on the kind of change.
     pub from: Box<str>,
     /// The state after; empty if there is none.
     pub to: Box<str>,
@@ -77,7 +77,7 @@ pub enum Kind {
 }
 
 impl Entry {
-    /// Passes the history entries for a catalog change to `add`, with their ID, index and time
+    /// Passes the history entries for a catalog change to `add`, with their ID, Raft index and time
     /// still unset.
     pub(super) fn describe(transition: &Transition, mut add: impl FnMut(Self)) {
         match transition {
@@ -197,6 +197,9 @@ fn endpoint(node: &Node, service: &Service) -> String {
     }
 }
 
+// These macros define the stored encoding: `numbered!` gives each variant its number, and `record!`
+// lists the fields in order. A `required` field is always written, and a `field` may be omitted if
+// it has its default value. Each string is the error text for data from a later release.
 numbered!(
     Kind, "kind of change":
     0 = Status, 1 = Registration, 2 = Deregistration, 3 = Membership, 4 = Leadership

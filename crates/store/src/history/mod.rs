@@ -23,11 +23,11 @@ use super::stored::{Decoder, StoredError};
 use super::table::{AnyTable, EntrySink};
 use herald_types::{Index, NodeName, Timestamp};
 
-/// The kind (the operation's number in the Raft log) of the operation that timestamps a command.
-/// The same number identifies the history among the tables.
+/// The number that identifies, in the Raft log, the operation that timestamps a command. Such a
+/// number is called a kind. The same number identifies the history among the tables.
 pub(super) const KIND_TIME: u16 = 22;
-/// The kind of the operation that records a new leader. Any server that knows this kind maintains
-/// the history.
+/// The kind of the operation that records a new leader. Any server that supports this kind
+/// maintains the history.
 pub const KIND_LEAD: u16 = 23;
 
 /// Maximum number of entries. A new entry evicts the oldest.

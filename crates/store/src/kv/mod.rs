@@ -54,7 +54,8 @@ pub struct Entry {
     pub value: Arc<[u8]>,
     /// A number that is opaque to the server.
     pub flags: u64,
-    /// The number of lock acquisitions since the last plain write.
+    /// The number of lock acquisitions since the last write that neither locked nor unlocked the
+    /// key.
     pub lock_index: u64,
     /// The holder of the lock.
     pub session: Option<SessionId>,
@@ -115,7 +116,7 @@ impl KvStore {
         // A malformed session ID is treated like an unknown session.
         let (key, session) = (&operation.key, operation.session.parse().ok());
         let old = self.entries.get(key);
-        // A missing key has index 0, so `cas=0` creates a key only if it does not exist.
+        // A missing key has modify index 0, so `cas=0` creates a key only if it does not exist.
         let index = old.map_or(Index::ZERO, |row| row.modify_index);
         let holder = old.and_then(|row| row.value.session);
         let lock_index = old.map_or(0, |row| row.value.lock_index);
@@ -245,6 +246,8 @@ fn check_condition(operation: &Operation, found: Option<&Row<Entry>>) -> Result<
     })
 }
 
+// This list defines the stored encoding. A `required` field is always written, and a `field` may be
+// omitted if it has its default value. The string is the error text for data from a later release.
 record!(Entry, "bytes after the last field of a key" {
     create_index: required,
     value: field,

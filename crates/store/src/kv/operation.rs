@@ -103,6 +103,9 @@ pub enum KvError {
     Unexpected(String),
 }
 
+// These macros define the stored encoding: `numbered!` gives each variant its number, and `record!`
+// lists the fields in order. A `required` field is always written, and a `field` may be omitted if
+// it has its default value. Each string is the error text for data from a later release.
 numbered!(
     Verb, "verb of an operation":
     0 = Set, 1 = Cas, 2 = Lock, 3 = Unlock, 4 = Delete, 5 = DeleteCas, 6 = DeleteTree, 7 = Get,

@@ -1,4 +1,4 @@
-//! Prepared queries, indexed by ID and by name or template prefix.
+//! Prepared queries, which can be looked up by ID and by name or template prefix.
 //!
 //! The table knows just the fields that identify a query and tie it to a session. The rest of the
 //! definition is opaque here, and the API crate decodes it.
@@ -16,10 +16,10 @@ use super::session::{SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value};
 
-/// The kind (the number in the log) of the operations that write a query. It is also the number of
-/// the query table.
+/// The number that identifies, in the Raft log, the operations that write a query. Such a number is
+/// called a kind. This one also identifies the table of queries by ID.
 pub(super) const PUT: u16 = 20;
-/// The kind of the operation that deletes a query, and the number of the name table.
+/// The kind of the operation that deletes a query. It also identifies the table of IDs by name.
 pub(super) const DELETE: u16 = 21;
 
 /// Maximum number of queries in a datacenter.
@@ -186,8 +186,8 @@ impl Queries {
         Ok(())
     }
 
-    /// Deletes the queries of an invalidated session. There are few queries, so they are not
-    /// indexed by session.
+    /// Deletes the queries of an invalidated session. There are few queries, so this scans all of
+    /// them.
     pub(super) fn remove_for_session(&mut self, session: SessionId, ctx: &mut ApplyContext<'_>) {
         let queries = self.all().map(|row| &row.value.0);
         let bound = queries.filter(|query| query.session == Some(session));
@@ -270,6 +270,8 @@ impl Value for Arc<str> {
     }
 }
 
+// This list defines the stored encoding. A `required` field is always written, and a `field` may be
+// omitted if it has its default value. The string is the error text for data from a later release.
 record!(Query, "bytes after the last field of a prepared query" {
     id: required,
     definition: required,

@@ -130,7 +130,7 @@ fn update_frees_old_name_and_advances_index_only_on_change() {
     }
     let state = writer.state();
     let row = state.queries.find("4").unwrap();
-    // The create index and the modify index.
+    // Check the create index and the modify index.
     assert_eq!((row.value.1, row.modify_index), (Index(4), Index(5)));
     assert_eq!(state.index_of(&Queries::scope().into()), Index(5));
     assert_eq!([id_of(&state, "db"), id_of(&state, "geo-db")], ["4", "2"]);

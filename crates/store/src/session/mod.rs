@@ -23,7 +23,7 @@ use super::table::{AnyTable, Row, Table, Value, row_bytes};
 pub(super) const KIND: u16 = 18;
 
 /// Sessions by ID, in table number 19. The table remembers up to 1,024 removed sessions
-/// (tombstones).
+/// (tombstones), so that a removal does not advance the Raft index reported for other sessions.
 type ById = Table<19, Session, 1_024>;
 /// A lookup table of the sessions that depend on a node or a check; see [`dependency_prefix`].
 type Dependents = Table<23, (), 1_024>;
@@ -251,6 +251,10 @@ fn dependency_prefix(node: &NodeName, check: &str) -> String {
     format!("{}:{}:{node}{check}", lengths.0, lengths.1).to_ascii_lowercase()
 }
 
+// These macros define the stored encoding: `stored_as!` stores a type as another one, `numbered!`
+// gives each variant its number, and `record!` lists the fields in order. A `required` field is
+// always written, and a `field` may be omitted if it has its default value. Each string is the
+// error text for data from a later release.
 stored_as!(SessionId, u128, |id| id.0.as_u128(), |bits| Self(
     Uuid::from_u128(bits)
 ));

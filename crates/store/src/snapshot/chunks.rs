@@ -1,4 +1,4 @@
-//! The framing of a snapshot: a magic number and the format, then chunks of the form
+//! The framing of a snapshot: a magic number and the format version, then chunks of the form
 //! `{section u16, version u16, length u32, payload, crc32c u32}`, little endian.
 //!
 //! The concatenated payloads of a section's chunks are its entries. An entry may span chunks, so

@@ -7,7 +7,7 @@
 //!   default values are omitted, so a record written before a field existed decodes with that
 //!   field's default. Bytes after the last known field come from a later release.
 //!
-//! Long, since it keeps the encoder and the decoder of each type together.
+//! This file is long because it keeps the encoder and the decoder of each type together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

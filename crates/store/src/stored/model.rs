@@ -2,8 +2,9 @@
 //! numbers of its variants. These must never change: see the invariants of `stored`.
 //!
 //! In `record!`, a `required` field is always written, and a `field` has a default and may be
-//! omitted. In `record!` and `numbered!`, the string is the error text for data from a later
-//! release.
+//! omitted. `numbered!` gives each variant its number. In both, the string is the error text for
+//! data from a later release. `stored_as!` stores a type as another one, given a conversion in each
+//! direction.
 //!
 //! Decoding accepts every value that a type can hold and validates nothing more, because every
 //! server must be able to read what any server has put in the log.

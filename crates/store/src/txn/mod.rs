@@ -147,7 +147,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
     let what = || describe(&step.entry);
     let operation = match (step.verb, &step.registration) {
         (Verb::Get, _) if index.is_none() => return Err(format!("{} doesn't exist", what())),
-        // A missing entry has index 0, so `cas` with 0 creates it.
+        // A missing entry has modify index 0, so `cas` with 0 creates it.
         (Verb::Cas, _) if index.unwrap_or_default() != step.index => {
             return Err(format!("failed to set {}, index is stale", what()));
         }
@@ -180,7 +180,8 @@ fn result_of(step: Step, state: &State) -> Option<StepResult> {
         }
     };
     let row = match (verb, entries.get(&key).cloned()) {
-        // A cheap clone of the whole table; the prefix is listed when the response is encoded.
+        // Cloning the whole table is cheap. The keys with the prefix are listed only when the
+        // response is encoded.
         (Verb::GetTree, _) => return Some(StepResult::Tree(key, entries.clone())),
         (Verb::Get | Verb::GetOrEmpty, row) => row.unwrap_or_default(),
         // As in Consul, only reads return the value.
@@ -211,6 +212,9 @@ fn describe(entry: &Deregistration) -> String {
     }
 }
 
+// These macros define the stored encoding: `numbered!` gives each variant its number, and `record!`
+// lists the fields in order. A `required` field is always written, and a `field` may be omitted if
+// it has its default value. Each string is the error text for data from a later release.
 record!(Registration, "bytes after the last field of a registration" {
     node: required,
     skip_node_update: field,

@@ -6,7 +6,8 @@
 //! one entry per such command, with the previous state of the changed nodes and instances. It is
 //! used for incremental transfers.
 //!
-//! **Invariant**: a serial has the same content on all servers, because it depends only on the log.
+//! **Invariant**: a serial denotes the same zone content on all servers, because both depend only
+//! on the Raft log.
 //!
 //! **Invariant**: the journal ends at the current serial and has no gaps. Snapshots do not include
 //! it.
@@ -26,7 +27,7 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use herald_types::Timestamp;
 
-/// The number that identifies both this table and its operation in the log.
+/// The number that identifies this table among the tables, and its operation in the Raft log.
 pub const KIND: u16 = 25;
 /// Maximum age of a command in the journal, in milliseconds.
 const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
@@ -186,6 +187,8 @@ impl Stored for Version {
     }
 }
 
+// `record!` defines the stored encoding: the fields in order, of which a `required` one is always
+// written. The string is the error text for unknown bytes after the last field.
 record!(Settings, "bytes after the last setting of a zone" {
     refresh: required,
     retry: required,

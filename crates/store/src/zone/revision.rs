@@ -101,8 +101,8 @@ impl Revision {
         let is_unchanged =
             |it: &&Arc<InstanceView>| !changed.contains_key(&(it.node.name.clone(), it.id.clone()));
         let unchanged = now.iter().filter(is_unchanged);
-        // Changed instances are replaced by their earlier views. Those that were not in the zone
-        // then have no view and are omitted.
+        // Changed instances are replaced by their earlier views. An instance that was not in the
+        // zone at the earlier serial has no such view and is omitted.
         let earlier = changed.values().flatten();
         unchanged.chain(earlier).cloned().collect()
     }

@@ -1,4 +1,5 @@
-//! Regular expressions with the syntax and meaning of Go's `regexp`, which is what Consul's users write.
+//! Regular expressions with the syntax and meaning of Go's `regexp`, which is what Consul's users
+//! write.
 //!
 //! The `regex` crate has a different dialect, in which `\w` covers Unicode, `[a&&b]` is an
 //! intersection and `[\w-.]` is an error. So herald's own `parser` module parses the expression,
@@ -22,7 +23,8 @@ const MAX_DEPTH: usize = 64;
 #[derive(Clone, Debug)]
 pub struct Pattern {
     regex: Regex,
-    /// Stored separately because the engine's count omits the group in `(a){0}`.
+    /// The number of capture groups. It is stored separately, because the engine's count omits the
+    /// group in `(a){0}`.
     group_count: usize,
 }
 

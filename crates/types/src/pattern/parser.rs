@@ -187,7 +187,7 @@ impl<'a> Parser<'a> {
         let (outer_flags, opening) = (self.flags, self.token);
         let mut captures = true;
         if self.eat("?P<") || self.eat("?<") {
-            // Nothing refers to a group by its name.
+            // The name is only validated, because nothing refers to a group by its name.
             let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
             match self.rest.split_once('>') {
                 Some((name, rest)) if !name.is_empty() && name.chars().all(is_word) => {
@@ -356,7 +356,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Folds case before it negates, so that `(?i)\P{Lu}` matches no letter in either case.
+    /// Applies case folding if the `i` flag is set, and then negates the class if `negated` is
+    /// true. In this order, `(?i)\P{Lu}` matches no letter in either case.
     fn fold_and_negate(&self, mut class: ClassUnicode, negated: bool) -> ClassUnicode {
         if self.has(IGNORE_CASE) {
             class.case_fold_simple();
@@ -370,7 +371,8 @@ impl<'a> Parser<'a> {
     /// Consumes one possibly escaped character and returns its code point.
     fn character(&mut self) -> Result<u32> {
         match self.next() {
-            // The input can end here only inside brackets. Outside, the caller has already checked.
+            // The input can end here only inside brackets. Outside them, `sequence` has already
+            // checked for the end.
             None => return self.fail("missing closing ]"),
             Some('\\') => {}
             Some(plain) => return Ok(plain.into()),

@@ -1,7 +1,7 @@
 //! Tests of filter expressions: the grammar, every operator on every type, every error, and
 //! arbitrary input.
 //!
-//! Long, since it is mostly tables of filters with their expected results or errors.
+//! This file is long because it is mostly tables of filters with their expected results or errors.
 
 mod display;
 
@@ -129,7 +129,7 @@ mod grammar {
     use super::*;
 
     #[test]
-    fn operators_bind_in_the_order_not_and_or() {
+    fn logical_operators_have_the_usual_precedence() {
         let (yes, no) = ("Node.Node == n1", "Node.Node == n2");
         for (text, expected) in [
             (format!("{yes} or {no} and {no}"), true),
@@ -808,7 +808,7 @@ mod properties {
         }
 
         #[test]
-        fn not_inverts_the_result(valid in valid_filter(), tokens in token_sequence()) {
+        fn negation_inverts_the_result(valid in valid_filter(), tokens in token_sequence()) {
             let parsable = Filter::parse(&tokens, RowKind::Health).is_ok().then_some(tokens);
             for expression in std::iter::once(valid).chain(parsable) {
                 let plain = filter_matches(&[Status::Warning], &expression);

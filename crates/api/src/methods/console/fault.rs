@@ -21,8 +21,8 @@ pub(super) struct Fault<'a> {
     /// When this fault began. `None` if the fault is that the servers cannot reach the node,
     /// because no time is recorded for that.
     pub(super) since: Option<Timestamp>,
-    /// Since when the instance has had this status: the earliest time at which one of its checks
-    /// that now have the status entered it.
+    /// The time since which the instance has had this status. If several of its checks have the
+    /// status, this is the earliest time at which one of them entered it.
     pub(super) status_since: Option<Timestamp>,
     /// The node's name, if the fault belongs to the node rather than to one instance.
     pub(super) node: Option<&'a NodeName>,

@@ -19,6 +19,9 @@ use crate::methods::redact::{can_read_node, can_read_service};
 use crate::wire::{DatacenterRequest, Map, Text, meta_to_wire, record};
 use crate::{MethodError, Resource, TokenPermissions};
 
+// In `record!`, each field starts with its name on the wire. A marker after the type applies only
+// to JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, `hidden` always
+// leaves it out, and `time` writes Unix milliseconds as an RFC 3339 time.
 record! {
     /// The health of a service. An instance is up unless it is critical. The service is `critical`
     /// if no instance is up, and otherwise `warning` if any instance is not passing.

@@ -19,6 +19,9 @@ use crate::{MethodError, TokenPermissions};
 /// Number of changes returned if the request sets no limit.
 const DEFAULT_LIMIT: usize = 100;
 
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does. `=> omit_zero` leaves a field out of the JSON if it is zero or
+// empty, and `=> time` writes Unix milliseconds as an RFC 3339 time in JSON.
 record! {
     /// Selects changes. An empty string or zero matches everything; times are Unix milliseconds.
     HistoryRequest<'a> {
@@ -32,7 +35,8 @@ record! {
         flatten { options: QueryOptions<'a> }
     }
 
-    /// One entry of the change history; see [`Entry`].
+    /// One entry of the change history, converted from the store's [`Entry`]. `Index` is the Raft
+    /// index of the change.
     Change<'a> {
         "ID" id: u64,
         "Index" index: u64,

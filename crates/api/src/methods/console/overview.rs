@@ -31,6 +31,9 @@ const MAX_RECENT_CHANGES: usize = 3;
 /// Maximum bytes of check output in a recent change.
 const MAX_RECENT_OUTPUT_BYTES: usize = 80;
 
+// In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
+// the JSON if it is zero or empty, and `=> time` writes Unix milliseconds as an RFC 3339 time in
+// JSON.
 record! {
     /// The health of a datacenter. A server computes it from the catalog, except for the first five
     /// fields, which the agent that receives the HTTP request fills in.

@@ -7,6 +7,8 @@ use crate::methods::status::{Leader, Peers, Voters};
 use crate::wire::record;
 use crate::{Api, MethodError};
 
+// In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
+// the JSON if it is zero or empty.
 record! {
     /// A voting server. If it is not a known gossip member, its address is used as its name.
     Voter {

@@ -12,6 +12,8 @@ use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
 /// The service metadata key that names the system which registered the service.
 const EXTERNAL_SOURCE: &str = "external-source";
 
+// In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
+// the JSON if it is zero or empty.
 record! {
     /// A service with its check counts. A node check counts once for each instance on that node.
     ServiceSummary<'a> {

@@ -207,7 +207,7 @@ impl PendingCoordinates {
 
 /// Returns the pending coordinates of `server`.
 pub(super) fn pending(server: &Server) -> Arc<PendingCoordinates> {
-    server.local_singleton::<PendingCoordinates>()
+    server.unreplicated_state::<PendingCoordinates>()
 }
 #[cfg(test)]
 mod tests {

@@ -41,7 +41,8 @@ impl Read for ListNodes {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        // The empty prefix covers the coordinates of all nodes.
+        // A scope is a part of the state whose changes wake a blocking query. The empty prefix
+        // covers the coordinates of all nodes.
         vec![Coordinates::prefix_scope("")]
     }
 
@@ -59,8 +60,8 @@ impl Read for ListNodes {
     }
 }
 
-/// Lists the coordinate of one node, if it is known. The name is `None` if the requested name is
-/// invalid.
+/// Lists the coordinate of one node, if it is known. The field is `None` if the requested node name
+/// is invalid.
 #[derive(Debug)]
 pub struct GetNode(Option<NodeName>);
 

@@ -217,8 +217,8 @@ impl Read for ServiceDump {
             !self.is_mesh_request && self.selection.matches_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
-            // Apply the same conditions that a client agent applies to forwarded rows, so that both
-            // return the same rows.
+            // Apply the same conditions that a client agent applies to forwarded rows, so that a
+            // server and a client agent return the same rows.
             .filter(|row| self.retain_forwarded(row))
     }
 

@@ -23,7 +23,8 @@ pub(crate) enum KeyError {
 pub(super) fn validate(key: &str) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Missing),
-        // Decoders replace invalid UTF-8 with U+FFFD.
+        // The request decoders replace invalid UTF-8 with U+FFFD, so rejecting that character also
+        // rejects invalid UTF-8.
         _ if key.contains(['\0', '\u{fffd}']) => Err(KeyError::Character(quote_truncated(key))),
         1..=MAX_KEY_BYTES => Ok(()),
         bytes => Err(KeyError::Length(bytes)),

@@ -22,12 +22,16 @@ const SHORT_LOCK_DELAY: Duration = Duration::from_millis(100);
 const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Length to which a session ID is truncated; longer than any valid ID.
 const MAX_SESSION_ID_CHARS: usize = 64;
-/// For cost estimates, this many bytes of a value count as one additional row.
+/// For estimating the cost of encoding a response, this many bytes of a value count as one
+/// additional row.
 const VALUE_BYTES_PER_ROW: usize = 1_024;
 /// A cost estimate stops counting after this many rows, which is enough to tell a small response
 /// from a large one.
 const MAX_COUNTED_ROWS: usize = 1_000;
 
+// In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
+// the JSON if it is zero or empty, and `flatten` embeds the fields of another record, as a Go
+// struct does.
 record! {
     /// A key with its value.
     KeyRecord<'a> {

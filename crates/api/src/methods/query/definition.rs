@@ -19,6 +19,8 @@ const MAX_REMOTE_DEFINITION_BYTES: usize = 8 * MAX_DEFINITION_BYTES;
 /// The placeholder for a token that the caller may not see.
 const HIDDEN: &str = "<hidden>";
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty.
 record! {
     /// A stored query for the instances of a service.
     PreparedQuery<'a> {
@@ -244,6 +246,7 @@ impl Row for PreparedQuery<'_> {
     }
 }
 
+// `from_field!` defines how each type is parsed from a field of a JSON request body.
 from_field! {
     QueryTemplate<'_> => |field| field.object(|fields| Self {
         kind: fields.get("Type"),

@@ -103,7 +103,7 @@ impl Api {
         // The empty slice means that the read depends on no part of the state, so this call only
         // ensures the requested consistency.
         let (state, meta) = server.blocking_query(context, &[]).await?;
-        let patterns = server.local_singleton::<PatternCache>();
+        let patterns = server.unreplicated_state::<PatternCache>();
         let query = resolve(&state, &request.name, &patterns);
         // Authorize first: an unknown token must not learn which queries exist.
         let permissions = self.query_permissions(context, query.as_ref().ok())?;
@@ -136,8 +136,8 @@ impl Api {
         request: &[u8],
     ) -> Result<(Bytes, ReadMeta), MethodError> {
         let policy = context.cache.unwrap_or_default();
-        // An execution has no index to block on, so the cache refreshes its result by polling (the
-        // `true` below).
+        // An execution cannot be a blocking query, so the cache refreshes its result by polling
+        // (the `true` below).
         let read = self
             .caches
             .read(&self.config, context, EXECUTE, request, true);

@@ -5,6 +5,9 @@ use herald_types::Datacenter;
 use super::definition::{PreparedQuery, QueryDns};
 use crate::wire::{CheckServiceNode, QueryOptions, QuerySource, Text, record};
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty, and `flatten` embeds the fields of
+// another record, as a Go struct does.
 record! {
     /// A request to execute or explain a query.
     ExecuteRequest<'a> {

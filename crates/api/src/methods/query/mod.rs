@@ -27,6 +27,8 @@ use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Q
 use herald_store::{self as store, Scope, State};
 use herald_types::{Datacenter, RequestContext};
 
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does.
 record! {
     /// Creates, updates or deletes a query.
     ApplyRequest<'a> {
@@ -121,7 +123,7 @@ impl Write for Apply {
     /// Requires write permission on both the old and the new name. For an unnamed query with a
     /// session, requires `session` write permission on that session's node instead.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
-        // A row's value is the query and its create index.
+        // A row's value is a pair: the query, and the Raft index at which it was created.
         let old = state.queries.find(self.id()).map(|row| &row.value.0);
         let permission =
             |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {

@@ -54,7 +54,8 @@ async fn error(fixture: &Fixture, request: &RegisterRequest<'_>) -> String {
     }
 }
 
-/// Asserts that a stored service equals the one that was sent, except for its indexes.
+/// Asserts that a stored service equals the one that was sent, except for its create and modify
+/// indexes.
 fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
     (stored.create_index, stored.modify_index) = (0, 0);
     assert_eq!(&stored, sent);
@@ -106,7 +107,7 @@ async fn agent_registration_reads_back_unchanged() {
             checks_stored += 1;
         }
     }
-    // The number of nodes, services and checks that the recording let the loop compare.
+    // These are the numbers of nodes, services and checks that the loop has compared.
     assert_eq!((nodes, services_stored, checks_stored), (1, 2, 2));
 }
 
@@ -160,7 +161,7 @@ fn newer_service() -> Value {
 }
 
 #[tokio::test]
-async fn newer_agent_fields_round_trip_and_reregistration_is_a_no_op() {
+async fn fields_from_newer_agents_round_trip_and_reregistration_is_a_no_op() {
     let proxy = json!({"Mode": "transparent", "Config": {"limit": 0}, "EnvoyExtensions": [],
         "TransparentProxy": {"DialedDirectly": true, "OutboundListenerPort": 0}});
     // Each case replaces one field of the service.

@@ -127,7 +127,7 @@ fn write_permission(id: SessionId, state: &State) -> Option<Permission<'_>> {
 
 /// Resets a session's TTL, in the leader's memory only. The reply is a [`RenewReply`].
 ///
-/// The ID is `None` if the request's ID is not a UUID.
+/// The field is the session ID, or `None` if the request's ID is not a UUID.
 #[derive(Debug)]
 pub struct Renew(Option<SessionId>);
 
@@ -170,7 +170,8 @@ impl Write for Renew {
         // Report an expired session as gone, even if its invalidation is not committed yet.
         let row = row.filter(|row| timers::session_timer(row).is_none_or(renew));
         let meta = ReadMeta {
-            // The scope (the part of the state that a read depends on) for `None` is all sessions.
+            // `scope_of(None)` stands for all sessions, so this is the Raft index of the last
+            // change to any session.
             index: state.index_of(&Sessions::scope_of(None).into()),
             known_leader: true,
             last_contact: Duration::ZERO,
@@ -270,8 +271,8 @@ impl Api {
     }
 }
 
-/// Reads one session. The response is a list, which is empty if the session does not exist. The ID
-/// is `None` if the request's ID is not a UUID.
+/// Reads one session. The response is a list, which is empty if the session does not exist. The
+/// field is the session ID, or `None` if the request's ID is not a UUID.
 #[derive(Debug)]
 pub struct Get(Option<SessionId>);
 

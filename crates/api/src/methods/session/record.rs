@@ -17,6 +17,10 @@ use crate::wire::{QueryMeta, QueryOptions, Text, nanoseconds, non_empty, record}
 /// memory. It is generous because `consul lock` puts its whole command into the name.
 const MAX_TEXT_BYTES: usize = 8_192;
 
+// In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
+// of the msgpack (agent RPC) encoding if it is zero or empty. `=> duration` writes nanoseconds like
+// `1m30s` in JSON, `=> omit_zero` leaves a field out of the JSON if it is zero or empty, and
+// `flatten` embeds the fields of another record, as a Go struct does.
 record! {
     /// A session; `LockDelay` is in nanoseconds.
     SessionRecord<'a> {
@@ -31,7 +35,7 @@ record! {
         "ServiceChecks" service_checks: Option<Vec<ServiceCheck<'a>>>,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
-        // Filled in from the leader's timers by the agent that serves the HTTP request.
+        // The agent that serves the HTTP request fills this in from the leader's timers.
         "ExpiresIn" expires_in: i64 [rpc_omit_zero] => duration,
     }
 

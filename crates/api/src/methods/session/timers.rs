@@ -56,9 +56,9 @@ pub(super) fn lock_delay_timer(row: &Row<Duration>) -> Timer {
     (row.modify_index, row.value)
 }
 
-/// Runs `work` on the timers of the current term. For use on the leader.
+/// Runs `work` on the timers of the current Raft term. Call this only on the leader.
 pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
-    let timers = server.local_singleton::<Mutex<Timers>>();
+    let timers = server.unreplicated_state::<Mutex<Timers>>();
     let mut timers: MutexGuard<'_, Timers> = timers.lock();
     let term = server.raft.status().term;
     if timers.term != term {

@@ -42,7 +42,7 @@ fn request(service: &str, index: u64) -> ServiceRequest<'_> {
     }
 }
 
-/// Returns the index of the response to `request`.
+/// Returns the Raft index of the response to `request`.
 async fn response_index(fixture: &Fixture, request: &[u8]) -> u64 {
     let response = fixture.call("Health.ServiceNodes", request).await.unwrap();
     from_msgpack::<CheckServiceNodesReply<'_>>(&response)

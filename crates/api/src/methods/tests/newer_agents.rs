@@ -156,7 +156,7 @@ async fn reads_for_a_peered_cluster_are_empty() {
 }
 
 #[tokio::test]
-async fn list_services_filter_selects_matching_instances_and_their_tags() {
+async fn filter_on_the_service_list_selects_matching_instances_and_their_tags() {
     let fixture = populated_fixture().await;
     let request = |filter| DatacenterRequest {
         datacenter: "dc1".into(),

@@ -33,7 +33,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic(method in 0..=METHODS.len(), body in vec(any::<u8>(), 0..200)) {
-        // An index past the end of the table calls a method that does not exist.
+        // A position past the end of the table calls a method that does not exist.
         call(METHODS.get(method).map_or("Nope.Nope", |(name, _)| name), &body);
     }
 

@@ -14,7 +14,7 @@ const PREFIX_ONLY_ERRORS: [&str; 3] = [
     "Bad node ID: ",
 ];
 
-/// Removes the parts of a response that differ between servers: the indexes, and the nodes and
+/// Removes the parts of a response that differ between servers: the Raft indexes, and the nodes and
 /// services that the recorded server had besides the test client's.
 fn normalize(bytes: &[u8]) -> Tree {
     // `rsrv` and `rcli` are the recorded server and client agent.

@@ -47,7 +47,7 @@ async fn wan_calls_match_the_recordings() {
             coordinate,
         }]))
         .await;
-    // The recorded server also had the `consul` service, and different indexes.
+    // The recorded server also had the `consul` service, and different Raft indexes.
     let is_compared = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
     let mut matching = 0;
     for recorded in &calls {

@@ -137,7 +137,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             return Err(results_unavailable(WRITES, &reason));
         }
         let encode = move || encode_reply(&step_results, failures, meta, &datacenter);
-        let limiter = server.local_singleton::<EncodeLimiter>();
+        let limiter = server.unreplicated_state::<EncodeLimiter>();
         let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
         let encoded = limiter.run_sized(rows, encode).await;
         encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))

@@ -14,6 +14,10 @@ use crate::wire::{
     DeregisterRequest, HealthCheck, Node, NodeService, QueryOptions, RegisterRequest, Text, record,
 };
 
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does, and `[rpc_omit_zero]` leaves a field out of the msgpack (agent RPC)
+// encoding if it is zero or empty. `=> omit_zero` leaves a field out of the JSON if it is zero or
+// empty, and `=> hidden` always does.
 record! {
     /// A transaction.
     TxnRequest<'a> {
@@ -77,9 +81,11 @@ record! {
     }
 }
 
+// `from_field!` defines how a type is parsed from a field of a JSON request body.
 from_field! {
     TxnOperation<'_> => |field| match field.node.value {
-        // Reject a null operation. Skipping it would shift the operation indexes in errors.
+        // Reject a null operation. Skipping it would shift the positions by which errors identify
+        // the later operations.
         Value::Null => field.reject("expected an object, got null"),
         _ => field.object(parse_operation),
     },

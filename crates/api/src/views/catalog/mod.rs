@@ -1,5 +1,5 @@
-//! A client agent's partial catalog, assembled from views: cached copies of single services and
-//! nodes.
+//! The parts of the catalog that a client agent holds, assembled from views: cached copies of
+//! single services and nodes.
 //!
 //! An update is a server's response about one name. Each is applied as one command, so that no
 //! reader sees half of it.
@@ -35,16 +35,16 @@ pub(super) enum UpdateError {
     Corrupt(#[from] CorruptState),
 }
 
-/// The partial catalog, with the index at which each part of it was fetched.
+/// The cached parts of the catalog, each with the Raft index at which it was fetched.
 #[derive(Debug)]
 pub(super) struct ViewCatalog {
     pub(super) writer: Writer,
-    /// The cached services, each with the index of its latest update.
+    /// The cached services, each with the Raft index of its latest update.
     services: BTreeMap<ServiceName, Index>,
     nodes: BTreeMap<NodeName, NodeIndexes>,
 }
 
-/// The indexes at which a node and its checks were last updated.
+/// The Raft indexes at which a node and its checks were last updated.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeIndexes {
     node: Index,
@@ -60,7 +60,7 @@ struct ServiceDiff<'a> {
     /// The cached catalog before this update.
     before: &'a Catalog,
     name: &'a ServiceName,
-    /// The index of the update.
+    /// The Raft index of the update.
     index: Index,
     operations: Vec<Operation>,
     /// The indexes to record once the operations have been applied.
@@ -155,8 +155,8 @@ impl ViewCatalog {
         Ok(())
     }
 
-    /// Forgets all indexes, so that the next updates are accepted however old they look. Used after
-    /// the servers' indexes were reset.
+    /// Forgets all recorded Raft indexes, so that the next updates are accepted however old they
+    /// look. Call this after the servers' indexes were reset.
     pub(super) fn reset_indexes(&mut self) {
         self.services
             .values_mut()

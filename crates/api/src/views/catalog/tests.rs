@@ -127,7 +127,8 @@ fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
     }
 }
 
-/// Returns a server's response to a read of the service `name`, as a partial catalog.
+/// Returns a server's response to a read of the service `name`, as a catalog that contains only
+/// that service.
 fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
     let mut fragment = Fragment::default();
     let entry = state.service(name).into_iter();

@@ -22,7 +22,7 @@ use super::*;
 /// Fake servers whose services each have one instance.
 #[derive(Debug, Default)]
 struct FakeServers {
-    /// The port and the modify index of each service's instance.
+    /// The port and the Raft index of the last change of each service's instance.
     ports: Mutex<BTreeMap<ServiceName, (u16, Index)>>,
     index: Mutex<u64>,
     changed: Notify,
@@ -460,8 +460,8 @@ async fn index_reset_is_eventually_accepted() {
         world.servers.set("web", Some(port));
     }
     world.fetch("web").await.unwrap();
-    // Reset the servers' index. The view accepts the lower index only after its blocking query has
-    // timed out and several more reads have confirmed it.
+    // Reset the servers' Raft index. The view accepts the lower index only after its blocking query
+    // has timed out and several more reads have confirmed it.
     *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     advance(SECOND * 130).await;
@@ -479,7 +479,7 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     }
     world.fetch("web").await.unwrap();
     world.servers.partitioned.store(true, Ordering::Relaxed);
-    // Reset the servers' index, so that their data looks older than the view's.
+    // Reset the servers' Raft index, so that their data looks older than the view's.
     *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     for _ in 0..100 {

@@ -22,7 +22,8 @@ impl RegisterRequest<'_> {
         if self.address.is_empty() && !self.skip_node_update {
             return Err(RegisterError::NoAddress);
         }
-        // Check the ID here, because `into_model` silently drops an invalid one.
+        // Check the node ID here, because the conversion to a catalog node (`into_model`) silently
+        // drops an invalid one.
         parse_non_empty::<NodeId>(&self.id)?;
         let node = Node {
             id: self.id,

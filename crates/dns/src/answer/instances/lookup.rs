@@ -4,7 +4,7 @@
 //! forms that client libraries derive from a service name, such as `_mongodb._tcp.<service>`, and
 //! the spelling with `_` in place of `-`.
 //!
-//! Long, since the fallbacks are only correct in this order.
+//! This file is long because the fallbacks are only correct in this order.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -98,8 +98,9 @@ impl<'v> Candidates<'v> {
     /// Returns the members of `subset` that have all `tags`.
     #[inline]
     fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
-        // The instances on reachable and on unreachable nodes form two groups. Usually no node is
-        // marked unreachable, so there is no group to choose.
+        // The instances on reachable nodes and those on unreachable nodes (whose agents the servers
+        // cannot reach) form two groups. Usually all nodes are reachable, so there is no group to
+        // choose.
         let eligible = subset.if_all_reachable();
         Self {
             subset,
@@ -171,9 +172,10 @@ impl<'v> Candidates<'v> {
         }
     }
 
-    /// Returns [`NoMatch::Address`] if an eligible instance has this address. Any other address is
-    /// reported as missing, because the label may really be a tag that no longer exists. For
-    /// example, the prefix of a commit hash looks like a hex-encoded address.
+    /// Returns [`NoMatch::Address`] if an eligible instance (one that may appear in answers) has
+    /// this address. Any other address is reported as missing, because the label may really be a
+    /// tag that no longer exists. For example, the prefix of a commit hash looks like a hex-encoded
+    /// address.
     fn find_address(&self, ip: IpAddr, max_scan: usize) -> NoMatch {
         if self.subset.registered() - self.subset.excluded() > max_scan {
             return NoMatch::TooExpensive;
@@ -440,8 +442,8 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         TagMatch::Missing => return Err((NoMatch::Missing, on_match)),
         TagMatch::EmptyNonTerminal => return Err((NoMatch::EmptyNonTerminal, on_match)),
         TagMatch::TooExpensive => return Err((NoMatch::TooExpensive, on_match)),
-        // `_web._tag` matches only instances of `web`, but may be the parent of names with more
-        // tags.
+        // A name like `_web._tag` can match only instances of `web`, so it does not match the
+        // service `_tag`. But it may be the parent of names with more tags.
         _ if rfc2782.is_some() => return Err((NoMatch::EmptyNonTerminal, on_match)),
         TagMatch::Subset(subset) => Candidates::new(context, subset, None),
         TagMatch::AllTags(subset, tags) => Candidates::new(context, subset, Some(tags)),

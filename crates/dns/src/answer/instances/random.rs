@@ -27,7 +27,7 @@ impl Random {
     /// Returns a number below `end`, or 0 if `end` is 0. The bias is below `end` / 2^64.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX);
-        // Multiply and shift maps the bits to the range without a division.
+        // Multiplying and then shifting maps the bits to the range without a division.
         let product = u128::from(self.next_u64()) * u128::from(end);
         usize::try_from(product >> 64).unwrap_or(0)
     }

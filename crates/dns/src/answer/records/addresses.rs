@@ -58,7 +58,8 @@ pub(crate) fn write_service_addresses(
             let truncated = limit.is_some();
             return AddressOutcome::Done { truncated };
         }
-        // An upper bound on the records that fit, from which the selection chooses its algorithm.
+        // `capacity` is an upper bound on the number of records that fit. The selection chooses its
+        // algorithm by it.
         let capacity = message.remaining() / MIN_ADDRESS_RECORD_BYTES;
         let selection = candidates.select(context, state, kind, capacity);
         if selection.has_remaining() {

@@ -143,7 +143,8 @@ fn resolve(
         }
         QueryName::Service { labels, implied } if !implied => {
             let outcome = lookup::resolve(context, state, name, labels, |state, found| {
-                // Without an eligible instance the name may fail over.
+                // Without an eligible instance the name may fail over to another datacenter, which
+                // is left to the slow path.
                 let is_served = found.candidates.count(context, state, RecordKind::Target) > 0;
                 is_served
                     .then(|| write_service_addresses(context, state, message, destination, &found))

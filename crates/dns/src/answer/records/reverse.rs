@@ -43,8 +43,9 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     if name.label_count() == V6_LABELS || (name.label_count() == V4_LABELS && is_v4()) {
         return false;
     }
-    // In a zone that is listed in `reverse_zones`, the names above the catalog's addresses must
-    // exist. A recursor would answer NXDOMAIN for such names in private ranges (RFC 6303).
+    // In a zone that is listed in the setting `dns_config.reverse_zones`, the names above the
+    // catalog's addresses must exist. A recursor would answer NXDOMAIN for such names in private
+    // ranges (RFC 6303).
     let is_local_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
     // DS and DNSKEY records can only come from the recursors.
     !is_local_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)

@@ -78,7 +78,8 @@ fn write_srv_records(
         let mut selection = candidates.select(context, state, RecordKind::Target, capacity);
         selection.any(|(position, instance)| records.write_instance(position, instance).is_break())
     };
-    // The selection borrowed `state` while records were written, so these are counted afterwards.
+    // Unencodable records are counted only now, because the selection borrowed `state` while the
+    // records were written.
     for _ in 0..records.unencodable {
         state.count_unencodable();
     }
@@ -115,7 +116,8 @@ struct SrvWriter<'a, 'b> {
 }
 
 impl SrvWriter<'_, '_> {
-    /// Writes one record, or breaks if a limit has been reached.
+    /// Writes one SRV record. Returns `Break` instead if the message is full or has the maximum
+    /// number of answer records.
     fn write_instance(&mut self, position: usize, instance: &InstanceView) -> ControlFlow<()> {
         if self.message.answer_count() >= self.context.max_answers {
             return ControlFlow::Break(());

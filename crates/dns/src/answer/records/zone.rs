@@ -1,6 +1,7 @@
 //! The zone's own records (SOA, NS and `ns.<zone>`), and negative answers.
 //!
-//! This module also answers names that encode an address, and determines each answer's outcome.
+//! This module also answers names that encode an address, and sets each answer's response code and
+//! TC (truncated) flag.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -128,8 +129,8 @@ fn write_name_servers(
             Err(WriteError::Unencodable) => state.count_unencodable(),
         }
     }
-    // Glue is written last, because sections must be in order. It is optional, so errors are
-    // ignored.
+    // The glue (the targets' addresses) is written last, because sections must be in order. It is
+    // optional, so errors are ignored.
     for (entry, node) in targets.into_iter().flatten() {
         for ip in addresses(node) {
             let _ = message.write_address(Section::Additional, NameParts::Existing(entry), ttl, ip);

@@ -302,7 +302,7 @@ impl Settings {
     /// ends in a catalog zone, as in `web.service.consul.consul`. Resolvers with a search list send
     /// such names, and they never exist.
     pub(crate) fn repeats_zone(&self, name: &Name, zone_start: usize) -> bool {
-        // A datacenter that is named like the zone is not a repetition.
+        // If the repeated label is the name of the datacenter, it does not count as a repetition.
         self.catalog_zones.iter().any(|zone| {
             let Some(first) = zone_start.checked_sub(zone.label_count) else {
                 return false;

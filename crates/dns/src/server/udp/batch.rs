@@ -20,7 +20,7 @@ const STRIDE: usize = 65_536 + 3 * 64;
 /// Whether to wait for the first datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Block until one arrives, for at most `POLL_TIMEOUT`.
+    /// Block until one arrives or the socket's read timeout expires.
     First,
     /// Do not block.
     No,
@@ -34,8 +34,8 @@ pub(crate) trait BatchIo {
     /// `WouldBlock` or `TimedOut` if nothing arrived. After any error the batch is empty.
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()>;
 
-    /// Sends every reply in `batch` and returns how many the kernel rejected. Their [`Slot::reply_length`]
-    /// is set to 0.
+    /// Sends every reply in `batch` and returns how many the kernel rejected. Sets the
+    /// [`Slot::reply_length`] of each rejected reply to 0.
     fn send(&mut self, batch: &mut Batch) -> u64;
 }
 
@@ -58,7 +58,8 @@ pub(crate) struct Slot {
 /// is touched.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// Mapped rather than allocated, because the allocator might zero, and so touch, all 2 MiB.
+    /// The memory is mapped rather than allocated, because the allocator might zero, and so touch,
+    /// all 2 MiB.
     buffers: MmapMut,
     slots: [Slot; BATCH_SIZE],
     filled: usize,

@@ -107,7 +107,8 @@ impl LoadShedder {
     /// Ends the measurement window if its time is up, and returns the buffer size that its
     /// measurements call for.
     fn roll_window(&mut self, now: Duration) -> Option<usize> {
-        // Measure more often while shrunk, so that the size adapts and recovers quickly.
+        // Measure more often while the buffer is shrunk, so that its size adapts and recovers
+        // quickly.
         let length = if self.is_shrunk() {
             self.deadline / WINDOWS_PER_DEADLINE
         } else {
@@ -126,8 +127,8 @@ impl LoadShedder {
         }
         // A window without batches says nothing, so the size stays.
         let wait = window.sum.checked_div(window.batches)?;
-        // A shrunk buffer keeps waits short by itself, so then only an empty queue proves that the
-        // overload is over.
+        // A shrunk buffer keeps waits short by itself. So while it is shrunk, only an empty queue
+        // proves that the overload is over.
         self.is_standing = !window.emptied && (self.is_shrunk() || window.min_wait > self.target);
         match (self.is_standing, self.is_shrunk()) {
             (true, true) => Some(self.adjust(wait)),
@@ -241,7 +242,7 @@ mod tests {
 
     #[test]
     fn late_queries_without_standing_queue_are_answered() {
-        // As in a container that may run for 10 ms of every 100 ms.
+        // These waits occur in a container that may run for only 10 ms of every 100 ms.
         let mut queue = queue();
         for round in 1..100 {
             assert_eq!(
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn standing_queue_shrinks_below_target() {
+    fn standing_queue_shrinks_the_buffer_until_waits_are_below_target() {
         let mut queue = queue();
         let decision = run(&mut queue, 0..250, standing);
         assert_eq!(decision.max_wait, Some(TARGET));
@@ -278,7 +279,7 @@ mod tests {
             "{}",
             queue.buffer_bytes
         );
-        // It settles there.
+        // The buffer size then stays the same.
         let settled = queue.buffer_bytes;
         run(&mut queue, 250..5_000, standing);
         assert_eq!(queue.buffer_bytes, settled);
@@ -297,7 +298,8 @@ mod tests {
     fn pause_or_clock_jump_neither_sheds_nor_shrinks() {
         let mut queue = queue();
         run(&mut queue, 0..150, |_| Duration::from_micros(10));
-        // Stopped for half a second: everything queued is old, but it drains.
+        // The process was stopped for half a second: every queued query is old, but the queue
+        // drains.
         assert_eq!(
             queue.observe(ms(650), Duration::from_millis(499)),
             ANSWER_ALL

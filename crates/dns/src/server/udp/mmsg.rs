@@ -31,8 +31,8 @@ pub(crate) enum MmsgSocket {
     V6(Headers<SockaddrIn6>),
 }
 
-/// Message headers sized for one address family, because addresses are copied several times per
-/// datagram.
+/// The message headers of a socket. They are sized for one address family instead of for any
+/// address, because addresses are copied several times per datagram.
 #[derive(Debug)]
 pub(crate) struct Headers<A> {
     socket: Arc<DnsSocket>,
@@ -197,7 +197,7 @@ impl<A: AddressFamily> Headers<A> {
             *pending = slot.reply_length > 0;
         }
         // All datagrams of a call share its control messages, so each local address needs its own
-        // call. In practice there is only one.
+        // call. In practice a batch has only one local address.
         while let Some((first, local)) = next_pending(batch, &pending, from) {
             from = first;
             let (group, sent) = self.send_group(batch, first, local);
@@ -260,8 +260,8 @@ fn fill_slot<A: AddressFamily>(
     slot.source = source.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
     slot.reply_length = 0;
     slot.local = None;
-    // `MAX` marks a missing timestamp. Such a query appears not to have waited, so it is never
-    // shed.
+    // `MAX` marks a missing timestamp. Such a query appears not to have waited, so it is never shed
+    // (discarded under overload).
     slot.received = Duration::MAX;
     for control in message.cmsgs().into_iter().flatten() {
         match control {

@@ -269,8 +269,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
             }
             _ => {
                 self.row.slow.add(1);
-                // Built lazily, so that a rejected query does not touch the socket's reference
-                // count.
+                // The reply target is built lazily, so that a rejected query does not touch the
+                // socket's reference count.
                 let reply_to = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);
                 self.slow_path.submit(action, &received, buffer, reply_to)
             }
@@ -278,7 +278,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
     }
 }
 
-/// Resets implausible timestamps to `now`. Costs a single check in the normal case.
+/// Sets each timestamp that is older than `MAX_PLAUSIBLE_WAIT` to `now`. In the normal case, only
+/// the first timestamp is checked.
 fn reset_implausible_timestamps(batch: &mut Batch, now: Duration) {
     let is_implausible = |slot: &Slot| now.saturating_sub(slot.received) > MAX_PLAUSIBLE_WAIT;
     if batch.slots().first().is_some_and(is_implausible) {

@@ -1,7 +1,8 @@
 //! Sends and receives one datagram at a time, for systems without batched calls.
 //!
 //! There are no kernel receive timestamps here: a query counts as received when it is read, so none
-//! is ever shed. On a wildcard address, the routing table picks the source address of replies.
+//! is ever discarded for having waited too long. On a wildcard address, the routing table picks the
+//! source address of replies.
 
 use std::io;
 use std::sync::Arc;

@@ -215,7 +215,7 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
     }
     let (serial, mut zone) = server.zone().await;
     zone.retain(|it| !it.contains("consul.service") && !it.contains("_consul"));
-    // Each of the five changes above raised the serial.
+    // Each of the five catalog changes above raised the serial by one, from 100.
     assert_eq!((serial, zone), (105, expected));
     for record in server.transfer(&request(RecordType::AXFR, None)).await {
         let line = text(&record);
@@ -248,7 +248,7 @@ async fn zone_matches_live_answers() {
         let random = &mut SmallRng::seed_from_u64(seed);
         (0..30).for_each(|_| apply_random_change(&mut server.fixture, random));
         let records = server.transfer(&request(RecordType::AXFR, None)).await;
-        // hickory escapes the `=` of the tag `k=v` as `\075`.
+        // The hickory library escapes the `=` of the tag `k=v` as `\075`.
         let by_name = records
             .iter()
             .into_group_map_by(|it| it.name.to_ascii().replace("\\075", "="));
@@ -287,7 +287,7 @@ async fn zone_matches_live_answers() {
             }
         }
     }
-    // Guard against the skipped names making the test vacuous.
+    // Make sure that enough names were compared, despite those that were skipped.
     assert!(compared > 1_000, "{compared}");
 }
 

@@ -64,8 +64,8 @@ pub(super) async fn run(datacenters: Datacenters) {
             let (datacenters, datacenter) = (&datacenters, &datacenter);
             let services = stream::iter(services.into_iter().take(MAX_PREFETCHED));
             let fetch = async |service| {
-                // The deadline only stops new reads. Each started read gets its full timeout, or
-                // the datacenter would be marked unreachable.
+                // The round's deadline only stops new reads. Each started read gets its full
+                // timeout, because a read that times out marks the datacenter as unreachable.
                 if clock::now() < deadline {
                     let (key, timeout) = (ViewKey::Service(service), clock::now() + ROUND_TIMEOUT);
                     // `false`: the read need not reflect the leader's state.
@@ -92,12 +92,13 @@ fn services_to_prefetch(
 ) -> BTreeMap<Datacenter, Vec<ServiceName>> {
     let mut by_datacenter = BTreeMap::<_, Vec<_>>::new();
     for (name, failover) in failovers {
-        // A client agent prefetches only for the services that its clients have queried.
+        // Prefetch only for services in the local catalog. On a client agent, those are the
+        // services that have been queried.
         if !name.parse().is_ok_and(|it| catalog.service(&it).is_some()) {
             continue;
         }
-        // A client may spell `_` as `-`. That spelling is prefetched too, because a service that is
-        // registered under it would take precedence.
+        // A DNS client may spell `_` as `-`. That spelling is prefetched too, because a service
+        // that is registered under it would take precedence.
         let spellings = [name.replace('_', "-"), name].into_iter().dedup();
         let services: Vec<ServiceName> = spellings.filter_map(|it| it.parse().ok()).collect();
         for datacenter in failover.iter() {

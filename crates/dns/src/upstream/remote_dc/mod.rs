@@ -48,8 +48,8 @@ const MAX_WAITING: usize = 384;
 /// Maximum number of queries waiting for any one datacenter, so that an unresponsive datacenter
 /// does not starve the others.
 const MAX_WAITING_PER_DATACENTER: usize = 128;
-/// How long a client agent trusts its list of datacenters when a query suggests that it is
-/// outdated.
+/// Minimum time between two fetches of the list of datacenters when a query suggests that a client
+/// agent's list is outdated.
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(1);
 
 /// The remote datacenters. Clones share their state. By default there are none.
@@ -151,8 +151,8 @@ impl Datacenters {
         self.0.list.load().find(label).is_some()
     }
 
-    /// Returns whether the list may be incomplete until the servers are queried, as on a client
-    /// agent.
+    /// Returns whether this is a client agent, whose list of datacenters may be incomplete until it
+    /// has queried the servers.
     pub(crate) fn is_partial(&self) -> bool {
         let backend = self.0.backend.get();
         backend.is_some_and(|backend| !backend.catalog.is_complete())
@@ -169,7 +169,8 @@ impl Datacenters {
         let failovers = &self.0.backend.get()?.failovers;
         let service = str::from_utf8(service).ok()?;
         failovers.get(service).or_else(|| {
-            // A label has at most 63 bytes, and a worker must not allocate.
+            // A stack buffer is used because a DNS worker thread must not allocate. A label has at
+            // most 63 bytes.
             let mut underscored = [0; 63];
             let underscored = underscored
                 .get_mut(..service.len())
@@ -196,8 +197,8 @@ impl Datacenters {
         Ok(result)
     }
 
-    /// Makes a client agent fetch the list from its servers, unless it did so within `age`. Returns
-    /// whether the list is current.
+    /// Makes a client agent fetch the list of datacenters from its servers, unless it did so within
+    /// `age`. Returns whether the list is current.
     pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
         let refreshed = async {
             let api = &self.0.backend.get()?.api;
@@ -226,7 +227,8 @@ impl Datacenters {
         self.0.listing_failed.load(Ordering::Relaxed) && self.is_partial()
     }
 
-    /// Looks up a name in a datacenter, as [`Views::fetch`] does. Returns `None` on failure.
+    /// Looks up a name in a remote datacenter, and returns whether it exists, or `None` on failure.
+    /// With `fresh`, the result reflects the state of that datacenter's leader.
     pub(crate) async fn fetch_name(
         &self,
         datacenter: &Datacenter,
@@ -253,8 +255,8 @@ impl Datacenters {
         response.ok()?.ok()
     }
 
-    /// Looks up a name in `views`. A service with a failover list keeps its view even while the
-    /// service is not registered.
+    /// Looks up a name in `views`. With `fresh`, the result reflects the leader's state. A service
+    /// with a failover list keeps its view even while the service is not registered.
     ///
     /// # Errors
     /// [`ViewError`] if it cannot be determined whether the name exists. A retry may succeed.
@@ -303,8 +305,8 @@ impl Datacenters {
         self.watched(label)
     }
 
-    /// Updates the list and publishes it. An unchanged list is not published, because workers would
-    /// drop their caches.
+    /// Updates the list and publishes it. An unchanged list is not published, because publishing
+    /// makes the DNS worker threads drop their caches.
     fn update(&self, change: impl FnOnce(&mut DatacenterList)) {
         let _guard = self.0.update_lock.lock();
         let before = self.0.list.load_full();

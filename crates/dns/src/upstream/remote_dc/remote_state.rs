@@ -11,7 +11,7 @@ use super::{DatacenterList, Datacenters, WatchedDatacenter};
 use crate::answer::state::WorkerState;
 use crate::config::settings::Settings;
 
-/// A worker's cache of the watched datacenters that it has answered for.
+/// A worker's cached state for each watched datacenter for which it has answered a query.
 #[derive(Debug)]
 pub(crate) struct RemoteStates {
     pub(crate) datacenters: Datacenters,
@@ -90,7 +90,8 @@ impl RemoteStates {
     #[cold]
     fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
         let watched = match self.list.find(label) {
-            // A client agent without a list does not know yet whether the datacenter exists.
+            // A client agent that has not fetched the list yet does not know whether the datacenter
+            // exists. (`is_partial` is true on a client agent.)
             None if self.list.known.is_none() && self.datacenters.is_partial() => {
                 return RemoteLookup::NotListed;
             }
@@ -101,8 +102,8 @@ impl RemoteStates {
         let remote = watched.and_then(|watched| {
             let mut state =
                 WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
-            // Known-missing names can then be answered on the worker, without another remote
-            // lookup.
+            // With the negative cache, the worker can answer for names that are known to be
+            // missing, without another remote lookup.
             state.negative_cache = Some(watched.views.absent().clone());
             let settings = settings.for_datacenter(&watched.datacenter)?;
             Some(RemoteState {

@@ -11,13 +11,14 @@ use crate::swim::SwimError;
 use crate::wire::{Message, StreamMessage};
 
 impl Driver {
-    /// Executes a command, even if its caller has given up. `Apply` and `Merge` publish the member
-    /// list to other tasks before replying, so that the caller sees the change.
+    /// Executes a command, even if its sender no longer waits for the reply. `Apply` and `Merge`
+    /// publish the member list to other tasks before replying, so that the sender sees the change.
     pub(super) fn handle_command(&mut self, protocol: &mut Serf, command: Command) {
         match command {
             Command::Feed(input) => drop(self.feed(protocol, input)),
             Command::Apply(input, reply) => {
-                // An event changes no member, and publishing is linear in the size of the pool.
+                // A user event changes no member, so skip publishing, whose cost is linear in the
+                // size of the pool.
                 let changes_members = !matches!(input, Input::FireEvent { .. });
                 let outcome = self.feed(protocol, input);
                 if changes_members {
@@ -67,7 +68,8 @@ impl Driver {
             // this node's state.
             Ok(()) | Err(_) => encode_local_state(protocol, remote.join, true),
         };
-        // Respond before merging, so that the peer's own state is not echoed back to it.
+        // Respond before merging, so that the response does not echo the peer's own state back to
+        // it.
         let _ = reply.send(response);
         if let Err(error) = self.feed(protocol, remote_state.merge_input(remote)) {
             let pool = self.shared.scope.as_str();

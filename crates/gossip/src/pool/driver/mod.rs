@@ -1,9 +1,9 @@
-//! The task that drives a pool: it feeds packets, commands and time to the protocol, and executes
-//! the resulting actions.
+//! The task that drives a gossip pool: it feeds packets, commands and time to the protocol (the
+//! `Serf` state machine), and executes the resulting actions.
 //!
-//! Each iteration first drains the socket, up to a limit. Pings and acks are handled immediately,
-//! and everything else goes to the [`Backlog`]. An iteration never blocks: a packet that the kernel
-//! does not accept is dropped, as UDP allows.
+//! Each iteration first reads the waiting packets from the socket, up to a limit. Pings and acks
+//! are handled immediately, and everything else is queued in the [`Backlog`]. An iteration never
+//! blocks: an outgoing packet that the kernel does not accept is dropped, as UDP allows.
 
 mod commands;
 mod notices;
@@ -71,8 +71,8 @@ const MAX_PROBERS: usize = 9;
 const MAX_QUERIES: usize = 64;
 
 /// The driver publishes the member list for other tasks to read. The minimum interval between two
-/// publications is this time multiplied by the number of members. That is about twenty times as
-/// long as a publication takes.
+/// publications is this time multiplied by the number of members. That interval is about twenty
+/// times as long as a publication takes.
 const PUBLISH_DELAY_PER_MEMBER: Duration = Duration::from_micros(40);
 
 /// Interval at which the protocol's statistics are copied to the metrics.
@@ -202,7 +202,7 @@ impl Driver {
         })
     }
 
-    /// Drives the pool until it has left or the agent stops.
+    /// Drives the pool until this node has left it or the agent stops.
     pub(super) async fn run(mut self) {
         let closing = self.shared.closing.clone();
         while !self.left && !closing.is_cancelled() {
@@ -253,7 +253,7 @@ impl Driver {
     /// Runs one iteration: handles packets, commands, timers and the backlog, then publishes any
     /// changes.
     fn step(&mut self, command: Option<Command>) {
-        // Lock through a clone, so that the guard does not borrow `self`.
+        // Lock the protocol through a clone of the `Arc`, so that the guard does not borrow `self`.
         let shared = Arc::clone(&self.shared);
         let protocol = &mut *shared.protocol();
         // Read packets before running timers, so that an ack that has already arrived is not

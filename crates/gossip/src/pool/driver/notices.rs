@@ -67,7 +67,7 @@ impl Driver {
     }
 
     fn on_query_response(&mut self, query: QueryId, from: Name, payload: Option<Vec<u8>>) {
-        // The query has already finished, or its caller has given up.
+        // The query is missing if it has already finished, or if its caller has given up.
         let Some(open) = self.queries.get_mut(&query) else {
             return;
         };

@@ -45,8 +45,8 @@ pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Sn
 impl Driver {
     /// Writes a change of a member of the WAN pool to the snapshot.
     pub(super) fn save_wan_member(&self, change: MemberChange, member: &Member) {
-        // Save nothing while this node is leaving: the `leave` record clears the saved state, and a
-        // later record would add a member again.
+        // Save nothing while this node is leaving: the snapshot's `leave` record clears the saved
+        // state, and a later record would add a member again.
         let should_save = self.shared.scope == Scope::Wan
             && self.leave_waiters.is_empty()
             && *member.name != *self.shared.name;

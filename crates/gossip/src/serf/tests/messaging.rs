@@ -1,6 +1,6 @@
 //! Tests of events, queries, responses and relays.
 //!
-//! Long, because all tests share one harness and the same message builders.
+//! This file is long because all tests share one harness and the same message builders.
 
 use std::time::Duration;
 
@@ -97,7 +97,8 @@ fn event_is_delivered_and_rebroadcast_once() {
 fn oversized_event_is_neither_sent_nor_accepted() {
     let mut harness = harness_with_peer();
     let payload = vec![0; 9_300];
-    // The 512-byte limit is checked both "before" and "after" the event is encoded.
+    // The 512-byte limit is checked before and after the event is encoded. The error names the
+    // check that failed.
     let fired = (harness.layer).fire_event("e", &payload[..512], false, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("before")));
     let fired = (harness.layer).fire_event("e", &payload[..511], false, &mut harness.actions);
@@ -404,7 +405,8 @@ fn long_key_list_is_truncated_with_a_message() {
     let mut harness = harness_with_peer();
     let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
     harness.receive(&Message::Query(query(&name, &payload)));
-    // Each key is as long as 32 bytes in base64, and takes about 46 bytes in the response.
+    // Each key has 44 characters, like a 32-byte key in base64, and takes about 46 bytes in the
+    // response.
     let keys: Vec<_> = (0..100).map(|key| format!("{key:044}")).collect();
     let response = KeyResponse {
         success: true,
@@ -436,7 +438,7 @@ fn conflict_query_is_answered_unless_it_names_the_local_node() {
     let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
         panic!("{packets:?}");
     };
-    // The type byte of a conflict response, then the member `m` as a MessagePack map.
+    // The type byte of a conflict response, then the member `m` as a msgpack map.
     let expected = b"\x06\x8b\xa4Addr\xa4\x0a\x00\x00\x02\xabDelegateCur\x04\xabDelegateMax\x05\
         \xabDelegateMin\x02\xa4Name\xa1m\xa4Port\xcd\x20\x6d\xabProtocolCur\x02\xabProtocolMax\x05\
         \xabProtocolMin\x01\xa6Status\x01\xa4Tags\x81\xa4role\xa3web";

@@ -5,7 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::serf::state::PushPullState;
 
-/// The statuses that one side of a push/pull reports for members `a` to `d`.
+/// The statuses that one side of a push/pull (a full state exchange) reports for members `a` to
+/// `d`.
 #[derive(Clone, Debug)]
 struct RemoteStatuses {
     /// Each member's name, the Lamport time of its status, and whether it has left.
@@ -124,7 +125,8 @@ proptest! {
             Message::Relay(message::Relay { address: address(2), node: "m", inner }),
         ];
         let mut bytes = Vec::new();
-        // The last value of `which` has no message, and selects the state of a push/pull instead.
+        // `which` can be one past the last message. That value selects the state of a push/pull
+        // instead.
         if let Some(message) = messages.get(which) {
             message.encode(&mut bytes);
         } else {

@@ -433,7 +433,8 @@ fn local_node_refutes_a_push_pull_that_lists_it_as_left() {
 
 #[test]
 fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
-    // The peers may know that this node has left, or only that it is leaving.
+    // The peers may know that this node has left, or only that it is leaving. In both cases its
+    // status time is 30, and peers may record the leave at time 31.
     for left in [vec!["own"], vec![]] {
         let mut harness = Harness::new();
         harness.join("m", 2);
@@ -449,7 +450,8 @@ fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
             layer.broadcast_join();
         }
         assert_eq!(harness.status("own"), Some((Alive, 32)));
-        // A delayed push/pull arrives from a peer that has meanwhile recorded the leave at time 32.
+        // A delayed push/pull arrives from a peer that lists the leave at time 31. Other peers may
+        // thus record it at time 32, so the refutation uses time 33.
         let late = PushPullState {
             time: 33,
             statuses: vec![("own", 31)],

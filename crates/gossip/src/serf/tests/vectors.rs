@@ -247,7 +247,8 @@ fn hostile_recorded_messages_are_harmless() {
         harness.status("own").map(|(status, _)| status),
         Some(MemberStatus::Alive)
     );
-    // Some queries ask for responses to be sent to addresses of non-members. None may be sent.
+    // Some queries ask for responses to be sent to addresses of non-members. No such response may
+    // be sent.
     assert_eq!(harness.take_packets(), []);
 }
 

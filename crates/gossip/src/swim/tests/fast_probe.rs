@@ -132,8 +132,8 @@ fn suspicion_starts_a_probe_round() {
 #[test]
 fn node_is_unreachable_only_if_a_majority_of_probers_cannot_reach_it() {
     let five = ["own", "a", "b", "c", "d"];
-    // Columns: the probers, the nodes that nack, and the number of `unreachable` events. A prober
-    // that is the only one pings through ordinary nodes. In the last row, the local node is not a
+    // Columns: the probers, the nodes that nack, and the number of `unreachable` events. If there
+    // is only one prober, it pings through ordinary nodes. In the last row, the local node is not a
     // prober.
     for (probers, replies, event_count) in [
         (&five[..3], nacks(&[]), 0),

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d"]);
-    // Each entry is a name, an incarnation and a state. The local node `own` refutes its death.
+    // Each entry is a name, an incarnation and a state. The local node `own` refutes the report
+    // that it is dead.
     let remote = [
         ("a", 2, SwimState::Suspect),
         ("b", 1, SwimState::Dead),
@@ -148,7 +149,8 @@ fn periodic_push_pulls_go_only_to_alive_nodes() {
 fn gossip_goes_to_three_nodes_until_queue_is_empty() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     fixture.receive(Message::Alive(alive("a", 2)));
-    // Runs the next gossip round, with probes postponed so that they send nothing.
+    // Runs the next gossip round and returns the packets sent. Probes are postponed, so that they
+    // send nothing.
     let gossip = |fixture: &mut Fixture| {
         fixture.now = fixture.swim.schedule.gossip;
         fixture.swim.probes.postpone(Duration::from_secs(1));

@@ -23,7 +23,7 @@ struct RecordingDelegate {
     /// The payload for this node's acks.
     payload: Vec<u8>,
     broadcasts: BroadcastQueue,
-    /// The user state received in each merged push/pull.
+    /// The state of the layer above that arrived in each merged push/pull.
     merged: Vec<Vec<u8>>,
 }
 

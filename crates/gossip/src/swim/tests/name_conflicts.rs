@@ -122,10 +122,11 @@ fn rejected_claimant_cannot_make_the_holder_leave() {
     fixture.receive(moved(1));
     let (_, sequence) = fixture.take_stream_ping().unwrap();
     fixture.handle(Input::StreamAck { sequence }).unwrap();
-    // A leave under the disputed name (`L`) may come from the claimant.
+    // `'L'` delivers a leave under the disputed name. Such a leave may come from the claimant.
     state_updates::apply_update(&mut fixture, 'L', "a", 1);
     assert_eq!(fixture.state("a"), Some((SwimState::Alive, 1)));
-    // The claimant withdrew its claim by leaving, so it does not get the name when the holder dies.
+    // The claimant withdrew its claim by leaving, so it does not get the name when the holder dies
+    // (`'D'`).
     state_updates::apply_update(&mut fixture, 'D', "a", 1);
     assert_eq!(fixture.address("a"), address_of("a"));
 }

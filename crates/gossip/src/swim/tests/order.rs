@@ -143,7 +143,7 @@ fn exchange(one: &mut Fixture, other: &mut Fixture) {
         let Ok(crate::wire::StreamMessage::PushPull(mut remote)) = decoded else {
             panic!("{bytes:?} is not a push/pull");
         };
-        // Both fixtures are named `own`, so each would take the other's entry for a claim about
+        // Both fixtures are named `own`, so each would mistake the other's entry for a report about
         // itself.
         remote.nodes.retain(|node| node.name != "own");
         let from = address_of("z");

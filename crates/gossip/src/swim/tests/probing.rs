@@ -75,8 +75,8 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     );
 }
 
-/// The count of probes that were acked only over TCP triggers a warning that UDP is blocked. A
-/// single lost or delayed UDP packet must not trigger it.
+/// Several consecutive probes that are acked only over TCP trigger a warning that UDP is blocked. A
+/// single lost or delayed UDP packet must not trigger that warning.
 #[test]
 fn only_consecutive_tcp_only_acks_are_counted() {
     let mut fixture = Fixture::with_peers(&["a"]);

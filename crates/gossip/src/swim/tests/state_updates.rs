@@ -6,8 +6,8 @@
 
 use super::*;
 
-/// The highest incarnation that a peer may freely claim. The range above it (the headroom) is
-/// reserved so that a node can always refute a claim.
+/// The highest incarnation that any message may claim for a node. The range above it (the headroom)
+/// is reserved so that a node can always refute such a claim.
 const CEILING: u32 = u32::MAX - (1 << 20);
 
 /// Delivers a state update chosen by letter: (A)live, (S)uspect, (D)ead or (L)eave.

@@ -187,8 +187,8 @@ fn versions_are_six_bytes_or_an_array_of_six() {
     for none in [&b"\xa0"[..], b"\xc0", b"\x90"] {
         assert_eq!(read(none), Err("alive message without versions"));
     }
-    // The minimum, maximum and current version of memberlist. Neither bound may be zero, and the
-    // minimum may not exceed the maximum.
+    // Each triple is a minimum, maximum and current version of the memberlist protocol. Neither
+    // bound may be zero, and the minimum may not exceed the maximum.
     for nonsense in [[0, 5, 2], [1, 0, 2], [3, 2, 2]] {
         let versions = [&[0xa6][..], &nonsense, &[2, 5, 4]].concat();
         assert_eq!(read(&versions), Err("bad protocol versions"));
@@ -216,6 +216,7 @@ fn versions_of_wrong_length_are_rejected() {
 
 #[test]
 fn only_a_ping_may_have_an_empty_name() {
+    // Types 0, 1, 3 and 5 are ping, indirect ping, suspect and dead.
     let without_name = |kind| message(kind, 0, |_| {});
     let ping = Ping {
         sequence: 0,

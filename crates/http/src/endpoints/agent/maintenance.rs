@@ -18,8 +18,8 @@ use crate::json::Json;
 use crate::query::{Query, parse_bool, quote_truncated};
 use crate::routes::Routes;
 
-/// The notes of the maintenance check that a drain adds. `herald maint` and `herald explain` show
-/// them.
+/// The text in the `Notes` field of the maintenance check that a drain adds. `herald maint` and
+/// `herald explain` show it.
 const DRAIN_REASON: &str = "drained until it is registered again, or `herald services drain -undo`";
 
 /// Adds this group's routes.
@@ -84,7 +84,7 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
     let reason = enable.then_some(DRAIN_REASON);
     let check = set_maintenance(app, id, ServiceMaintenance::Drain, reason).await?;
     let node = app.local.node_name();
-    // Wait until each live server has the change, since any of them may answer DNS queries.
+    // Wait until each live server has applied the change, since any of them may answer DNS queries.
     let confirmation = app
         .api
         .confirm_check(context, node, &check, enable, deadline);

@@ -232,7 +232,8 @@ fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: 
         if bucket.value <= 0.0 {
             min = bound;
         }
-        // The first bucket that holds every value. No single value can exceed the sum either.
+        // This is the first bucket that holds every value, so its bound is an upper bound. The sum
+        // is also one, since no value is negative.
         if bucket.value >= count {
             max = bound.min(sum);
             break;

@@ -83,8 +83,8 @@ struct SelfConfig<'a> {
     node_id: String,
     revision: &'a str,
     server: bool,
-    /// The Consul release that herald is compatible with, because schedulers use this field to
-    /// decide where jobs can run. herald's own version is in `Stats`.
+    /// The Consul release that herald is compatible with. This is not herald's own version, which
+    /// is in `Stats`, because schedulers use this field to decide where jobs can run.
     version: &'static str,
 }
 
@@ -147,7 +147,8 @@ fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
 /// Answer: map of `AgentService`.
 async fn services(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
     let filter = parse_filter(&query, RowKind::Service)?;
-    // An immutable snapshot, which can move to another thread if the filter is expensive.
+    // The state is an immutable snapshot, so it can move to another thread if the filter is
+    // expensive.
     let state = app.local.state();
     respond_filtered(&app, filter, move |filter| {
         let matching = state
@@ -199,12 +200,13 @@ async fn checks(State(app): State<SharedApp>, query: Query) -> ApiResult<Respons
 async fn service(call: Call) -> ApiResult<Response> {
     let (app, id) = (&call.app, &call.tail);
     let known_hash = call.query.get_non_empty("hash");
-    // Computed once, so that changes to other services do not extend the wait.
+    // The deadline is computed only once, so that changes to other services do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(&call.context);
     let _blocked = known_hash.map(|_| GaugeGuard::new(&app.http_metrics.blocking_queries));
     let mut changed = app.local.services_changed();
     loop {
-        // Mark as seen before reading the state, or a change between the two would be missed.
+        // Mark the watch channel as seen before reading the state, or a change between these two
+        // steps would be missed.
         changed.mark_unchanged();
         let state = app.local.state();
         // An invalid ID cannot be registered, so it is reported as unknown.
@@ -333,7 +335,7 @@ impl From<PersistError> for ApiError {
         let text = error.to_string();
         match error {
             PersistError::Disk { .. } | PersistError::Stopping => Self::internal(text),
-            // The journal's queue is full, which is temporary.
+            // Too many changes are waiting to be written to disk, which is temporary.
             PersistError::Busy { .. } | PersistError::Backlog { .. } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
             }

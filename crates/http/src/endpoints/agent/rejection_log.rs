@@ -30,7 +30,8 @@ impl fmt::Display for Caller {
     }
 }
 
-/// Logs rejected requests, rate-limited per node, service or check that they are about.
+/// Logs rejected requests. The log is rate-limited separately for each node, service or check that
+/// the requests are about.
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
     created_at: Instant,
@@ -117,8 +118,8 @@ impl RejectionLog {
     }
 }
 
-/// Returns the first non-empty one of the fields `Node`, `ID` and `Name` of a registration body.
-/// Returns an empty string if there is none, or if the body is not valid JSON.
+/// Returns the value of `Node`, `ID` or `Name` in a registration body, whichever is the first to be
+/// non-empty. Returns an empty string if there is none, or if the body is not valid JSON.
 fn registration_id(body: &[u8]) -> String {
     let body = json::parse_body(body).unwrap_or_default();
     let text = |name| match &body.find(name)?.value {

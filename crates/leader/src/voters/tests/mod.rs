@@ -194,7 +194,7 @@ fn single_voter_does_not_promote_a_lone_learner() {
 #[test]
 fn stable_learner_is_promoted_if_that_makes_the_voter_count_odd() {
     let servers = [voter(1), voter(2), learner(3)];
-    // Just below the default stabilization time of 10 s.
+    // This is just below the default stabilization time of 10 s.
     let early = Duration::from_millis(9_999);
     let scenario = Scenario::new(&alive(1..=3), &servers).caught_up(3, early);
     assert!(scenario.plan().recheck_soon);

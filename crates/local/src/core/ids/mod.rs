@@ -34,7 +34,7 @@ fn first_free_id(
     taken: impl Fn(&CheckId) -> bool,
 ) -> Result<CheckId, NameError> {
     let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
-    // An id that is too long ends the search.
+    // An ID that is too long ends the search with an error.
     let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&taken));
     free.next().expect("there are fewer checks than u32 values")
 }
@@ -105,8 +105,8 @@ impl Core {
         })
     }
 
-    /// Returns the journal records that persist `moves`. The IDs that the new registration takes
-    /// need no record here, because that registration writes them.
+    /// Returns the records that persist `moves` in the on-disk journal. The IDs that the new
+    /// registration takes need no record here, because that registration writes them.
     pub(super) fn move_records<'a>(
         &'a self,
         moves: &'a [CheckMove],
@@ -170,7 +170,7 @@ fn moved_definition(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDe
     }
 }
 
-/// Assigns check IDs within a set of files.
+/// Assigns IDs to the checks of a set of configuration files.
 #[derive(Debug, Default)]
 pub(super) struct CheckIdAllocator {
     /// The assigned IDs and their services; `None` for node checks.
@@ -201,8 +201,8 @@ impl CheckIdAllocator {
         if self.is_taken(core, &requested, service) {
             let key = (requested.clone(), Some(service.clone()));
             let assigned = self.requested.get(&key).cloned().flatten();
-            // Reuse the replacement from an earlier load, so that a reload does not rename the
-            // check again.
+            // If an earlier load gave the check a substitute ID, reuse that ID, so that a reload
+            // does not rename the check again.
             let before = || {
                 let before = core.moved_check(service, &requested);
                 before.filter(|before| !self.is_wanted(before))
@@ -234,7 +234,8 @@ impl CheckIdAllocator {
             return owner.as_ref() != Some(service);
         }
         let Some(existing) = core.state.check(id) else {
-            // After a restart, the ID may belong to a saved check that is waiting for its service.
+            // After a restart, the ID may belong to a check from the journal that cannot be
+            // restored until the files have defined its service.
             return core.unsaved.is_waiting_for_other(id, service);
         };
         let owner = &existing.check.service_id;

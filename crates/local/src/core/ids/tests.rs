@@ -57,8 +57,7 @@ fn services_from_files_that_share_a_check_id_each_get_a_check() {
         "service:c:1 of c: critical",
     ];
     assert_eq!(owners(&fixture), expected);
-    // A reload of these files changes nothing. `take_dirty` takes the IDs that await a catalog
-    // sync.
+    // `take_dirty` takes the IDs that await a catalog sync. A reload of these files adds none.
     fixture.take_dirty();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);

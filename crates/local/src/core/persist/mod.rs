@@ -34,9 +34,9 @@ pub(super) struct UnsavedChanges {
     enabled: bool,
     services: BTreeSet<ServiceId>,
     checks: BTreeSet<CheckId>,
-    /// The checks whose status or output may be out of date.
+    /// The checks whose state (status and output) in the journal may be out of date.
     states: BTreeSet<CheckId>,
-    /// Incremented on every change of a check state.
+    /// The number of check state changes since startup.
     state_changes: u64,
     /// The saved results of checks that have not been registered again yet.
     saved_reports: BTreeMap<CheckId, SavedReport>,
@@ -92,7 +92,8 @@ impl UnsavedChanges {
 
 impl Core {
     /// Restores the journal's contents and starts tracking changes. `wall_time` is the current time
-    /// since the Unix epoch. Entries that are no longer allowed are logged and skipped.
+    /// since the Unix epoch. Entries that the current settings no longer allow, such as script
+    /// checks, are logged and skipped.
     pub(crate) fn restore(&mut self, now: Instant, wall_time: Duration, content: JournalContent) {
         for (id, SavedHealth { report, until }) in content.states {
             // An `Instant` does not survive a restart, so expiry is stored as wall-clock time.
@@ -109,7 +110,7 @@ impl Core {
             self.state.services.insert(id.clone(), service);
             self.mark_service_dirty(id);
         }
-        // Services first, so that their checks find them.
+        // The checks are restored after the services, because a check needs its service.
         for (id, check) in content.checks {
             self.restore_check(now, id, check);
         }

@@ -98,7 +98,7 @@ fn report_that_expired_during_restart_is_critical() {
 }
 
 #[test]
-fn clock_set_back_does_not_extend_ttl() {
+fn setting_the_clock_back_does_not_extend_a_ttl() {
     let now = clock::now();
     let mut before = core();
     register(&mut before, 80, &[ttl("", 10)]);
@@ -293,7 +293,7 @@ fn service_critical_for_too_long_is_removed_from_journal() {
 }
 
 #[test]
-fn script_checks_are_not_restored_once_disabled() {
+fn script_checks_are_not_restored_if_the_restart_disables_scripts() {
     let now = clock::now();
     let limits = Limits {
         enable_script_checks: true,

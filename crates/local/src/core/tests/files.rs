@@ -1,7 +1,8 @@
 //! Tests of loading and reloading definitions from configuration files.
 //!
 //! The fixture comes from the parent module. Its `register` registers the instance `w1` as if over
-//! HTTP, and `take_dirty` takes the IDs that await a catalog sync.
+//! HTTP, `report` sends a TTL update, `checks` lists each check as `id status output`, and
+//! `take_dirty` takes the IDs that await a catalog sync.
 
 use herald_health::{CheckKind, CheckSettings};
 use herald_types::CheckType;
@@ -82,7 +83,7 @@ fn file_definitions_are_registered_and_synced() {
 }
 
 #[test]
-fn standalone_file_checks_have_no_type() {
+fn standalone_checks_from_files_have_no_type() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[("own", 10)])]);
     definitions.checks = vec![standalone("node", None), standalone("extra", Some("a"))];
@@ -174,7 +175,7 @@ fn http_registrations_survive_reload() {
 }
 
 #[test]
-fn reload_restores_service_deregistered_over_http() {
+fn reload_restores_a_service_that_was_deregistered_over_http() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
@@ -284,7 +285,7 @@ fn last_definition_with_duplicate_id_wins() {
 }
 
 #[test]
-fn limits_apply_to_the_resulting_state() {
+fn service_and_check_limits_apply_to_the_state_after_the_reload() {
     let limits = Limits {
         max_services: 2,
         max_checks: 2,

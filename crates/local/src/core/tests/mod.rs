@@ -87,7 +87,7 @@ impl Fixture {
         self.core.update_ttl(self.now, &id.parse().unwrap(), report)
     }
 
-    /// Restarts the agent, without loading its files.
+    /// Restarts the agent, without loading its configuration files.
     pub(super) fn restart(&mut self) {
         self.core = restarted(&self.core, self.now, WALL);
     }
@@ -132,7 +132,7 @@ fn registration_marks_service_and_checks_dirty() {
 }
 
 #[test]
-fn omitted_checks_are_retained_with_old_service_name() {
+fn checks_omitted_from_a_reregistration_stay_and_keep_the_old_service_name() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
     agent.register("site", &[ttl("new", 10)]);
@@ -142,7 +142,7 @@ fn omitted_checks_are_retained_with_old_service_name() {
 }
 
 #[test]
-fn omitted_checks_are_removed_with_replace_checks() {
+fn omitted_checks_are_removed_if_replace_checks_is_set() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
     agent.take_dirty();
@@ -230,6 +230,7 @@ fn unchanged_heartbeat_triggers_no_sync() {
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "").unwrap();
     agent.take_dirty();
+    // The generation increases whenever something needs to be synced to the catalog.
     let generation = agent.core.generation();
     agent.report("a", Status::Passing, "").unwrap();
     assert_eq!(agent.core.generation(), generation);
@@ -460,7 +461,7 @@ fn removed_check_leaves_no_timer() {
 }
 
 #[test]
-fn check_id_taken_by_second_service_survives_removal_of_first_service() {
+fn removing_a_service_keeps_the_check_that_took_its_check_id() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent

@@ -80,7 +80,7 @@ pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
     if checksum != Some(crc32c::crc32c(text)) {
         return Err(LineError::Checksum);
     }
-    // No size limit: this agent wrote the line, and its checksum matches.
+    // The size is not limited, because this agent wrote the line and its checksum matches.
     let Value::List(items) = document::json::parse(text, usize::MAX)?.value else {
         return Err(LineError::Unknown);
     };

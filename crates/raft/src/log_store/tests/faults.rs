@@ -126,7 +126,7 @@ async fn failed_write_closes_the_log_without_loss() {
         text.contains("later the log accepts no more writes: "),
         "{text}"
     );
-    // Matches both "reopened" and "not reopened".
+    // This fragment matches both "reopened" and "not reopened".
     assert!(text.contains("eopened "), "{text}");
     let after_failure = text.split_once("failed ").unwrap().1;
     assert_eq!(

@@ -199,7 +199,7 @@ async fn evicted_entries_are_read_from_disk() {
 }
 
 #[tokio::test]
-async fn limited_read_is_bounded_in_size() {
+async fn limited_read_returns_at_most_1_mib_but_at_least_one_entry() {
     for on_disk in [false, true] {
         let (directory, tasks) = (TempDir::new(), Tasks::new());
         let path = on_disk.then_some(directory.0.as_path());

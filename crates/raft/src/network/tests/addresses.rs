@@ -8,7 +8,7 @@ use crate::{ClusterRelation, Identity};
 /// by chance.
 const SECRET: u128 = 0x1234_5678_9abc_def0_0fed_cba9_8765_4321;
 
-/// Gossip that reports one address for every server.
+/// A stand-in for gossip that reports the same address for every server.
 struct Gossip(SocketAddr);
 
 impl AddressHints for Gossip {

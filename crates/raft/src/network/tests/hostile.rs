@@ -1,5 +1,8 @@
 //! Tests with unknown peers, with servers of another cluster or protocol version, and with peers
 //! that stop sending.
+//!
+//! The fixture comes from the parent module. `Fixture::new` takes the cluster ids of the leader,
+//! which dials, and of the follower, which is a mock node that listens.
 
 use proptest::prelude::*;
 
@@ -193,7 +196,7 @@ async fn non_contiguous_entries_are_rejected() {
 }
 
 #[tokio::test]
-async fn handshake_alone_does_not_join_a_cluster() {
+async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
     let fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut connection = raw_connection(&fixture).await;
     let request = Hello {
@@ -223,7 +226,7 @@ async fn handshake_alone_does_not_join_a_cluster() {
 }
 
 #[tokio::test]
-async fn installing_a_snapshot_joins_the_cluster() {
+async fn server_joins_the_cluster_by_installing_a_snapshot() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut client = fixture.client().await;
     let snapshot = Snapshot {

@@ -1,7 +1,7 @@
 //! Tests of the Raft transport over loopback sockets. The sender is the network as openraft uses
 //! it, and the receiver is a mock node that records what it receives.
 //!
-//! Long, because all kinds of connection are tested with the same two-node fixture.
+//! This file is long because all kinds of connection are tested with the same two-node fixture.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -468,7 +468,7 @@ async fn a_conflict_ends_the_stream() {
     let mut client = fixture.client().await;
     let requests = [
         entries(665..=665, 0),
-        // Follows index 666, which `MockNode` answers with a conflict.
+        // This entry follows index 666, so `MockNode` answers with a conflict.
         entries(667..=667, 0),
         entries(668..=668, 0),
     ];
@@ -561,7 +561,7 @@ async fn snapshot_transfer_can_be_cancelled() {
 }
 
 #[tokio::test]
-async fn accepting_entries_joins_the_cluster() {
+async fn server_joins_the_cluster_by_accepting_entries() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     assert!(
         !fixture
@@ -587,7 +587,7 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
     let request = VoteRequest::new(candidate(1), None);
     client.vote(request, option()).await.unwrap();
     assert_eq!(fixture.node.cluster_id(), None);
-    // Having voted, the follower rejects other clusters for a while.
+    // Having voted, the follower rejects vote requests from other clusters for a while.
     let other = Network::new(
         LEADER,
         watch::channel(Some(CLUSTER + 1)).1,

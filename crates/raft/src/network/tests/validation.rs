@@ -1,5 +1,9 @@
 //! Tests with well-formed messages that no correct server would send. The receiver closes the
 //! connection and does not pass the message on to its node.
+//!
+//! The fixture and the mock node come from the parent module. There, `vote(term)` is the sender's
+//! vote as the elected leader, `candidate(term)` is its vote as a candidate, and
+//! `entries(indexes, bytes)` is an append request.
 
 use openraft::entry::RaftEntry as _;
 
@@ -161,7 +165,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
 }
 
 #[tokio::test]
-async fn server_with_a_log_rejects_a_leader_far_ahead() {
+async fn server_with_a_log_rejects_a_leader_that_is_too_many_terms_ahead() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     *fixture.node.position.lock() = LogPosition { term: 1, index: 1 };
     // A leader may be at most 2^32 terms ahead. This term exceeds that limit by one.
@@ -343,7 +347,7 @@ async fn sender_respects_the_item_limits() {
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
-    // `appended` has the first index of each request, so the entries were sent in parts of 4,096.
+    // The node records the first index of each request, so the entries were sent in parts of 4,096.
     assert_eq!(*fixture.node.appended.lock(), [1, 4_097, 8_193]);
     let forwarder = fixture.network.peer_client();
     let commands = vec![command(1); 1_300];

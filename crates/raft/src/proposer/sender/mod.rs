@@ -180,7 +180,8 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
         _ => None,
     };
     if let Some(last) = finished.iter().filter_map(index).max() {
-        // Best effort: the write is committed, so a lagging follower only loses read-your-writes.
+        // The wait may time out. The write is committed anyway, and the caller only loses the
+        // guarantee that it can read its own write on this server.
         drop(timeout(LOCAL_APPLY_TIMEOUT, core.wait_applied(last)).await);
     }
     for (caller, result) in finished {
@@ -200,7 +201,7 @@ async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes 
     for queued in batch.local.extract_if(.., must_be_local) {
         queued.caller.respond(Err(SubmitError::NotLeader));
     }
-    // Recorded before sending, so that a dropped batch reports an unknown outcome.
+    // `sent` is recorded before sending, so that a dropped batch reports an unknown outcome.
     let sent = !matches!(destination, Destination::NoLeader);
     let mut reservations = Vec::with_capacity(batch.local.len() + batch.forwarded.len());
     let split = |queued: QueuedCommand| {

@@ -83,7 +83,7 @@ fn queued_command() -> (
         sent: false,
     };
     let command = command();
-    // An empty reservation: these tests do not limit the backlog.
+    // The reservation is empty, because these tests do not limit the memory of queued commands.
     let reservation = Quota::new(0).try_reserve(0).unwrap().into();
     (
         QueuedCommand {

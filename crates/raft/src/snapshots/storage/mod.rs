@@ -42,7 +42,8 @@ pub(crate) struct SnapshotStore(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     directory: Option<PathBuf>,
-    /// The slot of the snapshot being received, if any.
+    /// The slot that the snapshot being received holds, if any. There is only one slot, because
+    /// only one snapshot is received at a time.
     receiving: Mutex<Weak<ReceiveSlot>>,
     next_temp_number: AtomicU64,
     files: Mutex<Files>,
@@ -55,7 +56,7 @@ struct Shared {
 struct Files {
     /// The retained snapshots, from oldest to newest.
     images: Vec<(SnapshotMeta, SnapshotImage)>,
-    /// The files of older snapshots, which may still be being sent to another server.
+    /// The files of older snapshots, which a transfer to another server may still be reading.
     replaced: Vec<Arc<PathBuf>>,
 }
 
@@ -188,7 +189,8 @@ impl SnapshotStore {
             None => Sink::Memory(Vec::new()),
             Some(directory) => {
                 fs::create_dir_all(directory)?;
-                // Unique names, since a local snapshot may be written while another is received.
+                // Each file gets a unique name, since a local snapshot may be written while another
+                // is received.
                 let number = self.0.next_temp_number.fetch_add(1, Ordering::Relaxed);
                 let path = directory.join(format!("{number}.{PARTIAL_EXTENSION}"));
                 Sink::Disk(TempFile::create(path)?)

@@ -88,7 +88,8 @@ fn truncated_snapshot_is_skipped() {
 fn unfinished_snapshot_leaves_nothing_behind() {
     let directory = TempDir::new();
     let (store, _) = directory.open();
-    // `false`: the sender is not the leader. Only the leader can preempt another transfer.
+    // The argument `false` means that the sender is not the leader. Only the leader can preempt
+    // another transfer.
     let mut incoming = store.begin_receive(false).unwrap();
     incoming.write_all(b"half").unwrap();
     assert!(

@@ -77,7 +77,8 @@ async fn unknown_method_closes_only_its_stream() {
     let listener = TestListener::start(config());
     let error = "rpc: can't find method No.No";
     let mut calls = request(1, "No.No", b"\x80");
-    // Later requests are not served, and do not cause the response to be lost.
+    // The request after the unknown method is not served, and does not cause the error response to
+    // be lost.
     calls.extend(request(2, "Test.Echo", b"\x80"));
     let expected = response(1, "No.No", error, b"\x80");
     let mut stream = open_mux(&listener, &calls).await;

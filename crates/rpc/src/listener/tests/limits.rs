@@ -116,7 +116,7 @@ async fn unread_response_closes_its_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_on_half_closed_connection_runs_until_timeout() {
+async fn call_on_a_half_closed_connection_is_cancelled_after_60_s() {
     let mut listener = TestListener::start(config());
     let mut stream = listener.duplex(&[protocol::RPC]).await;
     let started = herald_base::clock::now();
@@ -204,7 +204,7 @@ async fn stream_over_the_per_peer_limit_is_reset() {
         let call = frame(0, SYN, stream_id, &echo);
         second.write_all(&call).await.unwrap();
         let reply = next_frame(&mut second).await;
-        // A data frame, rather than a reset.
+        // Frame kind 0 means that the reply is data, rather than a reset.
         if reply.0 == 0 {
             break reply;
         }

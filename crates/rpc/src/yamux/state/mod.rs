@@ -1,6 +1,7 @@
 //! The state machine of a yamux session (a mux), without I/O: it handles frames and stream
 //! operations, and decides which frames to send. The driver is the task that does the I/O. An
-//! opener is a handle with which streams are opened.
+//! opener is an object with which streams are opened. A stream's handle is the `Stream` through
+//! which it is read and written.
 //!
 //! **Invariant**: a stream stays in the table while it has a handle or a frame to send. After that
 //! it stays only if it is waiting for the peer's FIN, and at most [`MAX_LINGERING_STREAMS`] such
@@ -230,7 +231,7 @@ impl MuxState {
         if self.streams.contains_key(&stream) {
             return Err(Violation("duplicate SYN for a stream"));
         }
-        // Opened and reset in one frame: there is nothing to accept.
+        // If one frame both opens and resets the stream, there is nothing to accept.
         if header.flags.has(Flags::RST) {
             return Ok(());
         }
@@ -371,7 +372,7 @@ impl MuxState {
         result
     }
 
-    /// See [`StreamState::broken`].
+    /// Returns a token that is cancelled when the stream is reset or dropped, or the mux closes.
     pub(super) fn broken(&mut self, stream: u32) -> CancellationToken {
         let entry = self.streams.get_mut(&stream);
         // The caller holds the stream, so its entry exists.

@@ -74,7 +74,7 @@ impl MuxState {
         if entry.write_frames(stream, out, &mut self.wakes) {
             self.remove(stream);
         } else if entry.has_output() {
-            // To the back of the queue, so that streams are served round-robin.
+            // Move the stream to the back of the queue, so that streams are served round-robin.
             entry.queued = true;
             self.ready.push_back(stream);
         }

@@ -90,7 +90,7 @@ async fn slow_reader_does_not_time_out() {
     let mut stream = mux.open(1).await;
     stream.write_all(&[1; 10_000]).await.unwrap();
     let (mut received, mut part) = (0, [0; 1_024]);
-    // The payload plus its 12-byte header.
+    // The peer reads the payload and its 12-byte header.
     while received < 10_012 {
         tokio::time::sleep(Duration::from_secs(9)).await;
         received += mux.peer.0.read(&mut part).await.unwrap();

@@ -80,7 +80,7 @@ async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unre
     for _ in 0..unread {
         let (mut near, far) = pair.open().await;
         pair.tasks.spawn(async move {
-            // Blocks once the window is full.
+            // This write blocks once the window is full.
             let _ = near.write_all(&vec![9; 1_000_000]).await;
         });
         unread_streams.push(far);

@@ -1,4 +1,8 @@
 //! Adding, replacing and removing instances, and updating their services to match.
+//!
+//! The `touch*` methods advance the Raft indexes of the reads that a change affects, or record
+//! which blocking queries to wake. `Affects` says which reads of a service see the change.
+//! `mark_dirty` records that an instance's DNS data must be rebuilt.
 
 use std::sync::Arc;
 

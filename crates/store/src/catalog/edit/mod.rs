@@ -32,7 +32,7 @@ pub struct Changes {
     pub(crate) events: Vec<NodeEvent>,
     /// The timestamp of the current command, if it has one.
     pub(crate) time: Timestamp,
-    /// Changes of the last operation that the history has yet to record.
+    /// Changes of the last operation that have yet to be recorded in the store's change history.
     pub(crate) transitions: Vec<Transition>,
     /// The keys of the blocking queries whose results may have changed, possibly with duplicates.
     pub(crate) watch_keys: Vec<WatchKey>,
@@ -164,7 +164,7 @@ impl Editor<'_> {
         self.touch_key(WatchKey::Checks);
     }
 
-    /// Advances the indexes of the affected reads of a service, and records their watch keys.
+    /// Advances the Raft indexes of the affected reads of a service, and records their watch keys.
     fn touch_service(&mut self, name: &ServiceName, affects: Affects) -> EditResult {
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
         let entry = entry.ok_or(InvariantViolation("an expected service is missing"))?;

@@ -1,4 +1,8 @@
 //! Adding, replacing, renaming and removing nodes.
+//!
+//! The `touch_*` methods advance the Raft indexes of the reads that a change affects, or record
+//! which blocking queries to wake. `Affects` says which reads of a service see the change.
+//! `mark_dirty` records that an instance's DNS data must be rebuilt.
 
 use std::sync::Arc;
 
@@ -129,8 +133,8 @@ impl Editor<'_> {
         let entry = self.node_mut(name)?;
         entry.unreachable = unreachable;
         let node_instances: Vec<_> = entry.instances().cloned().collect();
-        // The mark is also cleared when the node fails. The history already shows that failure, and
-        // must not then show the node as reachable.
+        // The mark is also cleared when the node fails. The change history already shows that
+        // failure, and must not then show the node as reachable.
         if !entry.has_failed() {
             let transition = Transition::Unreachable(entry.node.name.clone(), unreachable);
             self.record(transition);

@@ -45,7 +45,7 @@ impl SnapshotHeader {
         fields.required(&tables.node_extinction);
         fields.required(&tables.service_extinction);
         extension.encode_header(fields);
-        // Added later, so it comes last and is optional.
+        // This field was added later, so it comes last and is optional.
         fields.field(&tables.instance_changes);
     }
 

@@ -125,7 +125,7 @@ fn service_with_only_failing_instances_keeps_its_tags() {
     let view = view(&catalog, "web");
     assert_eq!(view.tagged(b"blue").unwrap().critical, 1);
     assert!(view.tagged(b"red").is_none());
-    // A tag that is longer than any DNS name.
+    // This tag is longer than any DNS name.
     assert!(view.tagged(&[b'x'; 300]).is_none());
 }
 

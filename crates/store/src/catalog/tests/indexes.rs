@@ -199,7 +199,7 @@ fn coordinate_advances_only_coordinate_indexes() {
         advanced_keys(&mut catalog, set_coordinate("n1", 1)),
         expected
     );
-    // The same coordinate again: node names are case-insensitive.
+    // This is the same coordinate again, because node names are case-insensitive.
     assert_eq!(
         advanced_keys(&mut catalog, set_coordinate("N1", 1)),
         [""; 0]

@@ -43,7 +43,7 @@ impl TestStore {
         outcomes.pop().unwrap()
     }
 
-    /// Applies the operations as one command and returns its index. Panics if the command is
+    /// Applies the operations as one command and returns its Raft index. Panics if the command is
     /// rejected.
     fn apply_ok<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
         match self.apply(operations.into()) {

@@ -2,7 +2,8 @@
 //! compare the results. They also compare the incrementally updated DNS views (the data from which
 //! DNS answers are built) with views built from scratch.
 //!
-//! Long, because the model, the generators and the comparisons are only useful together.
+//! This file is long because the model, the generators and the comparisons are only useful
+//! together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -127,7 +127,7 @@ proptest! {
         let (mut one, mut other) = (TestStore::new(), TestStore::new());
         apply_all(&mut one, &before);
         apply_all(&mut other, &after);
-        // Only a newer snapshot can be installed, so advance the index with empty commands.
+        // Only a newer snapshot can be installed, so advance the Raft index with empty commands.
         while other.writer.applied() <= one.writer.applied() {
             other.apply(Vec::new());
         }
@@ -232,7 +232,7 @@ fn bytes_after_the_end_are_left_to_the_caller() {
 fn errors_say_what_is_wrong() {
     let original = snapshot_bytes(&web().reader.state());
     let error = |bytes: &[u8]| read(&mut &bytes[..]).unwrap_err();
-    // The start of a ZIP file, which is shorter than the snapshot's magic number.
+    // This is the start of a ZIP file, and is shorter than the snapshot's magic number.
     assert!(matches!(error(b"PK"), SnapshotError::NotASnapshot));
     assert!(matches!(error(&[b'x'; 100]), SnapshotError::NotASnapshot));
     let cut = error(&original[..original.len() - 1]).to_string();
@@ -418,7 +418,8 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     other.apply_ok([deregister_node("n1"), deregister_node("n2")]);
     let watch = |key: &Scope| catalog.reader.watch(key);
     let mut vanished = watch(&Scope::Catalog(Key::ServiceHealth(name("web"))));
-    // A service that never existed has the index of the last service removal, so it advances too.
+    // A service that never existed reports the Raft index of the last service removal, so its index
+    // advances too.
     let mut missing = watch(&Scope::Catalog(Key::ServiceHealth(name("none"))));
     let mut node = watch(&Scope::Catalog(Key::NodeServices(name("n1"))));
     let mut same = watch(&Scope::Catalog(Key::ServiceHealth(name("db"))));

@@ -81,7 +81,7 @@ async fn reads_match_the_recordings() {
         // A node without a coordinate must not appear in the response.
         register(&fixture, "nobody-knows-where").await;
         let response = fixture.call(&call.method, &call.request).await.unwrap();
-        // The recorded index comes from Consul's Raft log, so it differs. Everything else must
+        // The recorded Raft index comes from Consul's log, so it differs. Everything else must
         // match.
         let mut found: LocationsReply<'_> = from_msgpack(&response);
         assert!(found.meta.index > 0);

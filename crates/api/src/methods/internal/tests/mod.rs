@@ -101,14 +101,14 @@ fn full_registration(node: &str) -> Registration {
 
 #[tokio::test]
 async fn node_info_matches_the_recordings() {
-    // The suffix of the names, the node ID and the index of the registration in each recording.
+    // Each recording's name suffix, node ID, and the Raft index of its registration.
     let nodes = [
         ("69f624", "e9d59d6a-0000-4000-8000-b6f46cfa9c13", 329),
         ("b06925", "066b383c-0000-4000-8000-ccfaaa2eaa71", 233),
     ];
     for (suffix, id, index) in nodes {
         let fixture = Fixture::new().await;
-        // Pad with other writes, so that the indexes match the recorded ones.
+        // Pad with other writes, so that the Raft indexes match the recorded ones.
         while fixture.service.api.reader().applied().0 < index - 1 {
             register(&fixture, bare_registration("other")).await;
         }
@@ -142,7 +142,7 @@ fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Builds a request for `node`. Here and in the builders below, a non-zero `index` makes the
+/// Builds a request for `node`. Here and in the builders below, a non-zero Raft `index` makes the
 /// request a blocking query.
 fn node_request(node: &str, index: u64) -> NodeRequest<'_> {
     NodeRequest {

@@ -1,13 +1,14 @@
-//! Selects the instances of a DNS answer: a uniform shuffle of the eligible ones, drawn lazily
-//! without replacement, so that the cost depends on the size of the answer and not of the service.
+//! Selects the instances of a DNS answer from the eligible ones, which are those that may appear in
+//! answers. The selection is a uniform shuffle, drawn lazily without replacement, so that its cost
+//! depends on the size of the answer and not on the size of the service.
 //!
 //! Duplicate records are drawn only once: drawing an instance removes all that would produce the
 //! same record. The instances are sorted, so those are adjacent, and are removed as one interval.
 //!
-//! A position is an instance's place among all eligible instances. An index is its place among
-//! those that the selection draws from.
+//! A position is an instance's place among all eligible instances. An index (called `number` in the
+//! code) is its place among those that the selection draws from.
 //!
-//! Long, since the ways of drawing share one scratch space.
+//! This file is long because the ways of drawing share one scratch space.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -373,7 +374,7 @@ impl<'v, 't> Selection<'v, 't> {
             self.scratch.runs.push((key, start));
             start += length;
         }
-        // Runs are drawn from the end, so the greatest key comes first.
+        // Runs are drawn from the end of the list, so the run with the greatest key is drawn first.
         self.scratch.runs.sort_unstable_by(|left, right| {
             left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal)
         });
@@ -455,8 +456,8 @@ impl<'v> Iterator for Selection<'v, '_> {
     }
 }
 
-/// Returns whether `instance`, `other` and all instances between them in the subset's order produce
-/// the same record.
+/// Returns whether `instance`, `other` and all instances that are sorted between them produce the
+/// same record.
 fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) -> bool {
     // A run ends where the family or health changes, because the instances are grouped by those.
     let same_group = instance.family() == other.family()
