@@ -102,7 +102,7 @@ fn check_change(criterion: &mut Criterion) {
         // The number of the service's first instance.
         let first = if instances == nodes { 0 } else { nodes };
         let (mut rng, mut failing) = (XorShift::new(), vec![false; instances]);
-        let mut next = || {
+        let mut next_toggle = || {
             let index = rng.below(instances);
             failing[index] = !failing[index];
             // The service's instance at `index` is on the node with the same number.
@@ -110,7 +110,7 @@ fn check_change(criterion: &mut Criterion) {
         };
         group.bench_function(BenchmarkId::from_parameter(instances), |bencher| {
             bencher.iter_batched(
-                &mut next,
+                &mut next_toggle,
                 |operation| support::apply(&mut writer, [operation]),
                 BatchSize::SmallInput,
             );
@@ -131,7 +131,7 @@ fn register(criterion: &mut Criterion) {
     let services = full_or_smoke(1_000, 10);
     let (mut writer, _reader) = filled_catalog(services, services, 100);
     let mut number = services * 100;
-    let mut next = || {
+    let mut next_registration = || {
         number += 1;
         support::register(
             number % services,
@@ -146,7 +146,7 @@ fn register(criterion: &mut Criterion) {
         group.throughput(Throughput::Elements(batch as u64));
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
             bencher.iter_batched(
-                || (0..batch).map(|_| next()).collect::<Vec<_>>(),
+                || (0..batch).map(|_| next_registration()).collect::<Vec<_>>(),
                 |operations| support::apply(&mut writer, operations),
                 BatchSize::SmallInput,
             );

@@ -141,8 +141,8 @@ impl LazyResponder {
             let (writer, catalog) = filled_catalog(nodes, services, instances);
             (writer, BenchResponder::new(catalog, self.configure))
         });
-        let found = responder.answer_count(query);
-        assert!(answers.contains(&found), "{found} answers");
+        let answer_count = responder.answer_count(query);
+        assert!(answers.contains(&answer_count), "{answer_count} answers");
         responder
     }
 }

@@ -156,15 +156,18 @@ fn packets(criterion: &mut Criterion) {
 /// Times a push/pull of a whole pool's state. Throughput is in nodes.
 fn push_pulls(criterion: &mut Criterion) {
     let names: Vec<_> = (0..NODES).map(|number| format!("node-{number}")).collect();
-    let nodes = names.iter().zip(0_u8..).map(|(name, last)| PushPullNode {
-        name,
-        address: ([10, 0, 0, last], 8301).into(),
-        meta: META,
-        incarnation: 1,
-        // 0 means alive.
-        state: 0,
-        versions: Versions::OWN,
-    });
+    let nodes = names
+        .iter()
+        .zip(0_u8..)
+        .map(|(name, last_octet)| PushPullNode {
+            name,
+            address: ([10, 0, 0, last_octet], 8301).into(),
+            meta: META,
+            incarnation: 1,
+            // 0 means alive.
+            state: 0,
+            versions: Versions::OWN,
+        });
     let message = StreamMessage::PushPull(PushPull {
         join: true,
         nodes: nodes.collect(),

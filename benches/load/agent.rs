@@ -160,10 +160,10 @@ impl Agent {
 
     /// Succeeds if DNS has exactly `count` addresses for `service`.
     pub(crate) async fn expect_addresses(&self, service: &str, count: usize) -> Result<()> {
-        let (found, name) = (count_addresses(self.dns(), service).await?, &self.name);
+        let (actual, name) = (count_addresses(self.dns(), service).await?, &self.name);
         ensure!(
-            found == count,
-            "{name} has {found} addresses for {service}, not {count}"
+            actual == count,
+            "{name} has {actual} addresses for {service}, not {count}"
         );
         Ok(())
     }

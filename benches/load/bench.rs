@@ -88,13 +88,13 @@ impl Bench {
                 is_consul: variable == "CONSUL",
             }))
         };
-        let built = || Program {
+        let default_herald = || Program {
             name: "herald",
             path: env!("CARGO_BIN_EXE_herald").to_owned(),
             is_consul: false,
         };
         Ok(Self {
-            herald: program("herald", options.herald, "HERALD")?.unwrap_or_else(built),
+            herald: program("herald", options.herald, "HERALD")?.unwrap_or_else(default_herald),
             before: program("before", options.before, "BEFORE")?,
             consul: program("Consul", options.consul, "CONSUL")?,
             smoke: options.smoke,

@@ -113,10 +113,10 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     // The agent spreads the first runs of the checks over one interval. Wait until they are over.
     tokio::time::sleep(options.interval.mul_f64(1.2)).await;
     arrivals.lock().clear();
-    let (cpu, start) = (agent.daemon.cpu_time()?, monotonic());
+    let (cpu_before, start) = (agent.daemon.cpu_time()?, monotonic());
     tokio::time::sleep(options.time).await;
     let sample = Sample {
-        cpu: agent.daemon.cpu_time()?.saturating_sub(cpu),
+        cpu: agent.daemon.cpu_time()?.saturating_sub(cpu_before),
         elapsed: start.elapsed(),
         delays: delays(&arrivals.lock(), options.interval),
         registration,

@@ -108,7 +108,8 @@ impl Table {
                 .chain(has_targets.then_some(row.target));
             println!("| {} |", cells.join(" | "));
         };
-        let count = 1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_targets);
+        let column_count =
+            1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_targets);
         println!();
         print_row(&Row {
             title: self.title,
@@ -116,7 +117,7 @@ impl Table {
             cells: self.columns,
             target: "target",
         });
-        println!("|{}", "---|".repeat(count));
+        println!("|{}", "---|".repeat(column_count));
         self.rows.iter().for_each(print_row);
     }
 }

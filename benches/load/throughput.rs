@@ -28,13 +28,13 @@ impl Throughput {
         load: impl Future<Output = Result<Latencies>>,
     ) -> Result<Self> {
         let own_cpu = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
-        let (server_cpu, load_cpu, start) = (total_cpu(servers)?, own_cpu()?, monotonic());
+        let (server_before, load_before, start) = (total_cpu(servers)?, own_cpu()?, monotonic());
         let latencies = load.await?;
         Ok(Self {
             latencies,
             elapsed: start.elapsed(),
-            server_cpu: total_cpu(servers)?.saturating_sub(server_cpu),
-            load_cpu: own_cpu()?.saturating_sub(load_cpu),
+            server_cpu: total_cpu(servers)?.saturating_sub(server_before),
+            load_cpu: own_cpu()?.saturating_sub(load_before),
         })
     }
 
@@ -60,12 +60,12 @@ pub(crate) async fn drive<C>(
     proceed: impl Fn(usize) -> bool,
     request: impl AsyncFn(&mut C, usize) -> Result<()>,
 ) -> Result<Latencies> {
-    let (next, latencies) = (Cell::new(0), RefCell::new(Latencies::default()));
+    let (next_number, latencies) = (Cell::new(0), RefCell::new(Latencies::default()));
     let run_client = async |mut client: C| {
-        while proceed(next.get()) {
-            let sent = monotonic();
-            request(&mut client, next.replace(next.get() + 1)).await?;
-            latencies.borrow_mut().push(sent.elapsed());
+        while proceed(next_number.get()) {
+            let sent_at = monotonic();
+            request(&mut client, next_number.replace(next_number.get() + 1)).await?;
+            latencies.borrow_mut().push(sent_at.elapsed());
         }
         anyhow::Ok(())
     };

@@ -74,9 +74,9 @@ pub(crate) fn fill(
     instances_per_service: usize,
 ) {
     let mut batch = Vec::with_capacity(BATCH);
-    let mut push = |operation, last| {
+    let mut push = |operation, is_last| {
         batch.push(operation);
-        if batch.len() == BATCH || last {
+        if batch.len() == BATCH || is_last {
             apply(writer, batch.drain(..));
         }
     };
@@ -86,9 +86,9 @@ pub(crate) fn fill(
     for service in 0..services {
         for instance in 0..instances_per_service {
             let number = service * instances_per_service + instance;
-            let last = number + 1 == services * instances_per_service;
+            let is_last = number + 1 == services * instances_per_service;
             let operation = register(number % nodes, service, number, Status::Passing);
-            push(operation, last);
+            push(operation, is_last);
         }
     }
 }

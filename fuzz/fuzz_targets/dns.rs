@@ -18,15 +18,15 @@ use herald_dns::{
 /// options, and one that enables the optional features.
 static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
     let defaults = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
-    let mut other = defaults.clone();
-    other.alt_domain = Some("alt.example".to_owned());
-    other.static_zones = vec!["static.example".to_owned()];
-    other.reverse_zones = vec!["10.in-addr.arpa".to_owned()];
-    other.recursors.addresses = vec!["192.0.2.53:53".parse().unwrap()];
-    other.transfer.notify = vec!["127.0.0.1:53".parse().unwrap()];
-    other.enable_truncate = true;
-    other.disable_compression = true;
-    [defaults, other].map(|options| {
+    let mut with_features = defaults.clone();
+    with_features.alt_domain = Some("alt.example".to_owned());
+    with_features.static_zones = vec!["static.example".to_owned()];
+    with_features.reverse_zones = vec!["10.in-addr.arpa".to_owned()];
+    with_features.recursors.addresses = vec!["192.0.2.53:53".parse().unwrap()];
+    with_features.transfer.notify = vec!["127.0.0.1:53".parse().unwrap()];
+    with_features.enable_truncate = true;
+    with_features.disable_compression = true;
+    [defaults, with_features].map(|options| {
         let datacenters = Datacenters::default();
         datacenters.set(["dc2".parse().unwrap()]);
         Sources {

@@ -96,21 +96,21 @@ fn settings(labelled: bool) -> WireSettings {
 
 /// Decodes `input` as a packet, checks that each message survives re-encoding, and delivers it.
 fn packet(input: &[u8], codec: &mut PacketCodec, deliver: &mut dyn FnMut(Input<'_>)) {
-    let mut last = Vec::new();
+    let mut last_encoded = Vec::new();
     let _ = codec.open(input, &mut |message| {
-        last.clear();
-        message.encode(&mut last);
-        assert_eq!(Message::decode(&last), Ok(message));
+        last_encoded.clear();
+        message.encode(&mut last_encoded);
+        assert_eq!(Message::decode(&last_encoded), Ok(message));
         let from = PEER;
         deliver(Input::Swim(swim::Input::Packet { from, message }));
     });
     if is_sampled(input)
-        && let Ok(sent) = Message::decode(&last)
+        && let Ok(sent) = Message::decode(&last_encoded)
     {
         let mut datagram = Vec::new();
         // `seal` encodes the message for the network, with a checksum (`true`), and `open` reverses
         // that.
-        codec.seal(&last, true, &mut datagram);
+        codec.seal(&last_encoded, true, &mut datagram);
         let opened = codec.open(&datagram, &mut |message| assert_eq!(message, sent));
         assert_eq!(opened, Ok(()));
     }

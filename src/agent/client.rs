@@ -85,12 +85,12 @@ pub(super) fn other_servers(
     tasks: &Tasks,
 ) -> Servers {
     let servers = Servers::new(&config.rpc_pool, metrics, tasks);
-    let (tracked, local_address) = (servers.clone(), config.api.address);
+    let (servers_handle, local_address) = (servers.clone(), config.api.address);
     let datacenter = config.identity.datacenter.clone();
     watch_servers(lan, datacenter, tasks, move |current| {
         let mut others = current.alive.clone();
         others.retain(|address| *address != local_address);
-        tracked.set(&others, &current.failed);
+        servers_handle.set(&others, &current.failed);
     });
     servers
 }
@@ -130,17 +130,17 @@ fn watch_servers(
     tasks.spawn(async move {
         // Subscribe before reading the members, or a change between the two would be missed.
         let mut changed = lan.members_changed();
-        let mut known = ServerAddresses::default();
+        let mut previous = ServerAddresses::default();
         loop {
             let mut current = server_addresses(&lan.members(), &datacenter);
-            current.alive_changed = current.alive != known.alive;
+            current.alive_changed = current.alive != previous.alive;
             // Most member changes concern client agents, and need no callback.
             if current.alive_changed
-                || current.failed != known.failed
-                || current.has_consul != known.has_consul
+                || current.failed != previous.failed
+                || current.has_consul != previous.has_consul
             {
                 on_change(&current);
-                known = current;
+                previous = current;
             }
             if changed.changed().await.is_err() {
                 return;

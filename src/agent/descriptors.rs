@@ -88,13 +88,13 @@ pub(super) fn log_reduced_limits(limit: usize, requested: &Config, effective: &C
     if (http, dns, rpc) == limits(requested) {
         return;
     }
-    let agents = rpc.map(|count| format!("{count} RPC connections, "));
+    let rpc_text = rpc.map(|count| format!("{count} RPC connections, "));
     tracing::info!(
         target: "herald::agent",
         "the file descriptor limit is {limit}, which is enough for {}{http} \
          HTTP connections and {} DNS connections; raise LimitNOFILE (or ulimit -n) \
          to allow more",
-        agents.unwrap_or_default(),
+        rpc_text.unwrap_or_default(),
         dns.unwrap_or_default(),
     );
 }

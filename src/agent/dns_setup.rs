@@ -138,8 +138,8 @@ pub(super) async fn start(
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
     // Pass a factory, because each worker needs its own responder and caches.
-    let handlers = move || dns::Responder::new(sources.clone());
-    let handle = dns::start(listen, slow_path_sources, handlers, metrics, tasks)?;
+    let new_responder = move || dns::Responder::new(sources.clone());
+    let handle = dns::start(listen, slow_path_sources, new_responder, metrics, tasks)?;
     Ok(Some(DnsHandles {
         handle,
         settings: active,

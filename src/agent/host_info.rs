@@ -124,9 +124,9 @@ fn processor(block: &str) -> Value {
 /// Describes the operating system and how long it has been running.
 fn system(read_errors: &mut ReadErrors) -> Value {
     // A container may not have this file, so its absence is not an error.
-    let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let os_release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let release = |name: &str| {
-        let line = release.lines().find_map(|line| line.strip_prefix(name));
+        let line = os_release.lines().find_map(|line| line.strip_prefix(name));
         line.map_or("", |value| value.trim_matches('"'))
     };
     let kernel = read_errors.read("/proc/sys/kernel/osrelease");
@@ -154,8 +154,8 @@ fn system(read_errors: &mut ReadErrors) -> Value {
 
 fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     // A directory that does not exist yet will be on the file system of its nearest ancestor.
-    let known = path.ancestors().find(|path| path.exists());
-    let path = known.unwrap_or(Path::new("/"));
+    let existing_ancestor = path.ancestors().find(|path| path.exists());
+    let path = existing_ancestor.unwrap_or(Path::new("/"));
     let Ok(stat) = statvfs(path).inspect_err(|error| {
         let text = format!("cannot read disk usage of {}: {error}", path.display());
         read_errors.0.push(text);

@@ -104,21 +104,21 @@ pub(super) fn spawn_retry_join(
 /// Rejoins whenever no other server is known, at most once per `retry_interval`. Returns when the
 /// pool stops.
 async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
-    let mut changed = pool.members_changed();
+    let mut members_changed = pool.members_changed();
     let mut next_attempt = clock::now();
-    let mut logged = false;
+    let mut outage_logged = false;
     loop {
         // Mark all member changes as seen before reading the members, so that a change in between
         // wakes the `select!` below.
-        changed.mark_unchanged();
+        members_changed.mark_unchanged();
         let is_isolated = !knows_server(&pool.members(), pool.name());
         // Log once per outage: the flag resets when a server is known again.
-        logged &= is_isolated;
+        outage_logged &= is_isolated;
         if is_isolated && next_attempt <= clock::now() {
             let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
             next_attempt = clock::now() + join.interval;
-            if reached == 0 && !logged {
-                logged = true;
+            if reached == 0 && !outage_logged {
+                outage_logged = true;
                 let (interval, reasons) = (join.interval, format_join_failures(&failed));
                 tracing::info!(
                     target: "herald::agent",
@@ -131,7 +131,7 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
         }
         tokio::select! {
             () = tokio::time::sleep_until(next_attempt), if is_isolated => {}
-            more = changed.changed() => if more.is_err() {
+            more = members_changed.changed() => if more.is_err() {
                 return;
             }
         }
@@ -152,9 +152,9 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
     };
     let lan = membership.lan.clone();
     tasks.spawn(async move {
-        let mut changed = lan.members_changed();
+        let mut members_changed = lan.members_changed();
         loop {
-            changed.mark_unchanged();
+            members_changed.mark_unchanged();
             let targets = missing_from_wan(&datacenter, &lan.members(), &wan.members());
             if !targets.is_empty() {
                 let JoinOutcome { failed, .. } = wan.join(&targets, true).await;
@@ -167,8 +167,8 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
             }
             // A flapping member must not turn this into a busy loop.
             tokio::time::sleep(MIN_FLOOD_INTERVAL).await;
-            let next = tokio::time::timeout(FLOOD_INTERVAL, changed.changed()).await;
-            if matches!(next, Ok(Err(_))) {
+            let wakeup = tokio::time::timeout(FLOOD_INTERVAL, members_changed.changed()).await;
+            if matches!(wakeup, Ok(Err(_))) {
                 return;
             }
         }

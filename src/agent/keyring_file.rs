@@ -44,18 +44,18 @@ pub(super) fn open(
     file: Option<&Path>,
     configured: Option<&Key>,
 ) -> Result<Option<Keyring>, KeyringFileError> {
-    let new = configured.cloned().map(Keyring::new);
+    let configured_keyring = configured.cloned().map(Keyring::new);
     let Some(path) = file else {
-        return Ok(new);
+        return Ok(configured_keyring);
     };
     match Keyring::load(path) {
         Ok(keyring) => Ok(Some(keyring)),
         Err(LoadError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
-            if let Some(keyring) = &new {
+            if let Some(keyring) = &configured_keyring {
                 create_parent_directory(path)?;
                 keyring.save(path)?;
             }
-            Ok(new)
+            Ok(configured_keyring)
         }
         // Never fall back to `encrypt` here: that would overwrite keys that may have been rotated.
         Err(source) => Err(KeyringFileError::Load {

@@ -31,9 +31,9 @@ impl ExitSignal {
     /// Requests the exit. The first reason wins.
     pub(super) fn trigger(&self, reason: ExitReason) {
         self.0.send_if_modified(|current| {
-            let first = current.is_none();
+            let is_first = current.is_none();
             current.get_or_insert(reason);
-            first
+            is_first
         });
     }
 
@@ -100,22 +100,22 @@ impl LeaveCoordinator {
     /// Starts the leave unless it has already started. The leave continues if the future is
     /// dropped. When it is complete, the agent exits.
     pub(super) fn start(self: &Arc<Self>) -> LeaveFuture {
-        let mut current = self.progress.subscribe();
+        let mut progress_updates = self.progress.subscribe();
         // Check and set atomically, so that concurrent requests start only one leave.
-        let starts = self.progress.send_if_modified(|progress| {
-            let starts = matches!(progress, LeaveState::Member | LeaveState::Failed(_));
-            if starts {
+        let should_start = self.progress.send_if_modified(|progress| {
+            let should_start = matches!(progress, LeaveState::Member | LeaveState::Failed(_));
+            if should_start {
                 *progress = LeaveState::Leaving;
             }
-            starts
+            should_start
         });
-        if starts {
+        if should_start {
             let leaver = Arc::clone(self);
             self.tasks.spawn(async move { leaver.leave().await });
         }
         let stopping = self.tasks.stopping();
         Box::pin(async move {
-            let finished = current
+            let finished = progress_updates
                 .wait_for(|progress| matches!(progress, LeaveState::Left | LeaveState::Failed(_)));
             let progress = tokio::select! {
                 progress = finished => progress.ok().map(|progress| progress.clone()),
@@ -209,12 +209,12 @@ impl RaftMembership {
         // This server votes on its own removal, but may never learn that the removal was committed.
         // So first wait until the removal is proposed, which shows as joint consensus. Then wait at
         // most `drain_timeout` until it is complete.
-        let proposed =
+        let proposal =
             status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
-        let proposed = timeout(limit, proposed).await.is_ok();
-        let removed = status.wait_for(|status| !is_voter(self.id, status));
-        let removed = timeout(self.drain_timeout, removed).await.is_ok();
-        if !proposed && !removed {
+        let is_proposed = timeout(limit, proposal).await.is_ok();
+        let removal = status.wait_for(|status| !is_voter(self.id, status));
+        let is_removed = timeout(self.drain_timeout, removal).await.is_ok();
+        if !is_proposed && !is_removed {
             tracing::warn!(
                 target: "herald::agent",
                 "the other servers have not removed this one from the cluster within {limit:?}: it \

@@ -179,12 +179,12 @@ fn subscriber(
         Format::Plain
     };
     gate.0.lock().format = format;
-    let lines = tracing_subscriber::fmt::layer()
+    let output_layer = tracing_subscriber::fmt::layer()
         .event_format(LineFormatter { format })
         .with_writer(gate)
         .with_filter(level_filter);
     let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
-    let subscriber = Registry::default().with(lines).with(monitor_layer);
+    let subscriber = Registry::default().with(output_layer).with(monitor_layer);
     (subscriber, LevelHandle(handle))
 }
 

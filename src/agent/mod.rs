@@ -392,9 +392,9 @@ async fn start_components(
             // When an agent vanishes and its RPC connections close, the leader marks that agent's
             // node as unreachable, so that DNS prefers instances on other nodes. Subscribe to
             // disconnects before serving, so that none is missed.
-            let closed = listener.subscribe_disconnects();
+            let disconnects = listener.subscribe_disconnects();
             let (settings, reader) = (config.leader.clone(), opened.reader);
-            leader::start_reachability(settings, lan.clone(), reader, raft, closed, middle);
+            leader::start_reachability(settings, lan.clone(), reader, raft, disconnects, middle);
         }
         listener.serve(handlers, &metrics, &layers.front);
     }
@@ -453,11 +453,11 @@ async fn start_local(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
-    let members = lan.clone();
+    let pool = lan.clone();
     let mut local_config = config.local.clone();
     // The anti-entropy interval scales with the size of the cluster.
     local_config.sync.nodes = NodeCount::new(move || {
-        let all = members.members();
+        let all = pool.members();
         let alive = all.iter().filter(|it| it.status == MemberStatus::Alive);
         alive.count()
     });

@@ -52,7 +52,7 @@ pub(super) fn start(
     let (identity, gossip) = (&config.identity, &config.gossip);
     // Load both keyrings first, so that a bad file fails before any pool has started.
     let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
-    let wan = match &gossip.wan {
+    let wan_setup = match &gossip.wan {
         Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
         None => None,
     };
@@ -61,14 +61,14 @@ pub(super) fn start(
         started.map_err(|source| PoolsError::Pool { pool, source })
     };
     let mut agent = agent_tags(identity, config.tls.advertises_tls());
-    let wan = match (wan, agent.wan_tags()) {
-        (Some((wan, keys)), Some(tags)) => {
+    let wan = match (wan_setup, agent.wan_tags()) {
+        (Some((wan_config, keys)), Some(tags)) => {
             let node = LocalNode {
                 name: agent.wan_name().into(),
-                address: wan.advertise,
+                address: wan_config.advertise,
                 tags,
             };
-            let config = pool_config(Scope::Wan, gossip, wan, node, keys);
+            let config = pool_config(Scope::Wan, gossip, wan_config, node, keys);
             Some(start_pool("WAN", config, Arc::new(wan_rules))?)
         }
         _ => None,
@@ -133,13 +133,13 @@ fn pool_config(
     scope: Scope,
     gossip: &Gossip,
     pool: &config::Pool,
-    own: LocalNode,
+    local_node: LocalNode,
     keyring: Option<Keyring>,
 ) -> pool::GossipPoolConfig {
     pool::GossipPoolConfig {
         scope,
         bind: pool.bind,
-        own,
+        own: local_node,
         swim: pool.swim.clone(),
         serf: pool.serf.clone(),
         wire: wire::WireSettings {

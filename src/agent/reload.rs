@@ -137,41 +137,48 @@ impl Reloader {
         // Re-read the files with the original flags, which still override them.
         let flags = running.flags.clone();
         let read = tokio::task::spawn_blocking(move || Config::load(&flags));
-        let new = read.await.map_err(|_| ReloadFailure::Aborted)??;
-        let warnings = new.warnings.iter();
+        let from_files = read.await.map_err(|_| ReloadFailure::Aborted)??;
+        let warnings = from_files.warnings.iter();
         // Skip the warnings that were already logged for the running configuration.
         for warning in warnings.filter(|warning| !running.warnings.contains(warning)) {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
         // Compare with the values at startup, so that the warning repeats until a restart.
-        let changed_keys = self.initial_values.needing_restart(&new.restart_keys);
+        let changed_keys = self
+            .initial_values
+            .needing_restart(&from_files.restart_keys);
         let changed_keys = changed_keys.join(", ");
-        let mut next = running.reloaded(&new);
+        let mut effective = running.reloaded(&from_files);
         // The new per-client connection limits must also fit the total connection limits, which the
         // file descriptor limit may have reduced at startup.
-        descriptors::cap_per_client_limits(&mut next);
+        descriptors::cap_per_client_limits(&mut effective);
         let active_dns = self.targets.dns_settings.as_ref();
-        let dns_settings = active_dns.map(|active| active.prepare(&next.dns_options));
+        let dns_settings = active_dns.map(|active| active.prepare(&effective.dns_options));
         let dns_settings = dns_settings.transpose()?;
-        let limits = next.local.limits.clone();
+        let limits = effective.local.limits.clone();
         // This is the last step that can fail, and the first that changes anything.
-        self.targets.local.load(&next.definitions, limits).await?;
+        self.targets
+            .local
+            .load(&effective.definitions, limits)
+            .await?;
         // Nothing below can fail, so the reload applies completely from here on.
         if let (Some(active), Some(settings)) = (active_dns, dns_settings) {
             active.apply(settings);
         }
-        super::state::apply_memory_limits(&self.targets.capacity, &next);
-        http.set_max_connections_per_client(next.http.max_connections_per_client);
-        if let (Some(max), Some(rpc)) = (&self.targets.max_rpc_connections_per_client, &next.rpc) {
+        super::state::apply_memory_limits(&self.targets.capacity, &effective);
+        http.set_max_connections_per_client(effective.http.max_connections_per_client);
+        if let (Some(max), Some(rpc)) =
+            (&self.targets.max_rpc_connections_per_client, &effective.rpc)
+        {
             max.store(rpc.max_conns_per_client, Ordering::Relaxed);
         }
         if let Some(log_level) = &self.targets.log_level {
-            log_level.set(next.log.level);
+            log_level.set(effective.log.level);
         }
-        watches.load(&next.watches);
-        self.debug_config.store(Arc::new(next.to_debug_json()));
-        let meta = next.local.node.meta.clone();
-        *running = next;
+        watches.load(&effective.watches);
+        self.debug_config.store(Arc::new(effective.to_debug_json()));
+        let meta = effective.local.node.meta.clone();
+        *running = effective;
         self.targets.local.set_meta(meta).await;
         if !changed_keys.is_empty() {
             tracing::warn!(

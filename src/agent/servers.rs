@@ -65,9 +65,10 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
     let local = local_server(config);
     // A server with join addresses first looks for an existing cluster. Startup does not wait for
     // that search.
-    let alone = local.bootstrap && !local.has_join_addresses && !raft.status().is_initialized();
+    let bootstraps_alone =
+        local.bootstrap && !local.has_join_addresses && !raft.status().is_initialized();
     leader::start_servers(local, lan.clone(), raft, tasks);
-    if alone {
+    if bootstraps_alone {
         let mut status = raft.subscribe_status();
         let leads = status.wait_for(|status| status.is_leader());
         // After a timeout the server keeps trying. Until it succeeds, requests that need a leader
@@ -105,9 +106,9 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
             let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
                 continue;
             };
-            let mut local = Arc::unwrap_or_clone(Arc::clone(&local.tags));
-            local.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
-            if let Err(error) = pool.set_tags(local).await {
+            let mut local_tags = Arc::unwrap_or_clone(Arc::clone(&local.tags));
+            local_tags.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
+            if let Err(error) = pool.set_tags(local_tags).await {
                 tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
             }
         }

@@ -92,10 +92,10 @@ pub(super) async fn open(
     let (writer, reader) = (server.writer, server.reader);
     let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
     leader::start_history(lan.clone(), reader.clone(), &raft, tasks);
-    let others = client::other_servers(config, lan, metrics, tasks);
+    let other_servers = client::other_servers(config, lan, metrics, tasks);
     let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
         .with_gossip(Some(membership.clone()))
-        .with_peers(others)
+        .with_peers(other_servers)
         .with_wan(&config.rpc_pool, metrics, tasks);
     // `Datacenters` holds local copies of other datacenters' data. It is attached even if DNS is
     // disabled, because cached API reads also use these copies.

@@ -26,11 +26,11 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
     let lan = lan.clone();
     tasks.spawn(async move {
         let mut changed = lan.members_changed();
-        let mut known = BTreeSet::new();
+        let mut already_warned = BTreeSet::new();
         loop {
             changed.mark_unchanged();
             let current = streaming_members(&lan.members());
-            for (name, build) in current.difference(&known) {
+            for (name, build) in current.difference(&already_warned) {
                 tracing::warn!(
                     target: "herald::agent",
                     "{name} runs Consul {build}: set use_streaming_backend = false in its \
@@ -38,7 +38,7 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
                      no instances"
                 );
             }
-            known = current;
+            already_warned = current;
             // Sleep first, so that a burst of member changes causes one scan.
             tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             if changed.changed().await.is_err() {
@@ -50,8 +50,8 @@ pub(super) fn spawn_warnings(lan: &Pool, tasks: &Tasks) {
 
 /// Returns the names and versions of the members that use streaming by default.
 fn streaming_members(members: &[Member]) -> BTreeSet<(String, String)> {
-    let others = members.iter().filter(|it| !tags::is_herald(&it.tags));
-    let builds = others.filter_map(|member| {
+    let non_herald = members.iter().filter(|it| !tags::is_herald(&it.tags));
+    let builds = non_herald.filter_map(|member| {
         let build = Build::find(member.tags.get("build")?)?;
         (build >= FIRST_STREAMING_RELEASE).then(|| (member.name.clone(), build.to_string()))
     });

@@ -90,11 +90,11 @@ fn nodes(options: &NodesOptions) -> Result<()> {
         eprintln!("No nodes match the given query - try expanding your search.");
         return Ok(());
     }
-    let mut head = row!["Node", "ID", "Address", "DC"];
+    let mut header = row!["Node", "ID", "Address", "DC"];
     if options.detailed {
-        head.extend(row!["TaggedAddresses", "Meta"]);
+        header.extend(row!["TaggedAddresses", "Meta"]);
     }
-    let mut rows = vec![head];
+    let mut rows = vec![header];
     // A node appears once for each of its instances.
     for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
         // Show the whole UUID, or only its first group of digits.
@@ -190,9 +190,9 @@ fn services(options: &ServicesOptions) -> Result<()> {
 }
 
 /// Groups the instances of a node by service name, and merges their tags.
-fn tags_by_service(found: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
+fn tags_by_service(node_services: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
-    for (_, instance) in found.into_iter().flat_map(|node| node.services) {
+    for (_, instance) in node_services.into_iter().flat_map(|node| node.services) {
         let tags = services.entry(instance.service).or_default();
         tags.extend(instance.tags.into_iter().flatten());
     }

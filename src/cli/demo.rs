@@ -124,24 +124,24 @@ impl Demo {
     }
 
     async fn show_failure(&self) -> Result<()> {
-        let [(failed, ..), rest @ ..] = INSTANCES;
+        let [(failed, ..), healthy @ ..] = INSTANCES;
         announce(&format!("The check of {failed} fails:"));
         // The check of a service has the ID `service:<service ID>` by default.
         let path = format!("/v1/agent/check/fail/service:{failed}?note=out%20of%20order");
         self.put(&path, &Value::Null).await?;
         announce("DNS no longer returns that instance:");
         let answer = self.dig("hello.service.consul SRV").await?;
-        expect("ports", &answer.ports(), &rest.map(|(.., port)| port))?;
-        expect_glue(&answer, rest.len())
+        expect("ports", &answer.ports(), &healthy.map(|(.., port)| port))?;
+        expect_glue(&answer, healthy.len())
     }
 
     /// Prints and sends a request.
     async fn put(&self, path: &str, body: &Value) -> Result<()> {
-        let shown = match body {
+        let body_text = match body {
             Value::Null => String::new(),
             body => format!("  {body}"),
         };
-        print(&format!("PUT {path}{shown}\n"));
+        print(&format!("PUT {path}{body_text}\n"));
         self.client.put(path, body).await?;
         Ok(())
     }
@@ -191,11 +191,11 @@ where
 /// which saves clients a second query.
 fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
     let targets = answer.targets();
-    let with_glue = targets.iter().filter(|it| answer.glue(it).is_some());
-    let with_address = with_glue.count();
+    let glued_targets = targets.iter().filter(|it| answer.glue(it).is_some());
+    let glue_count = glued_targets.count();
     ensure!(
-        with_address == count,
-        "wrong answer: {with_address} targets have a glue address, expected {count}"
+        glue_count == count,
+        "wrong answer: {glue_count} targets have a glue address, expected {count}"
     );
     Ok(())
 }

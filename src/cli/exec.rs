@@ -205,13 +205,13 @@ impl Options {
     /// Prints replies as they arrive, until none has arrived for the wait time.
     async fn collect_replies(&self, keys: &KvClient, location: &JobLocation) -> Result<Progress> {
         let (mut progress, mut seen) = (Progress::default(), BTreeSet::new());
-        let (directory, mut index, mut deadline) =
+        let (key_prefix, mut index, mut deadline) =
             (location.key_prefix(), 0, clock::now() + self.wait);
         loop {
             let wait = deadline.saturating_duration_since(clock::now());
             let blocking = Some(BlockingQuery { index, wait });
             // An empty separator lists the keys at every depth.
-            let listed = keys.keys(&directory, "", blocking).await?;
+            let listed = keys.keys(&key_prefix, "", blocking).await?;
             index = listed.index;
             // The list always has every key, so skip those that were already printed.
             let unseen = listed.content.iter().filter(|&it| seen.insert(it.clone()));

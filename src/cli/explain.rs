@@ -30,16 +30,16 @@ pub(super) struct Options {
 pub(super) fn run(options: &Options) -> Result<()> {
     let path = path(&options.question)?;
     let client = options.connection.client()?;
-    let error = "Error explaining";
+    let error_context = "Error explaining";
     match options.format.as_str() {
         "text" => {
-            let mut explanation = block_on(client.get(&path))?.context(error)?;
+            let mut explanation = block_on(client.get(&path))?.context(error_context)?;
             block_on(suggestion::add_suggestion(&mut explanation, &client))?;
             show(&explanation);
         }
         "json" => {
             // Decode into a plain value, so that fields unknown to this version are preserved.
-            let explanation: Value = block_on(client.get(&path))?.context(error)?;
+            let explanation: Value = block_on(client.get(&path))?.context(error_context)?;
             print(&format!("{explanation:#}\n"));
         }
         other => bail!("-format {other:?} must be text or json"),
@@ -49,11 +49,11 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 /// Returns the API path that explains `question`: a name, optionally followed by a record type.
 fn path(question: &[String]) -> Result<String> {
-    let path = |name: &str| format!("/v1/dns/explain?name={}", encode(name));
+    let path_for = |name: &str| format!("/v1/dns/explain?name={}", encode(name));
     let count = question.len();
     match question {
-        [name] => Ok(path(name)),
-        [name, record_type] => Ok(format!("{}&type={}", path(name), encode(record_type))),
+        [name] => Ok(path_for(name)),
+        [name, record_type] => Ok(format!("{}&type={}", path_for(name), encode(record_type))),
         [] => bail!("A name is required, for example: herald explain web.service.consul SRV"),
         [..] => bail!("Expected a name and an optional type, got {count} arguments"),
     }
@@ -110,8 +110,8 @@ fn show_instances(instances: &Instances) {
 
 /// Prints a table of the responses that different kinds of DNS client would get.
 fn show_answers(answers: &[ClientAnswer]) {
-    let head = row!["Client", "Status", "Records", "Bytes", "TC", "Left out"];
-    let mut rows = vec![head];
+    let header = row!["Client", "Status", "Records", "Bytes", "TC", "Left out"];
+    let mut rows = vec![header];
     rows.extend(answers.iter().map(|it| {
         let tc = if it.truncated { "yes" } else { "no" };
         let limit = it.limit.as_deref().unwrap_or("nothing");

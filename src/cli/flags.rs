@@ -58,8 +58,8 @@ fn normalise(
     let positionals = || command.get_positionals();
     let runs_program = positionals().any(Arg::is_trailing_var_arg_set);
     let allows_dashed_operand = positionals().any(Arg::is_allow_hyphen_values_set);
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
+    let mut remaining = arguments.iter();
+    while let Some(argument) = remaining.next() {
         if argument == "--" {
             break;
         }
@@ -75,7 +75,7 @@ fn normalise(
             Some((flag, value)) => (flag, Some(value.to_owned())),
             None => (flag, None),
         };
-        let Some(known) = find(command, flag) else {
+        let Some(definition) = find(command, flag) else {
             match flag {
                 "h" | "help" => return Ok(None),
                 // In `kv put`, the argument after the key is data even if it starts with a dash,
@@ -89,10 +89,10 @@ fn normalise(
         };
         // A boolean never consumes the next argument. Any other flag does, even one that starts
         // with a dash.
-        let value = match (is_boolean(known), value) {
+        let value = match (is_boolean(definition), value) {
             (true, value) => boolean(flag, value.as_deref())?.to_string(),
             (false, Some(value)) => value,
-            (false, None) => rest
+            (false, None) => remaining
                 .next()
                 .cloned()
                 .ok_or_else(|| format!("flag needs an argument: -{flag}"))?,
@@ -100,7 +100,7 @@ fn normalise(
         // With `=`, clap cannot mistake a value such as `-1` for a flag.
         normalised.push(format!("--{flag}={value}"));
     }
-    operands.extend(rest.cloned());
+    operands.extend(remaining.cloned());
     if !operands.is_empty() {
         normalised.push("--".to_owned());
         normalised.append(&mut operands);
@@ -113,8 +113,8 @@ fn unknown_flag(name: &str, command: &Command, flag: &str) -> String {
     if UNSUPPORTED_FLAGS.contains(&flag) {
         return format!("flag not supported yet: -{flag}");
     }
-    let shown = command.get_arguments().filter(|known| !known.is_hide_set());
-    let names: Vec<&str> = shown.filter_map(Arg::get_long).collect();
+    let visible_flags = command.get_arguments().filter(|known| !known.is_hide_set());
+    let names: Vec<&str> = visible_flags.filter_map(Arg::get_long).collect();
     let hint = match closest_match(flag, &names) {
         Some(suggestion) => format!(", did you mean -{suggestion}?"),
         None => format!(" (herald {name} -h lists the flags)"),
@@ -161,14 +161,14 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
 
 /// Formats a clap error in the wording of Go's flag package.
 fn go_style_error(error: &clap::Error) -> String {
-    let text = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => text.clone(),
+    let context_text = |kind| match error.get(kind) {
+        Some(ContextValue::String(context_text)) => context_text.clone(),
         _ => String::new(),
     };
     match error.kind() {
         ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
-            let value = text(ContextKind::InvalidValue);
-            let what = display_name(&text(ContextKind::InvalidArg));
+            let value = context_text(ContextKind::InvalidValue);
+            let what = display_name(&context_text(ContextKind::InvalidArg));
             // A custom value parser supplies its own reason. Otherwise list the valid values.
             let reason = std::error::Error::source(error)
                 .map(|source| format!(": {source}"))
@@ -177,11 +177,14 @@ fn go_style_error(error: &clap::Error) -> String {
             format!("invalid value {value:?} for {what}{reason}")
         }
         ErrorKind::UnknownArgument | ErrorKind::TooManyValues => {
-            format!("unexpected argument {:?}", text(ContextKind::InvalidArg))
+            format!(
+                "unexpected argument {:?}",
+                context_text(ContextKind::InvalidArg)
+            )
         }
         ErrorKind::MissingRequiredArgument => "a required argument is missing".to_owned(),
         ErrorKind::ArgumentConflict => {
-            let argument = text(ContextKind::InvalidArg);
+            let argument = context_text(ContextKind::InvalidArg);
             let others = match error.get(ContextKind::PriorArg) {
                 Some(ContextValue::String(other)) => display_name(other),
                 Some(ContextValue::Strings(others)) if !others.is_empty() => {

@@ -61,10 +61,10 @@ struct Change {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    let (client, error) = (options.connection.client()?, "Error reading the history");
+    let (client, error_context) = (options.connection.client()?, "Error reading the history");
     let path = options.path();
-    let (headers, response) =
-        block_on(client.send_and_decode::<Value>(Method::GET, &path, ""))?.context(error)?;
+    let (headers, response) = block_on(client.send_and_decode::<Value>(Method::GET, &path, ""))?
+        .context(error_context)?;
     let known_leader = headers.get("x-consul-knownleader");
     if known_leader.is_some_and(|it| it == "false") {
         eprintln!("The server has no leader: changes since it lost the leader are missing.");
@@ -73,7 +73,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         print(&format!("{response:#}\n"));
         return Ok(());
     }
-    let changes = Vec::<Change>::deserialize(response).context(error)?;
+    let changes = Vec::<Change>::deserialize(response).context(error_context)?;
     let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Output"]];
     // The API returns the newest first, but a terminal is read from the bottom.
     rows.extend(changes.iter().rev().map(|it| {
@@ -96,7 +96,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
 impl Options {
     fn path(&self) -> String {
         // The API takes Unix times in milliseconds. Clamp to 1, because 0 means no filter.
-        let time = |age| {
+        let to_unix_millis = |age| {
             let time = clock::since_epoch().saturating_sub(age);
             time.as_millis().max(1).to_string()
         };
@@ -104,8 +104,8 @@ impl Options {
             parameter("service", self.service.as_slice()),
             parameter("node", self.node.as_slice()),
             parameter("kind", self.kind.as_slice()),
-            parameter("since", self.since.map(time).as_slice()),
-            parameter("until", self.until.map(time).as_slice()),
+            parameter("since", self.since.map(to_unix_millis).as_slice()),
+            parameter("until", self.until.map(to_unix_millis).as_slice()),
             vec![format!("limit={}", self.limit), "stale=".to_owned()],
             self.read.datacenter(),
         ];

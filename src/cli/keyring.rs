@@ -151,7 +151,7 @@ impl Options {
 
 impl Pool {
     fn print(&self, keys: &BTreeMap<String, usize>) {
-        let (datacenter, all) = (escape(&self.datacenter), self.num_nodes);
+        let (datacenter, total_members) = (escape(&self.datacenter), self.num_nodes);
         match (self.wan, self.segment.as_str()) {
             (true, _) => print("\nWAN:\n"),
             (false, "") => print(&format!("\n{datacenter} (LAN):\n")),
@@ -163,8 +163,11 @@ impl Pool {
         for (name, message) in &self.messages {
             print(&format!("  ===> {}: {}\n", escape(name), escape(message)));
         }
-        for (key, members) in keys {
-            print(&format!("  {} [{members}/{all}]\n", escape(key)));
+        for (key, members_with_key) in keys {
+            print(&format!(
+                "  {} [{members_with_key}/{total_members}]\n",
+                escape(key)
+            ));
         }
     }
 }

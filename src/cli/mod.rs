@@ -185,7 +185,7 @@ pub fn run(arguments: &[String]) -> u8 {
 fn format_error(error: &anyhow::Error) -> String {
     // Ignore case and the `(os error N)` suffix, because a message may quote its cause with or
     // without them.
-    let plain = |text: &str| {
+    let normalize = |text: &str| {
         let end = text.find(" (os error").unwrap_or(text.len());
         text.get(..end).unwrap_or(text).to_lowercase()
     };
@@ -193,18 +193,18 @@ fn format_error(error: &anyhow::Error) -> String {
         let cause = cause.to_string();
         match text.as_str() {
             "" => cause,
-            message if plain(message).contains(&plain(&cause)) => text,
+            message if normalize(message).contains(&normalize(&cause)) => text,
             message => format!("{message}: {cause}"),
         }
     })
 }
 
 fn dispatch(arguments: &[String]) -> Result<(), Exit> {
-    let Some((first, rest)) = arguments.split_first() else {
+    let Some((name, rest)) = arguments.split_first() else {
         eprint!("{}", overview());
         return Err(Exit::Code(127));
     };
-    if let Some(flag) = first.strip_prefix('-') {
+    if let Some(flag) = name.strip_prefix('-') {
         // The version and help flags are the only ones allowed before a command.
         return match flag.trim_start_matches('-') {
             "v" | "version" => version::run(&[]),
@@ -218,14 +218,14 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
         };
     }
     // Consul commands that herald lacks get a reason instead of a spelling suggestion.
-    if let Some(error) = unsupported::rejection(first) {
+    if let Some(error) = unsupported::rejection(name) {
         return Err(error);
     }
-    let Some(command) = COMMANDS.iter().find(|command| command.name == first) else {
-        eprintln!("{}", unknown_command("herald", &COMMANDS, first));
+    let Some(command) = COMMANDS.iter().find(|command| command.name == name) else {
+        eprintln!("{}", unknown_command("herald", &COMMANDS, name));
         return Err(Exit::Code(127));
     };
-    (command.run)(first, rest)
+    (command.run)(name, rest)
 }
 
 /// Builds the one-line error for an unknown subcommand of `program`.
@@ -250,17 +250,22 @@ fn dispatch_subcommand(
         about + "Subcommands:\n\n" + &list(commands)
     };
     // Without a subcommand the help is an error, so it goes to standard error.
-    let Some((first, rest)) = arguments.split_first() else {
+    let Some((subcommand, rest)) = arguments.split_first() else {
         eprint!("{}", help());
         return Err(Exit::Code(1));
     };
-    if matches!(first.as_str(), "-h" | "--h" | "-help" | "--help") {
+    if matches!(subcommand.as_str(), "-h" | "--h" | "-help" | "--help") {
         return Err(Exit::Help(help()));
     }
-    let Some(command) = commands.iter().find(|command| command.name == first) else {
-        return Err(anyhow!(unknown_command(&format!("herald {name}"), commands, first)).into());
+    let Some(command) = commands.iter().find(|command| command.name == subcommand) else {
+        return Err(anyhow!(unknown_command(
+            &format!("herald {name}"),
+            commands,
+            subcommand
+        ))
+        .into());
     };
-    (command.run)(&format!("{name} {first}"), rest)
+    (command.run)(&format!("{name} {subcommand}"), rest)
 }
 
 fn overview() -> String {

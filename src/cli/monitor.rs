@@ -38,14 +38,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
 async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
     let mut reader_gone = false;
-    let mut log = StreamEscaper::default();
+    let mut escaper = StreamEscaper::default();
     let ended = client.stream(path, |bytes| {
         let mut out = std::io::stdout().lock();
         let written = if json {
             // JSON output is already escaped.
             out.write_all(bytes)
         } else {
-            out.write_all(log.escape_lines(bytes).as_bytes())
+            out.write_all(escaper.escape_lines(bytes).as_bytes())
         };
         // Flush each chunk, so that a pipe sees lines promptly. A closed pipe ends the command.
         if written.and_then(|()| out.flush()).is_err() {

@@ -91,17 +91,17 @@ fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
     let about = command.get_long_about().or(command.get_about());
     let about = about.map_or(leaf.about.to_owned(), ToString::to_string);
     let mut paragraphs = vec![format!("### {name}\n"), sentence(&about) + "\n"];
-    let mut specific = rows(command);
+    let mut specific_rows = rows(command);
     let mut links = Vec::new();
     for (group, rows) in common {
         // Link to a shared group only if the command has every one of its flags.
-        if rows.iter().all(|row| specific.contains(row)) {
-            specific.retain(|row| !rows.contains(row));
+        if rows.iter().all(|row| specific_rows.contains(row)) {
+            specific_rows.retain(|row| !rows.contains(row));
             links.push(format!("the [{group} flags](#{group}-flags)"));
         }
     }
-    if !specific.is_empty() {
-        paragraphs.push(table(["flag or argument", "meaning"], specific));
+    if !specific_rows.is_empty() {
+        paragraphs.push(table(["flag or argument", "meaning"], specific_rows));
     }
     if !links.is_empty() {
         paragraphs.push(format!("It accepts {}.\n", links.join(" and ")));

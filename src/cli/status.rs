@@ -136,7 +136,7 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         // The first read is not retried: if it fails, the command line is most likely wrong.
         let first = fetch_overview(client, 0).await;
         let mut response = Ok(first.context("Error reading the status")?);
-        let mut last = String::new();
+        let mut last_printed = String::new();
         loop {
             let (index, text) = match response {
                 Ok((index, response)) => (index, describe(&response, format)?.1),
@@ -145,14 +145,14 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
                 Err(error) => (0, describe_error(&error, format)),
             };
             // The query also returns on a timeout, or for a change that the output does not show.
-            if text != last {
+            if text != last_printed {
                 // JSON needs no separator, since programs read one value after another.
                 if format == Format::Text {
                     let now = clock::Utc::new(clock::since_epoch()).to_string();
                     print(&format!("--- {}\n", truncate_to_seconds(&now)));
                 }
                 print(&text);
-                last = text;
+                last_printed = text;
             }
             tokio::time::sleep(WATCH_INTERVAL).await;
             response = fetch_overview(client, index).await;
@@ -193,7 +193,7 @@ impl Overview {
         let (services, instances, nodes) = (&self.services, &self.instances, &self.nodes);
         // Without a leader, the health of instances in the catalog cannot change. Whether a node is
         // up is still known from gossip.
-        let (instances, staleness_note) = if self.leader.is_empty() {
+        let (instances_line, staleness_note) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
             let staleness_note = " (as of the last leader)";
             (
@@ -204,12 +204,13 @@ impl Overview {
             (format!("{} of {} up", instances.up, instances.all), "")
         };
         let (down, degraded, all) = (services.down, services.degraded, services.all);
-        let services = format!("{down} down, {degraded} degraded, {all} total{staleness_note}");
+        let services_line =
+            format!("{down} down, {degraded} degraded, {all} total{staleness_note}");
         let nodes_up = nodes.all.saturating_sub(nodes.down);
         let mut rows = vec![
             row!["Servers:", self.quorum()],
-            row!["Services:", services],
-            row!["Instances:", instances],
+            row!["Services:", services_line],
+            row!["Instances:", instances_line],
             row!["Nodes:", format!("{nodes_up} of {} up", nodes.all)],
         ];
         if self.leader.is_empty() {
@@ -257,8 +258,12 @@ impl Overview {
             let since = format_since(it.since.as_deref());
             row![it.name, state, up, since, it.output]
         });
-        let all = self.services.down.saturating_add(self.services.degraded);
-        section(row!["Service", "State", "Up", "Since", "Why"], rows, all)
+        let troubled_count = self.services.down.saturating_add(self.services.degraded);
+        section(
+            row!["Service", "State", "Up", "Since", "Why"],
+            rows,
+            troubled_count,
+        )
     }
 
     fn failovers(&self) -> String {
@@ -271,13 +276,13 @@ impl Overview {
     }
 }
 
-/// Renders a table after a blank line. `all` is the total number of entries: if `rows` has fewer, a
+/// Renders a table after a blank line. `total` is the number of entries: if `rows` has fewer, a
 /// last line says how many are omitted.
-fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, all: usize) -> String {
+fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, total: usize) -> String {
     let rows = std::iter::once(head).chain(rows).collect_vec();
     // `rows` includes the header.
-    match all.saturating_sub(rows.len() - 1) {
-        _ if all == 0 => String::new(),
+    match total.saturating_sub(rows.len() - 1) {
+        _ if total == 0 => String::new(),
         0 => format!("\n{}", table(&rows)),
         more => format!("\n{}and {more} more\n", table(&rows)),
     }

@@ -94,10 +94,10 @@ impl KnownNames {
                 }
                 _ => format!("{}.node", closest(word, &self.nodes)?),
             },
-            [before @ .., keyword] => match closest_match(keyword, &["service", "node"])? {
+            [name_labels @ .., keyword] => match closest_match(keyword, &["service", "node"])? {
                 // Node names may contain dots.
-                "node" => format!("{}.node", closest(&before.join("."), &self.nodes)?),
-                _ => format!("{}.service", self.correct_service(before)?),
+                "node" => format!("{}.node", closest(&name_labels.join("."), &self.nodes)?),
+                _ => format!("{}.service", self.correct_service(name_labels)?),
             },
         };
         Some(corrected + &datacenter)

@@ -89,11 +89,11 @@ impl StreamEscaper {
         while let Some(chunk) = chunks.next() {
             output += &escape_lines(chunk.valid());
             let invalid = chunk.invalid();
-            let unfinished = std::str::from_utf8(invalid)
+            let is_incomplete = std::str::from_utf8(invalid)
                 .is_err_and(|error| error.error_len().is_none() && !invalid.is_empty());
             // Only an incomplete sequence at the very end of the buffer can be completed by the
             // next call.
-            if unfinished && chunks.peek().is_none() && invalid.len() < MAX_UTF8_BYTES {
+            if is_incomplete && chunks.peek().is_none() && invalid.len() < MAX_UTF8_BYTES {
                 self.partial = invalid.to_vec();
             } else if !invalid.is_empty() {
                 output.push(char::REPLACEMENT_CHARACTER);

@@ -32,7 +32,7 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
 /// value, since that is how users type them.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
     let long_about = strip_backticks(command.get_long_about().or(command.get_about()));
-    let named = clap::Command::new(name)
+    let leaf_command = clap::Command::new(name)
         .about(about)
         .long_about(long_about)
         .disable_help_flag(true)
@@ -41,7 +41,7 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
     arguments.sort_by_key(|argument| argument.get_long());
     // Position 0 is taken by `-h`.
     let ordered = arguments.into_iter().zip(1..);
-    ordered.fold(named, |named, (argument, position)| {
+    ordered.fold(leaf_command, |leaf_command, (argument, position)| {
         // A boolean flag is declared again as a plain switch, so that completions do not offer a
         // value after it.
         let argument = if is_boolean(argument) {
@@ -53,7 +53,7 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
             let help = strip_backticks(argument.get_help());
             argument.clone().help(help)
         };
-        named.arg(argument.display_order(position))
+        leaf_command.arg(argument.display_order(position))
     })
 }
 

@@ -69,8 +69,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let subject = options.subject()?;
     let client = options.connection.client()?;
     if options.program.is_empty() {
-        let shown = block_on(subject.read_pretty(&client))?.context("Error querying agent")?;
-        print(&format!("{shown}\n"));
+        let json = block_on(subject.read_pretty(&client))?.context("Error querying agent")?;
+        print(&format!("{json}\n"));
         return Ok(());
     }
     block_on(run_on_changes(Watcher::new(client, subject), options))?
@@ -128,16 +128,16 @@ impl Options {
     /// Runs the program to completion with `change` on its standard input. Returns `false` if the
     /// watch was interrupted, which terminates the program.
     async fn run_program(&self, change: &WatchUpdate, signals: &mut Signals) -> Result<bool> {
-        let (line, index) = (self.program.join(" "), change.index.to_string());
+        let (command_line, index) = (self.program.join(" "), change.index.to_string());
         let args = if self.shell {
-            shell_command(&line)
+            shell_command(&command_line)
         } else {
             self.program.clone()
         };
         let variables = [(INDEX_ENV_VAR, index.as_str())];
         let mut program =
             ForegroundProcess::spawn(&args, &variables, StdinMode::Piped, SIGNAL_POLICY)
-                .with_context(|| format!("Error executing handler {line:?}"))?;
+                .with_context(|| format!("Error executing handler {command_line:?}"))?;
         let stdin = program.take_stdin();
         let mut stdin = ChildStdin::from_std(stdin.context("the handler has no standard input")?)?;
         // Ignore write errors: the program need not read its input, and a daemon it spawned may

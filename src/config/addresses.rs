@@ -52,12 +52,12 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
             "cloud auto-join is not supported ({text:?}): list host names or addresses"
         ));
     }
-    let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
+    let validated = |target: &str| validate_target(target).map(|()| target.to_owned());
     match expand_or_empty(text)? {
         // `Borrowed` means that `text` has no template. Only a template's output is split, so a
         // space in a literal target is an error.
-        Cow::Borrowed(plain) => Ok(vec![valid(plain)?]),
-        Cow::Owned(addresses) => addresses.split_whitespace().map(valid).collect(),
+        Cow::Borrowed(plain) => Ok(vec![validated(plain)?]),
+        Cow::Owned(addresses) => addresses.split_whitespace().map(validated).collect(),
     }
 }
 
@@ -100,22 +100,24 @@ fn validate_target(target: &str) -> Result<(), String> {
     if target.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
-    let port = if let Some(rest) = target.strip_prefix('[') {
+    let port_suffix = if let Some(rest) = target.strip_prefix('[') {
         match rest.split_once(']') {
-            Some((host, port)) if host.parse::<IpAddr>().is_ok() => port,
+            Some((host, port_suffix)) if host.parse::<IpAddr>().is_ok() => port_suffix,
             _ => return reject("the brackets must contain an IP address"),
         }
     } else {
-        let (host, port) = target.split_at(target.find(':').unwrap_or(target.len()));
+        let (host, port_suffix) = target.split_at(target.find(':').unwrap_or(target.len()));
         if !is_host(host) {
             return reject("expected a name or address with an optional port");
         }
-        port
+        port_suffix
     };
-    let number = port.strip_prefix(':').and_then(|port| port.parse().ok());
+    let number = port_suffix
+        .strip_prefix(':')
+        .and_then(|port_suffix| port_suffix.parse().ok());
     match number {
         Some(1_u16..) => Ok(()),
-        None if port.is_empty() => Ok(()),
+        None if port_suffix.is_empty() => Ok(()),
         _ => reject("its port is not a number from 1 to 65535"),
     }
 }

@@ -38,10 +38,10 @@ fn rename_below(block: &str, node: &mut Node, warnings: &mut Vec<Problem>) {
         let path = format!("{block}.{key}");
         let path = path.trim_start_matches('.');
         match RENAMED.iter().find(|it| (it.0, it.1) == (block, &key)) {
-            Some(&(_, _, name)) => {
-                let message = format!("is deprecated: use {block}.{name}");
+            Some(&(_, _, new_name)) => {
+                let message = format!("is deprecated: use {block}.{new_name}");
                 warnings.push(Problem::at(entry.location.clone(), message).with_parent(path));
-                name.clone_into(&mut entry.key);
+                new_name.clone_into(&mut entry.key);
             }
             None => rename_below(path, &mut entry.node, warnings),
         }

@@ -27,23 +27,23 @@ pub(super) struct Interface {
 
 /// Returns all addresses of this machine in the system's order, or none if they cannot be listed.
 pub(super) fn all() -> Vec<Interface> {
-    let Ok(found) = nix::ifaddrs::getifaddrs() else {
+    let Ok(entries) = nix::ifaddrs::getifaddrs() else {
         return Vec::new();
     };
-    let default = default_interface();
+    let default_route_name = default_interface();
     let address_of = |storage: nix::sys::socket::SockaddrStorage| -> Option<IpAddr> {
         let v4 = storage.as_sockaddr_in().map(|address| address.ip().into());
         v4.or_else(|| storage.as_sockaddr_in6().map(|address| address.ip().into()))
     };
-    found
-        .filter_map(|found| {
+    entries
+        .filter_map(|entry| {
             Some(Interface {
                 // Skip link-layer entries, which have no IP address.
-                address: address_of(found.address?)?,
-                prefix: found.netmask.and_then(address_of).map_or(0, prefix_length),
-                flags: found.flags,
-                has_default_route: default.as_deref() == Some(&*found.interface_name),
-                name: found.interface_name,
+                address: address_of(entry.address?)?,
+                prefix: entry.netmask.and_then(address_of).map_or(0, prefix_length),
+                flags: entry.flags,
+                has_default_route: default_route_name.as_deref() == Some(&*entry.interface_name),
+                name: entry.interface_name,
             })
         })
         .collect()
@@ -52,9 +52,9 @@ pub(super) fn all() -> Vec<Interface> {
 /// Returns the networks of this machine's interfaces, sorted and deduplicated.
 pub(super) fn networks() -> Vec<types::Network> {
     // A prefix of 0 means that there is no netmask, so only the address itself is known.
-    let network = |found: Interface| match found.prefix {
-        0 => IpNet::from(found.address),
-        _ => found.network(),
+    let network = |interface: Interface| match interface.prefix {
+        0 => IpNet::from(interface.address),
+        _ => interface.network(),
     };
     let networks = all().into_iter().map(network).sorted().dedup();
     networks.map(types::Network::from).collect()

@@ -215,7 +215,7 @@ fn find_files(
             }
             continue;
         }
-        let mut found = Vec::new();
+        let mut directory_files = Vec::new();
         for entry in fs::read_dir(path).map_err(cannot_read(path))? {
             let path = entry.map_err(cannot_read(path))?.path();
             let Some(format) = format.or_else(|| Format::from_extension(&path)) else {
@@ -224,12 +224,12 @@ fn find_files(
             // A dangling link or an inaccessible file is an error. Skipping it would silently
             // remove its services from the catalog.
             if fs::metadata(&path).map_err(cannot_read(&path))?.is_file() {
-                found.push((path, format));
+                directory_files.push((path, format));
             }
         }
         // Later files win, and `read_dir` returns them in no defined order.
-        found.sort_by(|(left, _), (right, _)| left.cmp(right));
-        files.extend(found);
+        directory_files.sort_by(|(left, _), (right, _)| left.cmp(right));
+        files.extend(directory_files);
     }
     Ok(files)
 }

@@ -252,12 +252,12 @@ impl Config {
     /// `new`.
     #[must_use]
     pub fn reloaded(&self, new: &Self) -> Self {
-        let mut next = self.clone();
-        next.reload(new);
+        let mut reloaded = self.clone();
+        reloaded.reload(new);
         // This node's catalog entry contains the node metadata, which is reloadable, so rebuild the
         // entry.
-        next.local.node = next.identity.node_entry();
-        next
+        reloaded.local.node = reloaded.identity.node_entry();
+        reloaded
     }
 
     /// Returns the configuration as JSON under Consul's names, without secrets.
@@ -289,10 +289,10 @@ impl Config {
     /// addresses, and closes the rest.
     pub fn adopt_sockets(&mut self, mut sockets: InheritedSockets) {
         // DNS listens on both UDP and TCP; HTTP only on TCP.
-        let datagrams = self.dns_addresses();
-        let listeners = [datagrams.as_slice(), &self.http.listen].concat();
+        let udp_addresses = self.dns_addresses();
+        let tcp_addresses = [udp_addresses.as_slice(), &self.http.listen].concat();
         let workers = self.dns.as_ref().map_or(0, dns::Config::worker_count);
-        sockets.retain_configured(&datagrams, &listeners, workers);
+        sockets.retain_configured(&udp_addresses, &tcp_addresses, workers);
         if let Some(dns) = &mut self.dns {
             dns.sockets = sockets.clone();
         }
@@ -317,11 +317,11 @@ impl Config {
     }
 
     fn dns_addresses(&self) -> Vec<SocketAddr> {
-        let all = self
+        let endpoints = self
             .dns
             .iter()
             .flat_map(|dns| dns.addresses.iter().map(|ip| (*ip, dns.port)));
-        all.map(SocketAddr::from).collect()
+        endpoints.map(SocketAddr::from).collect()
     }
 
     /// Validates the static zones, unless DNS is disabled.

@@ -30,12 +30,12 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
         Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port)),
         _ => (text, None),
     };
-    let number = match port {
+    let port_number = match port {
         // `domain` is the service name of port 53, which Go accepts.
         None | Some("domain") => DNS_PORT,
         Some(port) => {
-            let number = port.parse().ok().filter(|number| *number > 0);
-            number.ok_or("its port is not a number from 1 to 65535")?
+            let port_number = port.parse().ok().filter(|port_number| *port_number > 0);
+            port_number.ok_or("its port is not a number from 1 to 65535")?
         }
     };
     let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
@@ -44,12 +44,12 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
         "" => "0.0.0.0",
         host => host,
     };
-    let found = (host, number).to_socket_addrs();
-    let found =
-        found.map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
+    let resolved = (host, port_number).to_socket_addrs();
+    let resolved =
+        resolved.map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
     // Prefer IPv4, as Go does: `localhost` often resolves to both IPv4 and IPv6, and a local server
     // may listen on only one of them.
-    let mut address = found
+    let mut address = resolved
         .min_by_key(SocketAddr::is_ipv6)
         .ok_or("the name has no address")?;
     match (address.ip(), port) {

@@ -106,11 +106,11 @@ fn remote_exec_enabled(config: &Config) -> Option<String> {
 /// Warns if any machine on the network can join the cluster.
 fn unprotected_cluster(config: &Config) -> Option<String> {
     let lan = &config.gossip.lan;
-    let reachable = !(lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback());
+    let is_reachable = !(lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback());
     // A saved keyring encrypts gossip even without the `encrypt` setting.
     let has_keys = || lan.keyring_file.as_deref().is_some_and(Path::exists);
-    let protected = config.tls.verify_incoming || config.gossip.encrypt.is_some() || has_keys();
-    (config.identity.server && reachable && !protected).then(|| {
+    let is_protected = config.tls.verify_incoming || config.gossip.encrypt.is_some() || has_keys();
+    (config.identity.server && is_reachable && !is_protected).then(|| {
         format!(
             "This server has neither a gossip key nor verify_incoming: any machine that can reach \
              {} can join the cluster and change it. Generate a key with `herald keygen`, and pass \

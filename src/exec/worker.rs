@@ -86,12 +86,14 @@ pub fn start(
         metrics: ExecMetrics::new(metrics),
         permits: Semaphore::new(MAX_JOBS),
     });
-    let (mut executions, jobs) = (events.executions(), tasks.clone());
+    let (mut executions, job_tasks) = (events.executions(), tasks.clone());
     tasks.spawn(async move {
         loop {
             let worker = Arc::clone(&worker);
             match executions.recv().await {
-                Ok(event) => jobs.spawn(async move { worker.handle_event(&event.payload).await }),
+                Ok(event) => {
+                    job_tasks.spawn(async move { worker.handle_event(&event.payload).await });
+                }
                 Err(RecvError::Lagged(missed)) => {
                     tracing::warn!(missed, "remote commands arrived too fast and were dropped");
                 }
@@ -170,28 +172,28 @@ impl Worker {
         location: &JobLocation,
         heartbeat_interval: Duration,
     ) -> Result<i32, JobError> {
-        let mut remaining = MAX_OUTPUT_BYTES;
+        let mut bytes_left = MAX_OUTPUT_BYTES;
         for number in 0..MAX_CHUNKS {
-            let (mut chunk, mut code, mut due) =
+            let (mut chunk, mut code, mut flush_at) =
                 (Vec::new(), None, clock::now() + heartbeat_interval);
-            // Compare the clock with `due` as well, because `timeout_at` never fires while the
+            // Compare the clock with `flush_at` as well, because `timeout_at` never fires while the
             // program always has output ready.
-            while code.is_none() && chunk.len() < CHUNK_BYTES && clock::now() < due {
-                let Ok(event) = timeout_at(due, program.next_event()).await else {
+            while code.is_none() && chunk.len() < CHUNK_BYTES && clock::now() < flush_at {
+                let Ok(event) = timeout_at(flush_at, program.next_event()).await else {
                     break;
                 };
                 match event.map_err(JobError::Program)? {
                     ProcessEvent::Exited(status) => code = Some(status.code().unwrap_or(SIGNALLED)),
                     // Keep reading past the limit, or the program would block on a full pipe.
-                    ProcessEvent::Output(_) if remaining == 0 => {}
+                    ProcessEvent::Output(_) if bytes_left == 0 => {}
                     ProcessEvent::Output(bytes) => {
-                        chunk.extend(bytes.iter().take(remaining));
-                        remaining = remaining.saturating_sub(bytes.len());
-                        if remaining == 0 {
+                        chunk.extend(bytes.iter().take(bytes_left));
+                        bytes_left = bytes_left.saturating_sub(bytes.len());
+                        if bytes_left == 0 {
                             let note = format!("\n(output ends at {MAX_OUTPUT_BYTES} bytes)\n");
                             chunk.extend(note.as_bytes());
                         }
-                        due = due.min(clock::now() + FLUSH_DELAY);
+                        flush_at = flush_at.min(clock::now() + FLUSH_DELAY);
                     }
                 }
             }

@@ -40,14 +40,14 @@ struct RawHandler {
 impl WatchDefinition {
     /// Reads one definition or a list of them.
     pub(crate) fn read_all(field: &mut Field<'_>) -> Option<Vec<Self>> {
-        let all = field.one_or_many(Self::read)?;
-        let count = all.len();
+        let definitions = field.one_or_many(Self::read)?;
+        let count = definitions.len();
         if count > MAX_WATCHES {
             return field.reject(format!(
                 "{count} watches, at most {MAX_WATCHES} are allowed"
             ));
         }
-        Some(all)
+        Some(definitions)
     }
 
     fn read(field: &mut Field<'_>) -> Option<Self> {

@@ -88,13 +88,15 @@ impl Watches {
     /// Starts the new definitions, and stops the watches that are no longer defined.
     pub fn load(&self, definitions: &[WatchDefinition]) {
         let mut running = self.running.lock();
-        // Whatever remains in `before` is dropped on return, which stops those watches.
-        let mut before = mem::take(&mut *running);
+        // Whatever remains in `unmatched` is dropped on return, which stops those watches.
+        let mut unmatched = mem::take(&mut *running);
         for definition in definitions {
-            running.push(match before.iter().position(|(it, _)| it == definition) {
-                Some(at) => before.swap_remove(at),
-                None => (definition.clone(), self.spawn(definition.clone())),
-            });
+            running.push(
+                match unmatched.iter().position(|(it, _)| it == definition) {
+                    Some(at) => unmatched.swap_remove(at),
+                    None => (definition.clone(), self.spawn(definition.clone())),
+                },
+            );
         }
         set_count(&self.shared.metrics.watches, running.len());
     }

@@ -106,7 +106,7 @@ impl WatchOptions {
     /// Rejects filters that the type does not support, rather than silently ignoring them.
     fn reject_unused_filters(&self, kind: &str, dash: &str) -> Result<(), String> {
         // Each filter's name, whether it is set, and the watch types that support it.
-        let conditions = [
+        let filters = [
             ("key", self.key.is_some(), &["key"][..]),
             ("name", self.name.is_some(), &["event"]),
             ("passingonly", self.passing_only.is_some(), &["service"]),
@@ -115,7 +115,7 @@ impl WatchOptions {
             ("state", self.state.is_some(), &["checks"]),
             ("tag", !self.tags.is_empty(), &["service"]),
         ];
-        for (name, is_set, kinds) in conditions {
+        for (name, is_set, kinds) in filters {
             if is_set && !kinds.contains(&kind) {
                 let kinds = kinds.join(" and ");
                 return Err(format!(
@@ -128,12 +128,12 @@ impl WatchOptions {
 
     fn parameters(&self) -> Vec<String> {
         let pair = |name: &'static str| move |value: &String| format!("{name}={}", encode(value));
-        let mut all: Vec<_> = self.datacenter.iter().map(pair("dc")).collect();
-        all.extend(self.stale.then(|| "stale=".to_owned()));
-        all.extend(self.tags.iter().map(pair("tag")));
-        all.extend((self.passing_only == Some(true)).then(|| "passing=1".to_owned()));
-        all.extend(self.name.iter().map(pair("name")));
-        all
+        let mut parameters: Vec<_> = self.datacenter.iter().map(pair("dc")).collect();
+        parameters.extend(self.stale.then(|| "stale=".to_owned()));
+        parameters.extend(self.tags.iter().map(pair("tag")));
+        parameters.extend((self.passing_only == Some(true)).then(|| "passing=1".to_owned()));
+        parameters.extend(self.name.iter().map(pair("name")));
+        parameters
     }
 }
 

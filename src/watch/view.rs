@@ -77,9 +77,9 @@ impl Watcher {
         let read = Box::pin(self.subject.read(&self.client, self.index));
         let Indexed { index, content } = read.await?;
         let content = compact_json(&content);
-        let changed = self.last.is_none() || index != self.index;
+        let is_new_index = self.last.is_none() || index != self.index;
         // A new index does not imply new content, so compare that too.
-        let changed = changed && self.last.as_ref() != Some(&content);
+        let changed = is_new_index && self.last.as_ref() != Some(&content);
         // If the index went backwards, the servers' state was replaced, so start over. This does
         // not apply to events, whose indexes are not monotonic.
         let went_back = index < self.index && !self.subject.is_events();
@@ -103,13 +103,13 @@ impl Watcher {
     }
 }
 
-/// Returns the events in the JSON list `now` that are not in `before`. Events are immutable and
-/// have unique IDs, so comparing their JSON is enough.
-fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
-    let before: Vec<&RawValue> = serde_json::from_str(before)?;
-    let mut now: Vec<&RawValue> = serde_json::from_str(now)?;
-    now.retain(|event| before.iter().all(|seen| seen.get() != event.get()));
-    serde_json::to_string(&now)
+/// Returns the events in the JSON list `current` that are not in `previous`. Events are immutable
+/// and have unique IDs, so comparing their JSON is enough.
+fn new_events(previous: &str, current: &str) -> serde_json::Result<String> {
+    let previous: Vec<&RawValue> = serde_json::from_str(previous)?;
+    let mut current: Vec<&RawValue> = serde_json::from_str(current)?;
+    current.retain(|event| previous.iter().all(|seen| seen.get() != event.get()));
+    serde_json::to_string(&current)
 }
 
 /// Returns the backoff after this many consecutive failures.
@@ -121,12 +121,12 @@ fn backoff(failures: u32) -> Duration {
 /// Strips the whitespace between JSON tokens. Handlers read by line, and a dev-mode agent
 /// pretty-prints its responses.
 fn compact_json(json: &str) -> String {
-    // `quoted` is true inside a string, and `escaped` directly after a backslash.
-    let (mut quoted, mut escaped) = (false, false);
+    // `in_string` is true inside a string, and `escaped` directly after a backslash.
+    let (mut in_string, mut escaped) = (false, false);
     json.chars()
         .filter(|ch| {
-            let keep = quoted || !ch.is_ascii_whitespace();
-            quoted ^= *ch == '"' && !escaped;
+            let keep = in_string || !ch.is_ascii_whitespace();
+            in_string ^= *ch == '"' && !escaped;
             escaped = *ch == '\\' && !escaped;
             keep
         })

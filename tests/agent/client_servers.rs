@@ -192,17 +192,17 @@ async fn client_returns_the_same_response_as_the_server_for_every_read() {
         "health/service/web?index=1&wait=1s",
     ] {
         // Retry, since the server's state may change between the two reads.
-        let mut last = None;
+        let mut last_responses = None;
         for _ in 0..50 {
             let expected = comparable(&pair.get_from_server(path).await);
             let actual = comparable(&pair.get_from_client(path).await);
             let equal = expected == actual;
-            last = Some((expected, actual));
+            last_responses = Some((expected, actual));
             if equal {
                 break;
             }
         }
-        let (expected, actual) = last.unwrap();
+        let (expected, actual) = last_responses.unwrap();
         assert_eq!(actual, expected, "{path}");
     }
     pair.stop().await;

@@ -157,9 +157,9 @@ async fn healthy_client_agent_logs_no_warnings() {
     let process = client(&agent, &directory.0, &[]).await;
     eventually(async || agent.query("c1.node.consul A").await.data() == ["127.0.0.1"]).await;
     // `banner` holds the lines printed during startup, and `stop_with` returns the later lines.
-    let before = process.banner.clone();
-    let (_, _, after) = process.stop_with("TERM").await;
-    let warnings = before.iter().chain(&after);
+    let startup_lines = process.banner.clone();
+    let (_, _, later_lines) = process.stop_with("TERM").await;
+    let warnings = startup_lines.iter().chain(&later_lines);
     let warnings: Vec<_> = warnings.filter(|line| line.contains("[WARN]")).collect();
     assert!(warnings.is_empty(), "{warnings:?}");
     agent.stop().await;
@@ -242,10 +242,10 @@ async fn restart_keeps_node_id_gossip_keys_and_known_members() {
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
     // Restart without a join address, and with a key that differs from the one in the client's
     // saved keyring. The client must rejoin using its saved members and its saved key.
-    let other = format!("-encrypt={}", KEYS[1]);
+    let other_key_flag = format!("-encrypt={}", KEYS[1]);
     let data = directory.0.to_str().unwrap();
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];
-    let extra = [&other, no_leave];
+    let extra = [&other_key_flag, no_leave];
     let restarted = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
     assert_eq!(id(&restarted), original_id);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
@@ -279,10 +279,10 @@ async fn debug_config_shows_gossip_settings_and_hides_the_key() {
     let agent = TestAgent::with_config(&text).await;
     let agent_self = get(agent.http_address(), "/v1/agent/self").await;
     assert!(!agent_self.text().contains(KEYS[0]));
-    let body: &Value = &agent_self.json()["DebugConfig"];
-    assert_eq!(body["EncryptKey"], "hidden");
-    assert_eq!(body["RetryJoinMaxAttemptsLAN"], 3);
-    assert_eq!(body["GossipLANProbeInterval"], "100ms");
+    let debug_config: &Value = &agent_self.json()["DebugConfig"];
+    assert_eq!(debug_config["EncryptKey"], "hidden");
+    assert_eq!(debug_config["RetryJoinMaxAttemptsLAN"], 3);
+    assert_eq!(debug_config["GossipLANProbeInterval"], "100ms");
     agent.stop().await;
 }
 

@@ -343,11 +343,11 @@ mod monitor {
 
         /// Reads until `text` has arrived, and returns everything received so far.
         async fn read_until(&mut self, text: &str) -> &str {
-            let mut seen = 0;
-            while !self.text[seen..].contains(text) {
+            let mut search_from = 0;
+            while !self.text[search_from..].contains(text) {
                 // The stream is ASCII, so any offset is a char boundary. Avoid rescanning long
                 // streams from the start.
-                seen = self.text.len().saturating_sub(text.len());
+                search_from = self.text.len().saturating_sub(text.len());
                 assert!(
                     self.read_more().await,
                     "the stream ended with {:?}",
@@ -431,9 +431,9 @@ mod monitor {
             }
             assert!(slow.read_more().await, "the stream ended early");
         };
-        let seen = slow.text.matches("[INFO]  test: ").count();
+        let received = slow.text.matches("[INFO]  test: ").count();
         assert!(lost > 0);
-        assert_eq!(seen + lost, 100);
+        assert_eq!(received + lost, 100);
         publish(&api, "goes on");
         slow.read_until("test: goes on\n").await;
     }

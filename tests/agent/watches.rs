@@ -95,10 +95,10 @@ async fn catalog_watches_do_not_count_against_the_http_connection_limit() {
         ),
     ];
     let name = |watch: &Value| watch["type"].as_str().unwrap().to_owned();
-    let all = watches
+    let definitions = watches
         .clone()
         .map(|(watch, _)| with_recording_handler(watch.clone(), &directory, &name(&watch)));
-    let config = json!({"watches": all, "limits": {"http_max_conns_per_client": 2}});
+    let config = json!({"watches": definitions, "limits": {"http_max_conns_per_client": 2}});
     let agent = TestAgent::with_config(&config.to_string()).await;
     for (watch, _) in &watches {
         eventually(async || !directory.lines(&name(watch)).is_empty()).await;
@@ -173,13 +173,13 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
 #[tokio::test]
 async fn an_http_handler_gets_the_change_as_a_request() {
     let requests = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&requests);
+    let recorded = Arc::clone(&requests);
     // `identity` is the TLS certificate and key of the handler's server.
     let identity = Identity::new("nobody.example", b"http/1.1");
     // The handler's HTTP server accepts the first request, in which the key is missing (`null`),
     // and responds to later requests with 500.
     let peer = Peer::http(Some(&identity), move |request| {
-        seen.lock().unwrap().push(request.to_owned());
+        recorded.lock().unwrap().push(request.to_owned());
         http_response(
             if request.ends_with("null\n") {
                 "200 OK"

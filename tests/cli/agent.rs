@@ -335,40 +335,40 @@ impl AgentProcess {
 
     /// Reads the log until a line contains all of `parts`.
     pub(crate) async fn wait_for_line(&mut self, parts: &[&str]) {
-        let mut seen = Vec::new();
+        let mut lines_read = Vec::new();
         let read = async {
             while let Some(line) = self.lines.next_line().await.unwrap() {
                 if parts.iter().all(|part| line.contains(part)) {
                     return true;
                 }
-                seen.push(line);
+                lines_read.push(line);
             }
             false
         };
         let found = tokio::time::timeout(PROCESS_TIMEOUT, read).await;
-        assert!(found == Ok(true), "no line has {parts:?}: {seen:?}");
+        assert!(found == Ok(true), "no line has {parts:?}: {lines_read:?}");
     }
 
     /// Reads the log until every pattern has matched a line, in any order. A pattern matches a line
     /// that contains all of its strings. Lines that were read with the banner count too.
     pub(crate) async fn wait_for_lines(&mut self, patterns: &[&[&str]]) {
         let mut missing = patterns.to_vec();
-        let mut seen = self.banner.clone();
+        let mut lines_read = self.banner.clone();
         let read = async {
             loop {
                 missing.retain(|parts| {
                     let has_all = |line: &String| parts.iter().all(|part| line.contains(part));
-                    !seen.iter().any(has_all)
+                    !lines_read.iter().any(has_all)
                 });
                 if missing.is_empty() {
                     return;
                 }
                 let line = self.lines.next_line().await.unwrap();
-                seen.push(line.expect("the agent is still running"));
+                lines_read.push(line.expect("the agent is still running"));
             }
         };
-        let found = tokio::time::timeout(PROCESS_TIMEOUT, read).await;
-        assert!(found.is_ok(), "no line has {missing:?}: {seen:?}");
+        let result = tokio::time::timeout(PROCESS_TIMEOUT, read).await;
+        assert!(result.is_ok(), "no line has {missing:?}: {lines_read:?}");
     }
 
     /// Sends the signal `name`, such as `TERM`, and waits for the agent to exit. Returns the exit
@@ -385,14 +385,14 @@ impl AgentProcess {
         let status = tokio::time::timeout(PROCESS_TIMEOUT, self.child.wait()).await;
         let status = status.expect("the agent exits in time").unwrap();
         let elapsed = started.elapsed();
-        let mut rest = Vec::new();
+        let mut unread_lines = Vec::new();
         while let Some(line) = self.lines.next_line().await.unwrap() {
-            rest.push(line);
+            unread_lines.push(line);
         }
         (
             status.code().expect("the agent was not killed by a signal"),
             elapsed,
-            rest,
+            unread_lines,
         )
     }
 }
@@ -519,10 +519,10 @@ async fn hcl_flag_and_config_format_are_honoured() {
     ];
     let agent =
         AgentProcess::start(program(), &[&arguments[..], &["-hcl", fragment]].concat()).await;
-    let all = agent.banner.join("\n");
+    let banner = agent.banner.join("\n");
     assert!(
-        all.contains("Datacenter: 'dc8'") && all.contains(", WAN: -1)"),
-        "{all}"
+        banner.contains("Datacenter: 'dc8'") && banner.contains(", WAN: -1)"),
+        "{banner}"
     );
     agent.stop_with("TERM").await;
     let finished = herald(&["agent", "-dev", "-config-format=yaml"]).await;

@@ -63,9 +63,9 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let digest = second.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
     assert!(text.contains("to a server, such as s1 (127."), "{text}");
-    let both = [first.ip, second.ip];
-    cluster.wait_for_addresses("web", &both).await;
-    wait_for_web(&[&first, &second], &both).await;
+    let client_ips = [first.ip, second.ip];
+    cluster.wait_for_addresses("web", &client_ips).await;
+    wait_for_web(&[&first, &second], &client_ips).await;
     // When an agent dies, its instance is removed from all answers. First wait until the agent has
     // persisted the check result, which takes up to a second.
     let checks_file = first.directory.0.join("data/local/checks");
@@ -86,8 +86,8 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     .await;
     // After the restart, the agent still has its service and the check result.
     first.start();
-    cluster.wait_for_addresses("web", &both).await;
-    wait_for_web(&[&first, &second], &both).await;
+    cluster.wait_for_addresses("web", &client_ips).await;
+    wait_for_web(&[&first, &second], &client_ips).await;
     let expected = Some(("warning".to_owned(), "slow".to_owned()));
     assert_eq!(check(&first).await, expected);
     // Without any server, the clients answer from their cache, with extended DNS error 3, "Stale
@@ -104,9 +104,9 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     cluster.wait_for_leader().await;
     let web = Ipv4Addr::new(10, 0, 0, 1);
     wait_until(async || cluster.servers[0].register("web", web).await.is_ok()).await;
-    let all = [first.ip, second.ip, web];
-    cluster.wait_for_addresses("web", &all).await;
-    wait_for_web(&[&first, &second], &all).await;
+    let all_ips = [first.ip, second.ip, web];
+    cluster.wait_for_addresses("web", &all_ips).await;
+    wait_for_web(&[&first, &second], &all_ips).await;
     for client in [&first, &second] {
         wait_until(async || client.extended_errors("web").await.is_empty()).await;
     }
@@ -169,11 +169,11 @@ async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
     })
     .await;
     // The client sends all its RPC calls to one server. Find out which one.
-    let before = rpc_call_count(&cluster.servers[0]).await;
+    let initial_calls = rpc_call_count(&cluster.servers[0]).await;
     for _ in 0..20 {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
-    let uses_first = rpc_call_count(&cluster.servers[0]).await >= before + 20;
+    let uses_first = rpc_call_count(&cluster.servers[0]).await >= initial_calls + 20;
     // The position in `cluster.servers` of the server to kill: the one that the client uses if
     // `kill_own_server`, and otherwise the other one.
     let victim = usize::from(uses_first != kill_own_server);
@@ -194,16 +194,16 @@ async fn rpc_call_count(server: &Server) -> u64 {
 
 /// Waits until the servers have handled no RPC call for `duration`.
 async fn wait_until_idle(cluster: &TestCluster, duration: Duration) {
-    let (mut total, mut since) = (0, clock::now());
+    let (mut total_calls, mut idle_since) = (0, clock::now());
     wait_until(async || {
-        let before = std::mem::take(&mut total);
+        let previous_calls = std::mem::take(&mut total_calls);
         for server in cluster.running() {
-            total += rpc_call_count(server).await;
+            total_calls += rpc_call_count(server).await;
         }
-        if total != before {
-            since = clock::now();
+        if total_calls != previous_calls {
+            idle_since = clock::now();
         }
-        since.elapsed() > duration
+        idle_since.elapsed() > duration
     })
     .await;
 }
@@ -218,18 +218,18 @@ async fn client_switches_away_from_a_partitioned_server() {
     // The test does not know which server the client uses, so partition each server in turn.
     for index in 0..3 {
         let other = &cluster.servers[(index + 1) % 3];
-        let [old, new] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
-        wait_until(async || other.register("web", old).await.is_ok()).await;
-        cluster.wait_for_addresses("web", &[old]).await;
-        wait_for_web(&[&client], &[old]).await;
+        let [old_ip, new_ip] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
+        wait_until(async || other.register("web", old_ip).await.is_ok()).await;
+        cluster.wait_for_addresses("web", &[old_ip]).await;
+        wait_for_web(&[&client], &[old_ip]).await;
         network.partition_raft(index, &servers);
-        wait_until(async || other.register("web", new).await.is_ok()).await;
+        wait_until(async || other.register("web", new_ip).await.is_ok()).await;
         let started = clock::now();
-        wait_for_web(&[&client], &[new]).await;
+        wait_for_web(&[&client], &[new_ip]).await;
         // If the client stayed with the partitioned server, it would see the change only when its
         // blocking query to that server timed out, after a minute.
         assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
         network.heal(index);
-        cluster.wait_for_addresses("web", &[new]).await;
+        cluster.wait_for_addresses("web", &[new_ip]).await;
     }
 }

@@ -36,25 +36,26 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
             .unwrap();
     }
     wait_until(async || history(follower, "service=web").await[1].is_object()).await;
-    let before = history(follower, "service=web").await;
+    let web_history = history(follower, "service=web").await;
     // `column` returns one field of each entry. The newest entry comes first: the check became
     // critical after the instance was registered at this address.
-    assert_eq!(column(&before, "To"), ["critical", "10.0.0.1:80"]);
+    assert_eq!(column(&web_history, "To"), ["critical", "10.0.0.1:80"]);
 
     cluster.servers[old_leader].kill();
     let new_leader = cluster.wait_for_leader().await;
     // The names of the old and the new leader.
-    let names = [old_leader, new_leader].map(|index| cluster.servers[index].name.clone());
-    wait_until(async || history(&client, "kind=leadership").await[0]["To"] == names[1]).await;
-    let failure = format!("kind=membership&node={}", names[0]);
-    wait_until(async || history(&client, &failure).await[0]["To"] == "failed").await;
+    let leader_names = [old_leader, new_leader].map(|index| cluster.servers[index].name.clone());
+    wait_until(async || history(&client, "kind=leadership").await[0]["To"] == leader_names[1])
+        .await;
+    let failure_query = format!("kind=membership&node={}", leader_names[0]);
+    wait_until(async || history(&client, &failure_query).await[0]["To"] == "failed").await;
     cluster.servers[old_leader].start();
     cluster.wait_for_same_catalog().await;
     for agent in cluster.servers.iter().chain([&client]) {
-        wait_until(async || history(agent, "service=web").await == before).await;
+        wait_until(async || history(agent, "service=web").await == web_history).await;
         let leaders = column(&history(agent, "kind=leadership").await, "To");
         assert!(
-            names
+            leader_names
                 .iter()
                 .all(|name| leaders.contains(&name.as_str().into()))
         );
@@ -63,7 +64,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
         wait_until(async || {
             let explained = agent.get("/v1/dns/explain?name=web.service.consul").await;
             let check = &explained.unwrap()["Instances"]["List"][0]["Check"];
-            check["Output"] == "refused" && check["Since"] == before[0]["Time"]
+            check["Output"] == "refused" && check["Since"] == web_history[0]["Time"]
         })
         .await;
     }

@@ -124,10 +124,10 @@ async fn run_full_disk_scenario(victim: Victim) {
     .await;
     // The two servers with free space keep accepting writes, and one of them is the leader.
     load.wait_for_progress(&others).await;
-    let address = format!("{}:8300", cluster.servers[full_index].ip);
+    let full_address = format!("{}:8300", cluster.servers[full_index].ip);
     wait_until(async || {
         let leader = cluster.servers[others[0]].leader().await;
-        !leader.is_empty() && leader != address
+        !leader.is_empty() && leader != full_address
     })
     .await;
     // The server with the full disk answers DNS from memory, marks its answers as stale (extended
@@ -221,8 +221,8 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     rejected.unwrap_err();
     let run_command =
         async |command, ip| herald(&[command, &format!("-http-addr={ip}:8500")]).await;
-    let (stopped, other) = (server.client, cluster.servers[0].client);
-    for agent in [stopped, other] {
+    let (stopped, healthy) = (server.client, cluster.servers[0].client);
+    for agent in [stopped, healthy] {
         wait_until(async || {
             let status = run_command("status", agent).await;
             status.code == 3 && status.out.starts_with("Raft has stopped on s3: ")
@@ -234,7 +234,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     assert_eq!(
         (
             run_command("info", stopped).await.code,
-            run_command("info", other).await.code
+            run_command("info", healthy).await.code
         ),
         (1, 0)
     );
@@ -247,7 +247,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     load.wait_for_progress(&[0, 1, 2]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     wait_until(async || {
-        run_command("status", other)
+        run_command("status", healthy)
             .await
             .out
             .contains("3 of 3 alive")
@@ -266,27 +266,27 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     cluster.servers.push(server);
     cluster.wait_for_leader().await;
     let server = &cluster.servers[0];
-    let target = [10, 9, 9, 9].into();
-    wait_until(async || server.register("before", target).await.is_ok()).await;
+    let service_ip = [10, 9, 9, 9].into();
+    wait_until(async || server.register("before", service_ip).await.is_ok()).await;
     disk.fill();
     wait_until(async || {
         register_large(server, "much").await;
         is_full(server)
     })
     .await;
-    let rejected = server.register("refused", target).await.unwrap_err();
+    let rejected = server.register("refused", service_ip).await.unwrap_err();
     let text = rejected.to_string();
     assert!(text.contains("the disk of this server is full"), "{text}");
-    assert_eq!(server.addresses("before").await, [target.to_string()]);
+    assert_eq!(server.addresses("before").await, [service_ip.to_string()]);
     disk.free_space();
-    wait_until(async || server.register("after", target).await.is_ok()).await;
+    wait_until(async || server.register("after", service_ip).await.is_ok()).await;
     // Acknowledged writes survive a restart, with their Raft indexes. `register` has put each
     // service on a node named `node-{service}`. Compare these nodes rather than the digest of the
     // whole catalog, which changes with each election.
     let entries = async |server: &Server| {
-        let before = server.get("/v1/catalog/node/node-before").await.ok()?;
+        let first_node = server.get("/v1/catalog/node/node-before").await.ok()?;
         Some([
-            before,
+            first_node,
             server.get("/v1/catalog/node/node-after").await.ok()?,
         ])
     };
@@ -322,10 +322,10 @@ async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
         let output = server.log().split_off(log_length);
         let raft = server.directory.0.join("data/raft");
         let repair = format!("move {}", raft.display());
-        let names_repair = output
+        let advises_repair = output
             .replace("move the directory ", "move ")
             .contains(&repair);
-        assert!(names_repair && output.contains("start again"), "{output}");
+        assert!(advises_repair && output.contains("start again"), "{output}");
         fs::rename(
             &raft,
             server.directory.0.join(format!("moved-{log_length}")),
@@ -471,8 +471,8 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     .await;
     set_file_limit(original_limit.maximum);
     assert!(!follower.log().contains("Raft has stopped"));
-    let before = newest_snapshot(follower);
-    write_until(&|| newest_snapshot(follower) > before).await;
+    let old_snapshot = newest_snapshot(follower);
+    write_until(&|| newest_snapshot(follower) > old_snapshot).await;
     assert!(follower.metric("herald_raft_snapshot_failures_total").await > Some(0));
 
     // Losing all snapshots does not stop the server either.

@@ -70,8 +70,8 @@ async fn killed_leader_is_replaced_and_dns_never_fails() {
         }
     };
     let failover = async {
-        let next = cluster.wait_for_leader().await;
-        assert_ne!(next, leader);
+        let new_leader = cluster.wait_for_leader().await;
+        assert_ne!(new_leader, leader);
         for server in cluster.running() {
             register(server, &format!("after-{}", server.name)).await;
         }
@@ -101,9 +101,9 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     }
     load.wait_for_progress(&[0, 1, 2]).await;
     let voters = cluster.servers[0].voters().await;
-    let mut before = Vec::new();
+    let mut old_indexes = Vec::new();
     for server in &cluster.servers {
-        before.push(
+        old_indexes.push(
             index(server, "?stale")
                 .await
                 .expect("the server is running"),
@@ -112,11 +112,11 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     let default_read_index = index(&cluster.servers[0], "").await;
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
-    for (server, before) in cluster.servers.iter().zip(before) {
+    for (server, old_index) in cluster.servers.iter().zip(old_indexes) {
         let current = first_index(server, "?stale").await;
         assert!(
-            current >= before,
-            "{}: {current} after {before}",
+            current >= old_index,
+            "{}: {current} after {old_index}",
             server.name
         );
     }
@@ -157,14 +157,14 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     // The DNS answer carries the extended error 3, "Stale Answer" (RFC 8914 §4.4).
     assert_eq!(survivor.extended_errors("web").await, [3]);
     let acknowledged = load.acknowledged_by(0);
-    let before = clock::now();
+    let started = clock::now();
     let rejected = survivor.register("more", WEB).await;
     let Err(RequestError::Status { status, text }) = rejected else {
         panic!("{rejected:?}");
     };
     assert_eq!((status.as_u16(), text.as_str()), (500, "No cluster leader"));
     // The server waited for a leader before it failed the write.
-    assert!(before.elapsed() >= Duration::from_secs(1));
+    assert!(started.elapsed() >= Duration::from_secs(1));
     assert_eq!(load.acknowledged_by(0), acknowledged);
     let stale = survivor.get("/v1/catalog/service/web?stale").await.unwrap();
     assert_eq!(stale[0]["Address"], "10.0.0.1");
@@ -231,10 +231,10 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
         load.wait_for_progress(&others).await;
         frozen.signal(Signal::SIGCONT);
     };
-    let (first, ()) = tokio::join!(index(frozen, ""), waking);
+    let (first_read, ()) = tokio::join!(index(frozen, ""), waking);
     assert!(
-        first.is_none() || first >= committed_index,
-        "{first:?} after {committed_index:?}"
+        first_read.is_none() || first_read >= committed_index,
+        "{first_read:?} after {committed_index:?}"
     );
     cluster.wait_for_leader().await;
     cluster.wait_for_addresses("web", &[WEB]).await;

@@ -361,11 +361,11 @@ async fn checker_detects_a_stale_read() {
     let http = HttpClient::new(address.parse().unwrap(), None, LONG_TIMEOUT);
     let number = stale.record_call(Operation::Read, 1);
     wait_until(async || {
-        let seen = read(&http, key, "?stale").await;
-        if seen != OperationOutcome::Unknown {
-            stale.record_outcome(number, seen);
+        let outcome = read(&http, key, "?stale").await;
+        if outcome != OperationOutcome::Unknown {
+            stale.record_outcome(number, outcome);
         }
-        seen != OperationOutcome::Unknown
+        outcome != OperationOutcome::Unknown
     })
     .await;
     let number = consistent.record_call(Operation::Read, 1);

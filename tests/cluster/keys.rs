@@ -21,9 +21,9 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
     let follower = &cluster.servers[(cluster.wait_for_leader().await + 1) % 3];
     for agent in [follower, &client] {
         let (name, address) = (&agent.name, http_address(agent));
-        let checks = format!("/v1/health/node/{name}");
+        let checks_path = format!("/v1/health/node/{name}");
         let has_check = |checks: serde_json::Value| checks[0].is_object();
-        wait_until(async || agent.get(&checks).await.is_ok_and(has_check)).await;
+        wait_until(async || agent.get(&checks_path).await.is_ok_and(has_check)).await;
         let id = create_session(address, json!({"TTL": "1h", "LockDelay": "1m"})).await;
         let renewed = send(address, &format!("PUT session/renew/{id}"), "")
             .await
@@ -118,32 +118,32 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
         )
         .await
     };
-    // These two sessions have no TTL. Destroying `holder` starts a lock delay, and `next` cannot
-    // acquire the lock until that delay has passed.
-    let (holder, next) = (create("").await, create("").await);
+    // These two sessions have no TTL. Destroying `holder` starts a lock delay, and `contender`
+    // cannot acquire the lock until that delay has passed.
+    let (holder, contender) = (create("").await, create("").await);
     assert!(try_acquire(address, "k", &holder).await);
     send(address, &format!("PUT session/destroy/{holder}"), "").await;
-    let info = format!("/v1/session/info/{}", create("2s").await);
+    let info_path = format!("/v1/session/info/{}", create("2s").await);
     // Use a blocking query to wait half a second, so that part of the session TTL and of the lock
     // delay elapses under the old leader.
     send(address, "GET kv/none?index=1&wait=500ms", "").await;
 
     cluster.servers[leader].kill();
-    let killed = clock::now();
+    let killed_at = clock::now();
     cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
     let expires = async {
         wait_until(async || {
             follower
-                .get(&info)
+                .get(&info_path)
                 .await
                 .is_ok_and(|value| value == json!([]))
         })
         .await;
-        clock::now() - killed
+        clock::now() - killed_at
     };
     let lock_freed = async {
-        let path = format!("/v1/kv/k?acquire={next}");
+        let path = format!("/v1/kv/k?acquire={contender}");
         let http = follower.http();
         wait_until(async || {
             http.put(&path, &json!(1))
@@ -151,7 +151,7 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
                 .is_ok_and(|value| value.text() == "true")
         })
         .await;
-        clock::now() - killed
+        clock::now() - killed_at
     };
     let times = tokio::join!(expires, lock_freed);
     // The lock delay is 4 s, and the session with a TTL of 2 s expires after twice that TTL. So

@@ -104,7 +104,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
             .map(|it| load.acknowledged_by(*it))
             .sum::<u64>()
     };
-    let before = acknowledged().await;
+    let initial_count = acknowledged().await;
     // Try the servers concurrently, because each one waits for `rpc_hold_timeout` before it fails a
     // write.
     join_all(cluster.running().map(async |server| {
@@ -113,7 +113,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
         server.register("refused", WEB).await.unwrap_err();
     }))
     .await;
-    assert_eq!(acknowledged().await, before);
+    assert_eq!(acknowledged().await, initial_count);
     for server in cluster.servers.iter_mut().filter(|it| !it.is_running()) {
         server.start();
     }
@@ -127,11 +127,11 @@ pub(super) fn newest_snapshot(server: &Server) -> Option<u64> {
     let directory = server.directory.0.join("data/raft/snapshots");
     let files = std::fs::read_dir(directory).ok()?;
     let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
-    let positions = names.filter_map(|name| {
-        let (_, position) = name.strip_suffix(".snapshot")?.split_once('-')?;
-        position.parse().ok()
+    let indexes = names.filter_map(|name| {
+        let (_, index) = name.strip_suffix(".snapshot")?.split_once('-')?;
+        index.parse().ok()
     });
-    positions.max()
+    indexes.max()
 }
 
 #[tokio::test]
@@ -166,8 +166,8 @@ async fn server_behind_the_compacted_log_receives_a_snapshot() {
     cluster.wait_for_leader().await;
     cluster.wait_for_addresses("gone", &[]).await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    let received = r#"herald_raft_requests_received_total{kind="snapshot"}"#;
-    let received = cluster.servers[lagging].metric(received).await;
+    let metric = r#"herald_raft_requests_received_total{kind="snapshot"}"#;
+    let received = cluster.servers[lagging].metric(metric).await;
     assert!(received > Some(0), "{received:?}");
     load.finish(&cluster).await;
 }

@@ -284,8 +284,8 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
     let body =
         json!({"Node": NODE, "Checks": [], "TTL": ttl, "LockDelay": 0, "Behavior": behavior});
     let sent = clock::now();
-    let outcome = http.put("/v1/session/create", &body).await.ok()?;
-    let id = serde_json::from_slice::<Value>(&outcome.body).unwrap()["ID"].take();
+    let response = http.put("/v1/session/create", &body).await.ok()?;
+    let id = serde_json::from_slice::<Value>(&response.body).unwrap()["ID"].take();
     let sessions = &mut round.borrow_mut().sessions;
     if (sessions.len() % 2 == 1) != deletes {
         // The next number has the wrong parity for `deletes`. Skip it by adding a placeholder

@@ -136,8 +136,8 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_addresses("web", &[WEB]).await;
     let survivor_id = id_of(&cluster.servers[0], "s1").await.unwrap();
-    let running = recover(&cluster.servers[0], &[&survivor_id]);
-    assert!(running.contains("is running: stop it first"), "{running}");
+    let output = recover(&cluster.servers[0], &[&survivor_id]);
+    assert!(output.contains("is running: stop it first"), "{output}");
     for server in &mut cluster.servers {
         server.kill();
     }
@@ -282,14 +282,14 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
     let load = Load::start(&cluster).await;
     cluster.servers[2].kill();
     let leader = cluster.wait_for_leader().await;
-    let failed = async || {
+    let s3_has_failed = async || {
         let members = cluster.servers[leader].get("/v1/agent/members").await;
         let members = members.unwrap();
         let mut members = members.as_array().unwrap().iter();
         // Member status 4 is failed.
         members.any(|member| member["Name"] == "s3" && member["Status"] == 4)
     };
-    wait_until(failed).await;
+    wait_until(s3_has_failed).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     let address = format!("{}:8300", cluster.servers[2].ip);
     let path = format!("/v1/operator/raft/peer?address={address}");

@@ -153,8 +153,8 @@ async fn agents_join_fail_and_are_forced_to_leave() {
     assert_eq!((unknown.status, unknown.text().as_str()), (500, text));
     client.kill().await;
     server.wait_for_members(&[("n1", 1), ("n2", 4)]).await;
-    let left = server.put("/v1/agent/force-leave/n2", "").await;
-    assert_eq!((left.status, left.text().as_str()), (200, ""));
+    let reply = server.put("/v1/agent/force-leave/n2", "").await;
+    assert_eq!((reply.status, reply.text().as_str()), (200, ""));
     server.wait_for_members(&[("n1", 1), ("n2", 3)]).await;
     let pruned = server.put("/v1/agent/force-leave/n2?prune", "").await;
     assert_eq!((pruned.status, pruned.text().as_str()), (200, ""));
@@ -200,8 +200,8 @@ async fn datacenter_is_listed_until_its_servers_have_left() {
     wan.wait_for_status("n1.dc2", MemberStatus::Failed).await;
     assert_eq!(datacenters().await, json!(["dc1", "dc2"]));
     // Without `?wan=1`, `force-leave` does not find a member of another datacenter.
-    let left = member.put("/v1/agent/force-leave/n1.dc2", "").await;
-    assert_eq!(left.status, 500);
+    let reply = member.put("/v1/agent/force-leave/n1.dc2", "").await;
+    assert_eq!(reply.status, 500);
     // Mark the member as left directly in the WAN pool, bypassing the API. `false` means that the
     // member is not pruned.
     wan.pool.force_leave("n1.dc2", false).await.unwrap();
@@ -297,12 +297,12 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
     let path = "/v1/operator/keyring";
     // Sends a keyring request: POST installs a key, PUT makes it the primary key, and DELETE
     // removes it.
-    let change = async |method: &str, byte: u8| {
+    let keyring_request = async |method: &str, byte: u8| {
         let reply = request(first.api.address, method, path, &[], &key_body(byte)).await;
         (reply.status, reply.text())
     };
     let success = (200, String::new());
-    let missing = change("PUT", b'b').await;
+    let missing = keyring_request("PUT", b'b').await;
     let text = "5 errors occurred:\n\
                 \t* WAN error: 1/1 nodes reported failure\n\
                 \t* n1.dc1: requested key is not in the keyring\n\
@@ -310,8 +310,8 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
                 \t* n1: requested key is not in the keyring\n\
                 \t* n2: requested key is not in the keyring\n\n";
     assert_eq!(missing, (500, text.to_owned()));
-    assert_eq!(change("POST", b'b').await, success);
-    assert_eq!(change("PUT", b'b').await, success);
+    assert_eq!(keyring_request("POST", b'b').await, success);
+    assert_eq!(keyring_request("PUT", b'b').await, success);
     let (old, new) = (BASE64.encode(&[b'a'; 16]), BASE64.encode(&[b'b'; 16]));
     let listed = first.get(&format!("{path}?relay-factor=1")).await.json();
     assert_eq!(
@@ -323,14 +323,14 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
              "Keys": {&old: 2, &new: 2}, "PrimaryKeys": {&new: 2}},
         ])
     );
-    assert_eq!(change("DELETE", b'a').await, success);
+    assert_eq!(keyring_request("DELETE", b'a').await, success);
     let local = second.get(&format!("{path}?local-only=true")).await.json();
     assert_eq!(local.as_array().unwrap().len(), 1);
     assert_eq!(
         (&local[0]["WAN"], &local[0]["Keys"]),
         (&json!(false), &json!({&new: 2}))
     );
-    let (status, text) = change("DELETE", b'b').await;
+    let (status, text) = keyring_request("DELETE", b'b').await;
     assert_eq!(status, 500);
     assert!(
         text.contains("\t* n1: removing the primary key is not allowed\n"),

@@ -47,11 +47,11 @@ async fn term(cluster: &TestCluster, index: usize) -> u64 {
 /// accepting them.
 async fn assert_only_others_progress(cluster: &TestCluster, load: &Load, partitioned: usize) {
     wait_until(async || cluster.servers[partitioned].leader().await.is_empty()).await;
-    let before = load.acknowledged_by(partitioned);
+    let initial_count = load.acknowledged_by(partitioned);
     load.wait_for_progress(&others(cluster, partitioned)).await;
     assert_eq!(
         load.acknowledged_by(partitioned),
-        before,
+        initial_count,
         "a partitioned server must not acknowledge writes"
     );
 }
@@ -67,18 +67,18 @@ async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
     // `finish` that nothing was lost. `wait_for_progress` waits until the servers at the given
     // positions in `cluster.servers` have acknowledged more writes.
     let load = Load::start(&cluster).await;
-    let old = cluster.wait_for_leader().await;
+    let old_leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    network.partition(old, Partition::Full);
-    wait_for_new_leader(&cluster, old).await;
-    assert_only_others_progress(&cluster, &load, old).await;
-    let isolated = &cluster.servers[old];
+    network.partition(old_leader, Partition::Full);
+    wait_for_new_leader(&cluster, old_leader).await;
+    assert_only_others_progress(&cluster, &load, old_leader).await;
+    let isolated = &cluster.servers[old_leader];
     wait_until(async || isolated.extended_errors("steady").await == [STALE]).await;
-    for index in others(&cluster, old) {
+    for index in others(&cluster, old_leader) {
         let errors = cluster.servers[index].extended_errors("steady").await;
         assert_eq!(errors, [] as [u16; 0]);
     }
-    network.heal(old);
+    network.heal(old_leader);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     wait_until(async || isolated.extended_errors("steady").await.is_empty()).await;
@@ -92,15 +92,15 @@ async fn leader_that_can_send_but_not_receive_is_replaced() {
     let network = Network::new("deaf-leader", 3);
     let cluster = network.cluster().await;
     let load = Load::start(&cluster).await;
-    let old = cluster.wait_for_leader().await;
+    let old_leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    network.partition(old, Partition::Inbound);
-    wait_for_new_leader(&cluster, old).await;
-    assert_only_others_progress(&cluster, &load, old).await;
-    let index = others(&cluster, old)[0];
+    network.partition(old_leader, Partition::Inbound);
+    wait_for_new_leader(&cluster, old_leader).await;
+    assert_only_others_progress(&cluster, &load, old_leader).await;
+    let index = others(&cluster, old_leader)[0];
     let settled_term = term(&cluster, index).await;
-    load.wait_for_progress(&others(&cluster, old)).await;
-    network.heal(old);
+    load.wait_for_progress(&others(&cluster, old_leader)).await;
+    network.heal(old_leader);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     assert!(
@@ -162,7 +162,7 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    let before = term(&cluster, leader).await;
+    let initial_term = term(&cluster, leader).await;
     let follower = others(&cluster, leader)[0];
     network.partition(follower, Partition::Inbound);
     assert_only_others_progress(&cluster, &load, follower).await;
@@ -177,11 +177,11 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
             format!("{}:8300", cluster.servers[leader].ip)
         );
     }
-    assert!(term(&cluster, leader).await <= before + 1);
+    assert!(term(&cluster, leader).await <= initial_term + 1);
     network.heal(follower);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    assert!(term(&cluster, leader).await <= before + 1);
+    assert!(term(&cluster, leader).await <= initial_term + 1);
     load.finish(&cluster).await;
 }
 
@@ -243,8 +243,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     let client = network.client(4);
     let session = json!({});
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
-    let old = cluster.wait_for_leader().await;
-    let (returning, third) = ((old + 1) % 3, (old + 2) % 3);
+    let old_leader = cluster.wait_for_leader().await;
+    let (returning, third) = ((old_leader + 1) % 3, (old_leader + 2) % 3);
     // `returning` will become the next leader. Cut off only its gossip, so that it keeps a complete
     // Raft log, but considers all other members failed.
     network.partition(returning, Partition::Gossip);
@@ -256,10 +256,16 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     })
     .await;
     // The third server misses a write, and so cannot win the election.
-    network.partition_raft(third, &[cluster.servers[old].ip]);
-    wait_until(async || cluster.servers[old].register("ahead", WEB).await.is_ok()).await;
-    cluster.servers[old].kill();
-    network.partition(old, Partition::Full);
+    network.partition_raft(third, &[cluster.servers[old_leader].ip]);
+    wait_until(async || {
+        cluster.servers[old_leader]
+            .register("ahead", WEB)
+            .await
+            .is_ok()
+    })
+    .await;
+    cluster.servers[old_leader].kill();
+    network.partition(old_leader, Partition::Full);
     network.heal(returning);
     // A server that receives no gossip at all concludes that it is the one that is partitioned.
     // Prevent `returning` from concluding that, by sending it gossip pings from the client's
@@ -277,7 +283,7 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     // have acted on the members that it wrongly considers failed.
     let leader = &cluster.servers[returning];
     wait_until(async || {
-        let path = format!("/v1/health/node/{}", cluster.servers[old].name);
+        let path = format!("/v1/health/node/{}", cluster.servers[old_leader].name);
         let checks = leader.get(&path).await.unwrap_or_default();
         checks[0]["Status"] == "critical"
     })

@@ -55,11 +55,11 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     let address = SocketAddr::from((client.ip, 8500));
     let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
     let holder = holder.wait_for_line("held").await;
-    let before = state(server).await;
+    let initial_state = state(server).await;
     // The lock is held, and there are two sessions: the lock's and the one created above.
     assert!(
-        before[0][0]["Session"].is_string() && before[1][1].is_object(),
-        "{before:?}"
+        initial_state[0][0]["Session"].is_string() && initial_state[1][1].is_object(),
+        "{initial_state:?}"
     );
 
     for _ in 0..10 {
@@ -68,18 +68,18 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
         client.start();
         // After a restart, even the first request that the agent answers must be forwarded to a
         // server successfully.
-        let mut first = None;
+        let mut first_response = None;
         wait_until(async || {
             let response = client
                 .http()
                 .send(Method::GET, "/v1/kv/p/.lock", Bytes::new())
                 .await;
-            first = response.ok();
-            first.is_some()
+            first_response = response.ok();
+            first_response.is_some()
         })
         .await;
-        assert_eq!(first.unwrap().status, 200);
-        assert_eq!(state(server).await, before);
+        assert_eq!(first_response.unwrap().status, 200);
+        assert_eq!(state(server).await, initial_state);
     }
     holder.finish().await.assert_output(0, "", "");
     assert_eq!(client.log().matches("Exit code: code=0").count(), 10);

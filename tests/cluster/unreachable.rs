@@ -85,8 +85,8 @@ async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() 
         server.metric(UNREACHABLE_METRIC).await == Some(1)
     })
     .await;
-    let all = nodes(server, "/v1/health/service/web?passing").await;
-    assert_eq!(all, ["c1"]);
+    let passing = nodes(server, "/v1/health/service/web?passing").await;
+    assert_eq!(passing, ["c1"]);
     first.start();
     wait_until(async || {
         assert_eq!(server.addresses("web").await, [first.ip.to_string()]);

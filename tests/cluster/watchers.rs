@@ -84,7 +84,7 @@ impl Watchers {
     pub(super) async fn run(&self, ips: &[Ipv4Addr], keep_running: impl Fn() -> bool) {
         // The modify index that every watcher must reach. It is set once `keep_running` returns
         // false.
-        let last = std::cell::Cell::new(None);
+        let final_index = std::cell::Cell::new(None);
         let writer = async {
             for ip in ips.iter().cycle() {
                 let commit = write(*ip).await.map(|index| (index, clock::now()));
@@ -92,7 +92,7 @@ impl Watchers {
                 if let Some((index, _)) = commit.filter(|_| !keep_running()) {
                     // Write once more, to wake the watchers that have already seen `index` and are
                     // blocked again.
-                    last.set(Some(index));
+                    final_index.set(Some(index));
                     return wait_until(async || write(*ip).await.is_some()).await;
                 }
                 sleep(INTERVAL).await;
@@ -100,7 +100,7 @@ impl Watchers {
         };
         let watch = async |ip: Ipv4Addr, mode: &str| {
             let mut index = 0;
-            while last.get().is_none_or(|last| index < last) {
+            while final_index.get().is_none_or(|target| index < target) {
                 let sent = clock::now();
                 let result = read(ip, mode, index).await;
                 let ended = clock::now();
@@ -174,10 +174,10 @@ fn with_fault<T>(
 async fn blocking_queries_fail_when_their_server_loses_quorum() {
     // `rpc_hold_timeout` is how long a request waits for a leader. Set it high, so that the test
     // fails if a read waits that long.
-    let hold = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
+    let long_hold_flag = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
     // Test with the leader as the surviving server, and then with a follower.
     for offset in [0, 1] {
-        let mut cluster = TestCluster::start_with(3, &[SLOW_SUSPICION, hold]).await;
+        let mut cluster = TestCluster::start_with(3, &[SLOW_SUSPICION, long_hold_flag]).await;
         let position = (cluster.wait_for_leader().await + offset) % 3;
         let survivor = cluster.servers.remove(position);
         let index = write_eventually(&survivor).await;
@@ -195,8 +195,8 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
         let freeze = async { others.for_each(|server| server.signal(Signal::SIGSTOP)) };
         let (default, consistent, known_leader) = with_fault((&survivor, 3), queries, freeze).await;
         // A new read, such as a lock holder would send after the error, must not hang either.
-        let next = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
-        for result in [default, consistent, next] {
+        let new_read = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
+        for result in [default, consistent, new_read] {
             let error = result.unwrap_err().to_string();
             assert!(error.ends_with("500 (No cluster leader)"), "{error}");
         }
@@ -238,8 +238,8 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
     });
     with_fault((&client, 1), query, freeze).await.unwrap_err();
     // A new read, such as a lock holder would send after the error, must not hang either.
-    let next = timeout(MAX_LAG, read(client.client, "consistent", 0)).await;
-    next.unwrap().unwrap_err();
+    let new_read = timeout(MAX_LAG, read(client.client, "consistent", 0)).await;
+    new_read.unwrap().unwrap_err();
     signal(Signal::SIGCONT);
     write_eventually(&client).await;
 }

@@ -10,9 +10,9 @@ use super::*;
 async fn three_datacenters() -> [TestCluster; 3] {
     // `datacenter(number, 1, ..)` starts `dc{number}` with one server.
     let start = |number| datacenter(number, 1, &[]);
-    let all: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
-    join(&all.each_ref()).await;
-    all
+    let clusters: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
+    join(&clusters.each_ref()).await;
+    clusters
 }
 
 /// Waits until each agent resolves `web` to 10.N.0.1, the instance in the datacenter whose number N
@@ -184,12 +184,12 @@ async fn prepared_query_tries_datacenters_in_order() {
 #[tokio::test]
 async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
     let strict = ["-hcl=dns_config { allow_stale = false }"];
-    let all = tokio::join!(
+    let clusters = tokio::join!(
         datacenter(1, 1, &strict),
         datacenter(2, 1, &[]),
         datacenter(3, 1, &[])
     );
-    let (dc1, mut dc2, dc3) = all;
+    let (dc1, mut dc2, dc3) = clusters;
     join(&[&dc1, &dc2, &dc3]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &strict).await);
     put_web(server, 1, "critical", json!({"dns-failover": "dc2,dc3"})).await;
@@ -206,12 +206,12 @@ async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
         wait_until(async || query_summary(agent, name).await == "NOERROR 10.2.0.1").await;
     }
     dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
-    let frozen = tokio::join!(
+    let answers = tokio::join!(
         query_summary(server, name),
         query_summary(&client, name),
         query_summary(&client, query)
     );
-    assert_eq!(<[String; 3]>::from(frozen), ["NOERROR 10.3.0.1"; 3]);
+    assert_eq!(<[String; 3]>::from(answers), ["NOERROR 10.3.0.1"; 3]);
     dc2.servers[0].kill();
     for agent in [server, &client] {
         assert_eq!(query_summary(agent, name).await, "NOERROR 10.3.0.1");

@@ -199,8 +199,11 @@ async fn failed_datacenter_is_remembered_across_restarts_until_force_leave() {
         );
         assert_eq!(failed_wan_members(&dc1.servers[0]).await, ["s21.dc2"]);
     }
-    let force = "/v1/agent/force-leave/s21.dc2?wan=1";
-    dc1.servers[0].put(force, &Value::Null).await.unwrap();
+    let force_leave_path = "/v1/agent/force-leave/s21.dc2?wan=1";
+    dc1.servers[0]
+        .put(force_leave_path, &Value::Null)
+        .await
+        .unwrap();
     restart(&mut dc1).await;
     // Retry, because just after the election the answer still carries the extended error for stale
     // data.
@@ -228,15 +231,15 @@ async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_t
     server.terminate().await;
     // Returns a line of the WAN pool's Serf snapshot, for a member of `datacenter` that failed
     // `hours` ago.
-    let saved = |datacenter: &str, hours: u64| {
+    let snapshot_line = |datacenter: &str, hours: u64| {
         let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
             "versions": [1, 5, 2, 2, 5, 4],
             "failed_at": herald_base::clock::since_epoch().as_secs() - hours * 3_600});
         format!("member: {}\n", json!([format!("s.{datacenter}"), member]))
     };
     let lines = [
-        saved("recent", 71),
-        saved("expired", 73),
+        snapshot_line("recent", 71),
+        snapshot_line("expired", 73),
         // This line has no tags, so the datacenter `bare` comes from the suffix of the member's
         // name.
         "alive: s.bare 127.0.0.1:1\n".to_owned(),

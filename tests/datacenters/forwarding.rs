@@ -139,9 +139,9 @@ async fn assert_remote_reads_and_writes(agent: &Server, remote: &Server) {
         .put(&format!("/v1/event/fire/{}?dc=dc2", agent.name), &json!(1))
         .await
         .unwrap();
-    let events = format!("/v1/event/list?name={}", agent.name);
-    wait_until(async || remote.get(&events).await.unwrap()[0]["Payload"] == "MQ==").await;
-    assert_eq!(agent.get(&events).await.unwrap(), json!([]));
+    let events_path = format!("/v1/event/list?name={}", agent.name);
+    wait_until(async || remote.get(&events_path).await.unwrap()[0]["Payload"] == "MQ==").await;
+    assert_eq!(agent.get(&events_path).await.unwrap(), json!([]));
 }
 
 #[tokio::test]

@@ -64,9 +64,9 @@ async fn encrypted(authority: Option<&TestCa>) -> [TestCluster; 2] {
         let flags = format!("-hcl=encrypt = {:?} {}", KEYS[0], tls.unwrap_or_default());
         datacenter(number, 1, &[&flags]).await
     };
-    let both: [_; 2] = tokio::join!(start(1), start(2)).into();
-    join(&both.each_ref()).await;
-    both
+    let clusters: [_; 2] = tokio::join!(start(1), start(2)).into();
+    join(&clusters.each_ref()).await;
+    clusters
 }
 
 /// Lists the keyring of each pool as `POOL: NUMBER_OF_KEYS`, or as `POOL: ERROR`.

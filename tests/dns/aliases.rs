@@ -58,12 +58,12 @@ async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
 /// records, and the owner of the SOA record if there is one. For example: `NOERROR 1 10.0.0.1`.
 fn summary(answer: &Answer) -> String {
     let (records, message) = (answer.data(), &answer.message);
-    let aliases = message.answers.len() - records.len();
+    let cname_count = message.answers.len() - records.len();
     let owners = message
         .authorities
         .iter()
         .map(|record| record.name.to_ascii());
-    let head = [dig::mnemonic(answer.code()), aliases.to_string()];
+    let head = [dig::mnemonic(answer.code()), cname_count.to_string()];
     head.into_iter().chain(records).chain(owners).join(" ")
 }
 

@@ -92,10 +92,10 @@ async fn recursor_is_still_tried_first_after_one_timeout() {
 
 #[tokio::test]
 async fn lost_datagram_is_retransmitted() {
-    let mut seen = BTreeSet::new();
+    let mut queried_names = BTreeSet::new();
     // This recursor drops the first query for each name.
     let lossy = scripted(move |query| {
-        let is_first = seen.insert(query.queries[0].name.clone());
+        let is_first = queried_names.insert(query.queries[0].name.clone());
         (!is_first).then(|| addresses(query, &INTERNAL_ADDRESS))
     });
     let agent = agent_with_recursors(&[lossy.await, public_recursor().await], json!({})).await;

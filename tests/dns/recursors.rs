@@ -225,14 +225,14 @@ async fn strategy_decides_which_recursor_is_tried_first() {
             json!({"recursor_strategy": strategy}),
         )
         .await;
-        let mut seen = std::collections::BTreeSet::new();
+        let mut answered = std::collections::BTreeSet::new();
         // `brief` is never cached, so each answer shows which recursor was asked.
         for _ in 0..40 {
-            seen.extend(agent.query("brief.example A").await.data());
+            answered.extend(agent.query("brief.example A").await.data());
         }
         assert!(
-            seen.len() == recursors_used && seen.contains("192.0.2.1"),
-            "{strategy}: {seen:?}"
+            answered.len() == recursors_used && answered.contains("192.0.2.1"),
+            "{strategy}: {answered:?}"
         );
         agent.stop().await;
     }

@@ -267,10 +267,10 @@ async fn answers_match_nsd() {
                     .await
                     .unwrap(),
             );
-            let ours = normalised(agent.query_over(transport, question).await);
-            if ours != from_nsd {
+            let from_herald = normalised(agent.query_over(transport, question).await);
+            if from_herald != from_nsd {
                 differences.push(format!(
-                    "{name} {kind}\n  herald: {ours}\n  NSD:    {from_nsd}"
+                    "{name} {kind}\n  herald: {from_herald}\n  NSD:    {from_nsd}"
                 ));
             }
         }

@@ -329,12 +329,12 @@ async fn deregistering_a_running_check_closes_its_connection() {
     let definition =
         json!({"ID": "c", "Name": "c", "HTTP": url, "Interval": "1s", "Timeout": "10m"});
     agent.put("/v1/agent/check/register", definition).await;
-    let next = async |events: &mut tokio::sync::mpsc::Receiver<_>| {
+    let next_event = async |events: &mut tokio::sync::mpsc::Receiver<_>| {
         let limit = Duration::from_secs(20);
         tokio::time::timeout(limit, events.recv()).await.unwrap()
     };
-    assert_eq!(next(&mut events).await, Some("connected"));
+    assert_eq!(next_event(&mut events).await, Some("connected"));
     agent.put("/v1/agent/check/deregister/c", Value::Null).await;
-    assert_eq!(next(&mut events).await, Some("closed"));
+    assert_eq!(next_event(&mut events).await, Some("closed"));
     agent.stop().await;
 }

@@ -62,8 +62,8 @@ async fn response_status_determines_the_check_status() {
 
 #[tokio::test]
 async fn method_headers_and_body_are_sent_as_registered() {
-    let seen = Arc::new(Mutex::new(String::new()));
-    let recorded = Arc::clone(&seen);
+    let last_request = Arc::new(Mutex::new(String::new()));
+    let recorded = Arc::clone(&last_request);
     let peer = Peer::http(None, move |request| {
         request.clone_into(&mut recorded.lock().unwrap());
         http_response("200 OK", "")
@@ -77,7 +77,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
         ("X-Tag".to_owned(), vec!["a".to_owned(), "b".to_owned()]),
     ];
     assert_eq!(run(check).await.status, Status::Passing);
-    let request = seen.lock().unwrap().to_ascii_lowercase();
+    let request = last_request.lock().unwrap().to_ascii_lowercase();
     assert!(
         request.starts_with("post /health?deep=1 http/1.1\r\n"),
         "{request}"

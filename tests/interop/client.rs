@@ -103,8 +103,8 @@ async fn herald_client_registrations_reach_a_consul_server() {
         .await;
     assert_eq!(deregistered.status, 200, "{}", deregistered.text());
     eventually(async || server.get("/v1/catalog/service/web").await.json() == json!([])).await;
-    let left = client.run(&["leave"]).await;
-    assert_eq!(left.code, 0, "{}", left.err);
+    let finished = client.run(&["leave"]).await;
+    assert_eq!(finished.code, 0, "{}", finished.err);
     eventually(async || !server.has_node("h").await).await;
 }
 

@@ -75,8 +75,8 @@ async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
     wait_for_status(&herald, "c", "alive").await;
     wait_for_serf_health(&herald, "c", PASSING).await;
     wait_for_sync(&client, 2).await;
-    let left = client.run(&["leave"]).await;
-    assert_eq!(left.code, 0, "{}", left.err);
+    let finished = client.run(&["leave"]).await;
+    assert_eq!(finished.code, 0, "{}", finished.err);
     wait_for_status(&herald, "c", "left").await;
     eventually(async || !herald.has_node("c").await).await;
 }

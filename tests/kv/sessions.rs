@@ -152,7 +152,7 @@ async fn session_expires_when_twice_its_ttl_has_passed_since_the_last_renewal() 
     let held_index = send(address, "GET kv/k", "").await.index();
     // This closure runs a blocking query on the key for at most `time`, and returns the HTTP
     // status.
-    let wait = async |time| {
+    let blocking_status = async |time| {
         send(
             address,
             &format!("GET kv/k?index={held_index}&wait={time}"),
@@ -161,13 +161,13 @@ async fn session_expires_when_twice_its_ttl_has_passed_since_the_last_renewal() 
         .await
         .status
     };
-    assert_eq!(wait("500ms").await, 200);
-    let renewed = clock::now();
+    assert_eq!(blocking_status("500ms").await, 200);
+    let renewed_at = clock::now();
     let renew = format!("PUT session/renew/{id}");
     assert_eq!(send(address, &renew, "").await.json()[0]["ID"], id);
     // The session expires and its key is deleted, 3 s after the renewal at the earliest.
-    assert_eq!(wait("15s").await, 404);
-    assert!(clock::now() - renewed >= Duration::from_secs(3));
+    assert_eq!(blocking_status("15s").await, 404);
+    assert!(clock::now() - renewed_at >= Duration::from_secs(3));
     // A lock-delay of one millisecond does not block the next holder.
     assert!(try_acquire(address, "k", &long_lived).await);
     assert_eq!(send(address, &renew, "").await.status, 404);
@@ -183,7 +183,7 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     eventually(async || send(address, "GET health/checks/web", "").await.json()[0].is_object())
         .await;
     let body = json!({"ServiceChecks": [{"ID": "service:web"}], "LockDelay": "2s"});
-    let (holder, next) = (
+    let (holder, contender) = (
         create_session(address, body).await,
         create_session(address, json!({})).await,
     );
@@ -194,12 +194,12 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     let held = send(address, "GET kv/k", "").await;
     assert_eq!(held.json()[0]["Session"], holder);
 
-    let invalidated = clock::now();
+    let invalidated_at = clock::now();
     // Deregistering the service removes its check, which invalidates the holder's session.
     send(address, "PUT agent/service/deregister/web", "").await;
     let released = send(address, &format!("GET kv/k?index={}", held.index()), "").await;
     assert_eq!(released.json()[0]["Session"], Value::Null);
-    let rejected = send(address, &format!("PUT kv/k?acquire={next}"), "").await;
+    let rejected = send(address, &format!("PUT kv/k?acquire={contender}"), "").await;
     assert_eq!(rejected.json(), false);
     assert!(
         rejected
@@ -208,8 +208,8 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
             .ends_with('s')
     );
     // The lock-delay applies only to the key that was released.
-    assert!(try_acquire(address, "other", &next).await);
-    eventually(async || try_acquire(address, "k", &next).await).await;
-    assert!(clock::now() - invalidated >= Duration::from_secs(2));
+    assert!(try_acquire(address, "other", &contender).await);
+    eventually(async || try_acquire(address, "k", &contender).await).await;
+    assert!(clock::now() - invalidated_at >= Duration::from_secs(2));
     agent.stop().await;
 }

@@ -116,7 +116,7 @@ async fn transaction_limits_are_enforced() {
     let api = InProcessApi::start().await;
     let address = api.address;
     let sets = |count| json!(vec![kv_op("set", "k"); count]).to_string();
-    let value = |bytes: usize| {
+    let set_of_size = |bytes: usize| {
         let value = data_encoding::BASE64.encode(&vec![0; bytes]);
         json!([{"kv": {"verb": "set", "key": "k", "value": value, "Session": null}, "Node": null}])
             .to_string()
@@ -127,7 +127,7 @@ async fn transaction_limits_are_enforced() {
         ("{}", "400 Failed to parse body"),
         ("null", "200"),
         (&sets(128), "200"),
-        (&value(524_288), "200"),
+        (&set_of_size(524_288), "200"),
         // The key now holds 512 KiB, and 128 copies of that value exceed the size limit on a
         // transaction's results.
         (
@@ -138,7 +138,10 @@ async fn transaction_limits_are_enforced() {
             &sets(129),
             "413 Transaction contains too many operations (129 > 128)",
         ),
-        (&value(524_289), r#"413 Value for key "k" is too large"#),
+        (
+            &set_of_size(524_289),
+            r#"413 Value for key "k" is too large"#,
+        ),
         ("[null]", "400 Failed to parse body"),
         (
             r#"[{"Foo": 1}]"#,

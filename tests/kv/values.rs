@@ -12,8 +12,8 @@ use crate::support::in_process::InProcessApi;
 
 #[tokio::test]
 async fn keys_can_be_read_as_json_raw_values_or_listings() {
-    let address = InProcessApi::start().await;
-    let address = address.address;
+    let api = InProcessApi::start().await;
+    let address = api.address;
     assert_eq!(status_and_text(address, "GET kv/?keys", "").await, "200 []");
     for key in ["d/b/c", "d", "d%2Fa", "D/a", "d/", "d-x", "a%20b+c"] {
         assert_eq!(
@@ -134,7 +134,7 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
         status_and_text(address, &format!("PUT kv/{longest_key}"), &largest_value).await,
         "200 true"
     );
-    let before = send(address, "GET kv/?keys", "").await.index();
+    let initial_index = send(address, "GET kv/?keys", "").await.index();
     for (line, expected) in [
         ("PUT kv/", "400 Missing key name"),
         ("DELETE kv/", "400 Missing key name"),
@@ -173,7 +173,10 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
         status_and_text(address, "PUT kv/k", &(largest_value + "v")).await,
         expected
     );
-    assert_eq!(send(address, "GET kv/?keys", "").await.index(), before);
+    assert_eq!(
+        send(address, "GET kv/?keys", "").await.index(),
+        initial_index
+    );
 }
 
 #[tokio::test]

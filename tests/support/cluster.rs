@@ -504,21 +504,21 @@ impl TestCluster {
 
     /// Waits until all running servers have the same catalog, and returns the applied Raft index.
     pub(crate) async fn wait_for_same_catalog(&self) -> u64 {
-        let mut same = None;
+        let mut common_index = None;
         wait_until(async || {
             let mut digests = Vec::new();
             for server in self.running() {
                 digests.push(server.digest().await);
             }
             digests.dedup();
-            same = match &*digests {
+            common_index = match &*digests {
                 [Some((index, _))] => Some(*index),
                 _ => None,
             };
-            same.is_some()
+            common_index.is_some()
         })
         .await;
-        same.expect("`wait_until` saw equal digests")
+        common_index.expect("`wait_until` saw equal digests")
     }
 
     /// Waits until every running server knows exactly these voters.

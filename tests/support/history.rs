@@ -119,13 +119,13 @@ impl History {
     /// Returns whether clients must move on to the next key.
     fn is_full(&self) -> bool {
         let events = self.events();
-        let called = |event: &&Event| matches!(event, Event::Called(..));
-        let unknown = |event: &&Event| match event {
+        let is_call = |event: &&Event| matches!(event, Event::Called(..));
+        let is_unknown_write = |event: &&Event| match event {
             Event::Completed(number, OperationOutcome::Unknown) => is_write(&events, *number),
             _ => false,
         };
-        events.iter().filter(called).count() >= MAX_OPERATIONS
-            || events.iter().filter(unknown).count() >= MAX_UNKNOWN
+        events.iter().filter(is_call).count() >= MAX_OPERATIONS
+            || events.iter().filter(is_unknown_write).count() >= MAX_UNKNOWN
     }
 
     /// Picks a random operation. No port is registered twice.
@@ -228,18 +228,18 @@ impl Specification for Register {
 
 /// Returns the values observed by the reads whose operation numbers are in `keep`.
 fn observed_values(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
-    let saw = |event: &Event| match event {
+    let value_read = |event: &Event| match event {
         Event::Completed(number, OperationOutcome::Saw(value)) if keep.contains(number) => {
             Some(*value)
         }
         _ => None,
     };
-    events.iter().filter_map(saw).collect()
+    events.iter().filter_map(value_read).collect()
 }
 
 /// Checks linearizability of only the operations in `keep`.
 fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
-    let seen = observed_values(events, keep);
+    let observed = observed_values(events, keep);
     let mut outcomes = vec![OperationOutcome::Unknown; events.len()];
     for event in events {
         if let Event::Completed(number, outcome) = event {
@@ -248,40 +248,42 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
     }
     // This closure converts an operation for the checker, or returns `None` if the operation is
     // left out.
-    let step = |number: usize| {
+    let to_step = |number: usize| {
         let written = operation(events, number).and_then(Operation::written_value);
         match (outcomes[number], written) {
             _ if !keep.contains(&number) => None,
             (OperationOutcome::Saw(value), _) => Some(Step::Read(value)),
-            (OperationOutcome::Done, Some(to)) => Some(Step::Write(to)),
+            (OperationOutcome::Done, Some(value)) => Some(Step::Write(value)),
             // A write with an unknown outcome can be omitted if no read observed its value. No read
             // can then follow it directly in a valid order, so removing it changes no read's
             // result.
-            (OperationOutcome::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Write(to)),
+            (OperationOutcome::Unknown, Some(value)) => {
+                observed.contains(&value).then_some(Step::Write(value))
+            }
             _ => None,
         }
     };
-    let (mut actions, mut pending) = (Vec::new(), Vec::new());
+    let (mut actions, mut final_responses) = (Vec::new(), Vec::new());
     for (position, event) in events.iter().enumerate() {
         match event {
             Event::Called(..) => {
-                let Some(step) = step(position) else {
+                let Some(step) = to_step(position) else {
                     continue;
                 };
                 actions.push((position, Action::Call(step)));
                 if outcomes[position] == OperationOutcome::Unknown {
-                    pending.push((position, Action::Response(step)));
+                    final_responses.push((position, Action::Response(step)));
                 }
             }
             Event::Completed(_, OperationOutcome::Unknown) => {}
             Event::Completed(number, _) => {
-                actions.extend(step(*number).map(|step| (*number, Action::Response(step))));
+                actions.extend(to_step(*number).map(|step| (*number, Action::Response(step))));
             }
         }
     }
     // Operations with an unknown outcome complete at the very end. The checker can then order them
     // after all reads, which is the same as never applying them.
-    actions.append(&mut pending);
+    actions.append(&mut final_responses);
     actions.is_empty()
         || WGLChecker::<Register>::is_linearizable(todc_utils::History::from_actions(actions))
 }
@@ -297,7 +299,7 @@ fn shrink(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
         let mut candidate = keep.clone();
         candidate.remove(&number);
         let irrelevant = match operation.written_value() {
-            Some(to) => !observed_values(events, &candidate).contains(&to),
+            Some(value) => !observed_values(events, &candidate).contains(&value),
             None => true,
         };
         if irrelevant && !is_linearizable(events, &candidate) {
@@ -408,7 +410,7 @@ pub(crate) fn count(keys: &[Keys]) -> OperationCounts {
 /// read shows the violation.
 pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
     for (key, history) in keys.iter().flat_map(Keys::all) {
-        let (verdict, verdicts) = std::sync::mpsc::sync_channel(1);
+        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
             // Check without the lease-based reads first, and then with them.
             let checked = history
@@ -420,13 +422,13 @@ pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
                     .map_err(|violation| ("leased", violation))
             });
             // The receiver is gone if the search has timed out.
-            drop(verdict.send(checked));
+            drop(sender.send(checked));
         });
-        match verdicts.recv_timeout(SEARCH_TIMEOUT) {
+        match receiver.recv_timeout(SEARCH_TIMEOUT) {
             Ok(Ok(())) => {}
-            Ok(Err((reads, violation))) => {
+            Ok(Err((read_mode, violation))) => {
                 panic!(
-                    "no order of the operations on {key} explains its {reads} reads:\n{violation}"
+                    "no order of the operations on {key} explains its {read_mode} reads:\n{violation}"
                 )
             }
             Err(error) => panic!("no verdict on {key}: {error}"),

@@ -98,12 +98,12 @@ impl Connection {
 
     /// Returns whether the peer closes the connection without sending more.
     pub(crate) async fn is_closed(&mut self) -> bool {
-        let more = tokio::time::timeout(TIMEOUT, self.fill_buffer()).await;
-        !more.expect("the connection closes in time") && self.buffer.is_empty()
+        let has_more = tokio::time::timeout(TIMEOUT, self.fill_buffer()).await;
+        !has_more.expect("the connection closes in time") && self.buffer.is_empty()
     }
 
     async fn read_reply(&mut self, method: &str) -> Option<Reply> {
-        let end = loop {
+        let head_end = loop {
             if let Some(end) = self
                 .buffer
                 .windows(4)
@@ -115,7 +115,7 @@ impl Connection {
                 return None;
             }
         };
-        let head = String::from_utf8(self.buffer.drain(..end + 4).collect()).unwrap();
+        let head = String::from_utf8(self.buffer.drain(..head_end + 4).collect()).unwrap();
         let mut lines = head.lines();
         let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
         let headers = lines

@@ -60,8 +60,8 @@ impl Control for TestControl {
             };
             let membership =
                 membership.ok_or_else(|| fail("the in-process API is not in a gossip pool"))?;
-            let left = membership.lan.leave().await;
-            left.map_err(|error| fail(&error.to_string()))
+            let result = membership.lan.leave().await;
+            result.map_err(|error| fail(&error.to_string()))
         })
     }
     fn members(&self, wan: bool) -> Vec<Member> {

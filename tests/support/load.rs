@@ -135,13 +135,13 @@ impl Load {
     /// started.
     pub(crate) async fn wait_for_progress(&self, server_indexes: &[usize]) {
         self.validate();
-        let before: Vec<_> = server_indexes
+        let initial_counts: Vec<_> = server_indexes
             .iter()
             .map(|index| self.acknowledged_by(*index))
             .collect();
         wait_until(async || {
-            let mut pairs = server_indexes.iter().zip(&before);
-            pairs.all(|(server_index, before)| self.acknowledged_by(*server_index) >= before + 5)
+            let mut pairs = server_indexes.iter().zip(&initial_counts);
+            pairs.all(|(server_index, initial)| self.acknowledged_by(*server_index) >= initial + 5)
         })
         .await;
         self.validate();

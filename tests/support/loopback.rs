@@ -21,8 +21,8 @@ fn next_subnet() -> [u8; 2] {
     static FREE: Mutex<Vec<[u8; 2]>> = Mutex::new(Vec::new());
     let mut free = FREE.lock().unwrap();
     if free.is_empty() {
-        let second = reserve_block();
-        free.extend((1..=254).map(|third| [second, third]));
+        let second_byte = reserve_block();
+        free.extend((1..=254).map(|third| [second_byte, third]));
     }
     free.pop().unwrap()
 }
@@ -34,13 +34,14 @@ fn reserve_block() -> u8 {
     loop {
         // Choose at random, because agents left over from a killed test run may still be bound to
         // that run's addresses.
-        let second = rand::random_range(16..216);
-        let name = SocketAddr::from_abstract_name(format!("herald-test-127.{second}")).unwrap();
+        let second_byte = rand::random_range(16..216);
+        let name =
+            SocketAddr::from_abstract_name(format!("herald-test-127.{second_byte}")).unwrap();
         match UnixListener::bind_addr(&name) {
             Ok(lock) => {
                 // The kernel releases the name when this process exits.
                 std::mem::forget(lock);
-                return second;
+                return second_byte;
             }
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
         }

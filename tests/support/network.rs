@@ -169,7 +169,7 @@ impl Network {
             Partition::Inbound => &["input"],
             Partition::Full | Partition::Gossip => &["input", "output"],
         };
-        let kinds: &[&[&str]] = match partition {
+        let packet_filters: &[&[&str]] = match partition {
             Partition::Inbound | Partition::Full => &[&[]],
             Partition::Gossip => &[&["udp", "dport", "8301"], &["tcp", "dport", "8301"]],
         };
@@ -179,9 +179,9 @@ impl Network {
             } else {
                 "oifname"
             };
-            for kind in kinds {
+            for filter in packet_filters {
                 let rule = ["add", "rule", "inet", "cut", hook, direction, "servers"];
-                nft(&machine, &[&rule, *kind, &["drop"]].concat()).unwrap();
+                nft(&machine, &[&rule, *filter, &["drop"]].concat()).unwrap();
             }
         }
     }
@@ -229,8 +229,8 @@ fn reset_firewall(machine: &str) -> Result<(), String> {
     nft(machine, &["delete", "table", "inet", "cut"])?;
     nft(machine, &["add", "table", "inet", "cut"])?;
     for hook in ["input", "output"] {
-        let rules = format!("{{ type filter hook {hook} priority 0; }}");
-        nft(machine, &["add", "chain", "inet", "cut", hook, &rules])?;
+        let chain_spec = format!("{{ type filter hook {hook} priority 0; }}");
+        nft(machine, &["add", "chain", "inet", "cut", hook, &chain_spec])?;
     }
     Ok(())
 }

@@ -93,9 +93,9 @@ impl Peer {
             let respond = respond.clone();
             async move {
                 let request = read_request(&mut stream).await;
-                let bytes = respond(&request);
+                let response = respond(&request);
                 // The check may have disconnected already.
-                let _ = stream.write_all(bytes.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
                 let _ = stream.shutdown().await;
             }
         })

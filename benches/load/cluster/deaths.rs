@@ -306,8 +306,8 @@ async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> R
     // would otherwise use most of its CPU time.
     let interval = full_or_smoke(1, 10) * POLL_INTERVAL;
     for agent in observers(cluster) {
-        let has_them = async || expect_instances(agent, service, count).await;
-        retry(TIMEOUT, interval, has_them)
+        let has_instances = async || expect_instances(agent, service, count).await;
+        retry(TIMEOUT, interval, has_instances)
             .await
             .context(cluster.name)?;
     }

@@ -141,9 +141,11 @@ pub(super) async fn measure_cluster(
     // Wait until the cluster has a leader.
     cluster.leader().await?;
     let connections = connect(&cluster.servers, connections).await?;
-    let cpu = wait_until_idle(&cluster.servers).await?;
+    let cpu_before = wait_until_idle(&cluster.servers).await?;
     let (load, acknowledged) = register(cluster, connections, prefix, during(time)).await?;
-    let total_cpu = wait_until_idle(&cluster.servers).await?.saturating_sub(cpu);
+    let total_cpu = wait_until_idle(&cluster.servers)
+        .await?
+        .saturating_sub(cpu_before);
     cluster.verify(&acknowledged).await?;
     cluster.clear(prefix).await?;
     Ok(Sample {
@@ -201,14 +203,14 @@ async fn measure_agent(
             .await
     };
     let connections = connect(agents, connections).await?;
-    let cpu = wait_until_idle(agents).await?;
+    let cpu_before = wait_until_idle(agents).await?;
     let has_time = during(options.time);
     let proceed = |number| number < options.count.into() && has_time(number);
     let load = Throughput::measure(agents, drive(connections, proceed, register)).await?;
     // This read is included in the measured CPU time, but is negligible compared with the
     // registrations.
     let in_catalog = keys(agent, CATALOG_SERVICES).await?;
-    let total_cpu = wait_until_idle(agents).await?.saturating_sub(cpu);
+    let total_cpu = wait_until_idle(agents).await?.saturating_sub(cpu_before);
 
     let count = load.latencies.len();
     let acknowledged: BTreeSet<_> = (0..count).map(id).collect();

@@ -54,11 +54,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let start = monotonic();
     server.daemon.process.restart()?;
     // This service was written last, so a server that has it has replayed its Raft log.
-    let last = format!("service-{}", services - 1);
+    let last_service = format!("service-{}", services - 1);
     let answered = retry(TIMEOUT, Duration::from_millis(5), async || {
         ensure!(
-            count_addresses(server.dns(), &last).await? > 0,
-            "{last} is not in DNS"
+            count_addresses(server.dns(), &last_service).await? > 0,
+            "{last_service} is not in DNS"
         );
         Ok(())
     });

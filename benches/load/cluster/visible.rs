@@ -105,7 +105,7 @@ async fn sample(servers: &[Agent], prefix: &str, samples: usize) -> Result<Delay
         let (service, target) = (format!("{prefix}-{number}"), number % servers.len());
         let body = registration(&service, number % node_count());
         connections[target].put(CATALOG_REGISTER, body).await?;
-        let acknowledged = monotonic();
+        let acknowledged_at = monotonic();
         let polls = servers.iter().map(async |server| {
             let mut queries = 0;
             let is_visible = async || {
@@ -113,10 +113,10 @@ async fn sample(servers: &[Agent], prefix: &str, samples: usize) -> Result<Delay
                 server.expect_addresses(&service, 1).await
             };
             retry(TIMEOUT, Duration::ZERO, is_visible).await?;
-            anyhow::Ok((acknowledged.elapsed(), queries))
+            anyhow::Ok((acknowledged_at.elapsed(), queries))
         });
         let polls = try_join_all(polls).await?;
-        delays.all_servers.push(acknowledged.elapsed());
+        delays.all_servers.push(acknowledged_at.elapsed());
         let (delay, queries) = polls[target];
         delays.acknowledging_server.push(delay);
         delays.stale += usize::from(queries > 1);

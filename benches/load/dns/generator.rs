@@ -203,7 +203,7 @@ impl Generator {
 
     /// Takes the responses that have arrived, and returns their number.
     fn receive(&mut self, stats: &mut LoadStats) -> usize {
-        let before = stats.responses();
+        let responses_before = stats.responses();
         for client in &self.clients {
             loop {
                 let buffers = self.buffers.iter_mut().map(|it| [IoSliceMut::new(it)]);
@@ -226,7 +226,7 @@ impl Generator {
                 }
             }
         }
-        stats.responses() - before
+        stats.responses() - responses_before
     }
 }
 

@@ -58,8 +58,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut table = Table::new("CPU per response under dnsperf, µs", ["large", "small"]);
     for (title, sides, target) in comparisons {
         let mut subjects = Vec::new();
-        for (engine, names) in sides {
-            subjects.push((engine, write_questions(bench, names)?));
+        for (engine, service_count) in sides {
+            subjects.push((engine, write_questions(bench, service_count)?));
         }
         let measure = async |(engine, questions): &mut (&Engine, PathBuf), _| {
             let cpu_time = || engine.daemon.cpu_time();

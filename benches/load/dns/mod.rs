@@ -55,7 +55,7 @@ impl Cost {
         time: Duration,
         cpu_time: impl Fn() -> Result<Duration>,
     ) -> Result<Self> {
-        let before = cpu_time()?;
+        let cpu_before = cpu_time()?;
         let (responses, elapsed) = match load {
             Load::Saturating(question) => {
                 let mut generator = Generator::new(server, question)?;
@@ -71,7 +71,7 @@ impl Cost {
         Ok(Self {
             responses,
             elapsed,
-            cpu: cpu_time()?.saturating_sub(before),
+            cpu: cpu_time()?.saturating_sub(cpu_before),
         })
     }
 

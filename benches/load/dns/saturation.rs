@@ -57,13 +57,14 @@ fn overload(
 ) -> Result<()> {
     // Discard the outcomes of the earlier queries.
     engine.take_outcomes()?;
-    let (memory_before, drops) = (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
+    let (memory_before, drops_before) =
+        (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
     let mut stats = LoadStats::default();
     generator.open_loop(2.0 * saturation, time, &mut stats)?;
     let goodput = per_second(stats.responses(), time);
     generator.drain(&mut stats);
     let (outcomes, memory) = (engine.take_outcomes()?, engine.daemon.resident_bytes()?);
-    let drops = generator.kernel_drops()? - drops;
+    let drops = generator.kernel_drops()? - drops_before;
 
     let mut table = Table::new(format!("2 x saturation for {time:?}"), ["result"]);
     let share = |rate: f64| {

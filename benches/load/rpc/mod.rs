@@ -83,9 +83,9 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
         }
         // Give the server time to free the memory that it needed only for the handshakes.
         sleep(full_or_smoke(Duration::from_secs(2), GRACE)).await;
-        let (cpu, start) = (server.daemon.cpu_time()?, monotonic());
+        let (cpu_before, start) = (server.daemon.cpu_time()?, monotonic());
         sleep(options.idle_time).await;
-        let cpu = server.daemon.cpu_time()?.saturating_sub(cpu);
+        let cpu = server.daemon.cpu_time()?.saturating_sub(cpu_before);
         let micros = micros_each(cpu, count) / start.elapsed().as_secs_f64();
         let bytes = server.daemon.resident_bytes()?.saturating_sub(empty_bytes);
         // The measurement is valid only if the sessions still work.
@@ -132,10 +132,13 @@ async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Tabl
         responses: Arc::default(),
         queries: JoinSet::new(),
     };
-    let mut all: Vec<_> = servers.iter().map(new_watchers).collect();
-    let memory = interleave(1, &mut all, async |it, _| it.start(count, &tasks).await).await?;
+    let mut watchers: Vec<_> = servers.iter().map(new_watchers).collect();
+    let memory = interleave(1, &mut watchers, async |it, _| {
+        it.start(count, &tasks).await
+    })
+    .await?;
     let change = async |it: &mut Watchers<'_>, round| it.change(round, count / SERVICES).await;
-    let results = interleave(options.changes, &mut all, change).await?;
+    let results = interleave(options.changes, &mut watchers, change).await?;
 
     let title = format!("{count} blocking queries: memory per query, KiB");
     table.median(title, &memory, |bytes| {
@@ -152,7 +155,7 @@ async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Tabl
     table.median("… CPU per change, ms", &results, |it| {
         it.cpu.as_secs_f64() * 1e3
     });
-    drop(all);
+    drop(watchers);
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())
 }
@@ -197,14 +200,14 @@ impl Watchers<'_> {
     async fn change(&mut self, round: usize, expected: usize) -> Result<Wakeups> {
         // A new port in each round makes the registration a real change.
         let (service, port) = (round % SERVICES, 2_000 + u16::try_from(round)?);
-        let (cpu, sent) = (self.server.daemon.cpu_time()?, monotonic());
+        let (cpu_before, sent_at) = (self.server.daemon.cpu_time()?, monotonic());
         self.writer
             .register(&format!("watched-{service}"), port)
             .await?;
         let responses = self.take_responses(expected).await?;
         let mut latencies = Latencies::default();
         for (_, arrival) in responses.iter().filter(|(woken, _)| *woken == service) {
-            latencies.push(arrival.duration_since(sent));
+            latencies.push(arrival.duration_since(sent_at));
         }
         let woken = latencies.len();
         ensure!(
@@ -214,7 +217,7 @@ impl Watchers<'_> {
         Ok(Wakeups {
             latencies,
             other_services: responses.len() - woken,
-            cpu: self.server.daemon.cpu_time()?.saturating_sub(cpu),
+            cpu: self.server.daemon.cpu_time()?.saturating_sub(cpu_before),
         })
     }
 

@@ -75,7 +75,7 @@ impl Caches {
             return Ok(None);
         };
         if let Some(min_index) = min_index {
-            let change = async {
+            let wait_for_change = async {
                 // The view may lag behind the caller's index, so give it a moment to catch up. If
                 // it does not, the servers' indexes were reset, and the query returns so that the
                 // caller notices.
@@ -86,7 +86,7 @@ impl Caches {
                 }
             };
             // A timeout is not an error: a blocking query then returns the unchanged response.
-            drop(timeout(config.jittered_wait(context), change).await);
+            drop(timeout(config.jittered_wait(context), wait_for_change).await);
         }
         let response = versions.borrow().clone();
         let meta = ReadMeta {

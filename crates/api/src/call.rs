@@ -154,7 +154,7 @@ impl Api {
     ) -> impl Future<Output = Result<ReadResponse<M>, MethodError>> + use<'a, M> {
         let (method, route) = (M::new(request), self.route(context));
         // Encode before the async block, so that the future does not borrow `request`.
-        let encoded = match route {
+        let encoded_request = match route {
             Ok(Route::Local(_)) => Vec::new(),
             _ => encode(request),
         };
@@ -171,10 +171,12 @@ impl Api {
                 // Box the future. It is large, and would otherwise increase the memory of every
                 // blocking query on a server.
                 Ok(Route::Forward(forwarder)) => {
-                    Box::pin(self.read_remote(Ok(forwarder), context, &method, &encoded)).await?
+                    Box::pin(self.read_remote(Ok(forwarder), context, &method, &encoded_request))
+                        .await?
                 }
                 Err(error) => {
-                    Box::pin(self.read_remote(Err(error), context, &method, &encoded)).await?
+                    Box::pin(self.read_remote(Err(error), context, &method, &encoded_request))
+                        .await?
                 }
             };
             if context.peer.is_some() {
@@ -210,14 +212,14 @@ impl Api {
         request: &[u8],
     ) -> Result<(RowSource, ReadMeta), MethodError> {
         // `false`: the cached response is kept up to date with blocking queries, not by polling.
-        let cached = self
+        let cache_read = self
             .caches
             .read(&self.config, context, M::METHOD, request, false);
         // Consul's servers cannot answer the console's health reads or a filtered list of services.
         // `forward_read` computes those from the full catalog. The cache holds only unchanged
         // server responses, so such reads bypass it.
         if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
-            && let Some((response, meta)) = cached.await?
+            && let Some((response, meta)) = cache_read.await?
         {
             return Ok((RowSource::Forwarded(response), meta));
         }
@@ -504,8 +506,8 @@ async fn forward_read<M: Read>(
     // response here.
     if method.needs_full_catalog_from_consul() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
-        let checks = Scope::from(WatchKey::Checks);
-        let watches_checks = scopes_of(method, &State::default()).contains(&checks);
+        let checks_scope = Scope::from(WatchKey::Checks);
+        let watches_checks = scopes_of(method, &State::default()).contains(&checks_scope);
         let (state, meta) = forwarder
             .fetch_all_instances(context, watches_checks)
             .await?;

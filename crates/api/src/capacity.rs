@@ -98,8 +98,8 @@ impl Capacity {
                 "Value of {table}_bytes at which new entries are rejected; 0 means unlimited"
             );
             #[expect(clippy::cast_precision_loss, reason = "a metric value")]
-            let read = move || budget.max_bytes() as f64;
-            metrics.register_gauge_fn(&format!("{table}_max_bytes"), &help, read);
+            let read_limit = move || budget.max_bytes() as f64;
+            metrics.register_gauge_fn(&format!("{table}_max_bytes"), &help, read_limit);
         }
     }
 
@@ -117,15 +117,16 @@ impl Capacity {
         operations: &mut [store::Operation],
     ) -> Result<Vec<CapacityPermit>, TableFullError> {
         // Collect the writes by table, so that each limit is checked against the command's total.
-        let (mut registrations, mut keys, mut permits) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut registrations, mut key_operations, mut permits) =
+            (Vec::new(), Vec::new(), Vec::new());
         for operation in operations {
             match operation {
                 store::Operation::Catalog(Operation::Register(it)) => registrations.push(&mut **it),
-                store::Operation::Key(operation) => keys.push(&*operation),
+                store::Operation::Key(operation) => key_operations.push(&*operation),
                 store::Operation::Transaction(steps) => {
                     for step in steps {
                         match step {
-                            Step::Key(operation) => keys.push(&*operation),
+                            Step::Key(operation) => key_operations.push(&*operation),
                             Step::Catalog(step) => registrations.extend(&mut step.registration),
                         }
                     }
@@ -139,7 +140,11 @@ impl Capacity {
         let state = reader.state();
         permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
         // Deletions and updates that add no bytes need no permit, even in a full table.
-        if let bytes @ 1.. = keys.iter().map(|it| state.kv.growth(it)).sum::<u64>() {
+        if let bytes @ 1.. = key_operations
+            .iter()
+            .map(|it| state.kv.growth(it))
+            .sum::<u64>()
+        {
             permits.push(self.kv.admit(reader, bytes, "key")?);
         }
         Ok(permits)
@@ -240,13 +245,13 @@ impl TableBudget {
     /// usage falls below 70%.
     fn should_warn(&self, used_bytes: u64, limit: u64) -> bool {
         let tenth = limit / 10;
-        let is_warned = self.has_warned.load(Ordering::Relaxed);
-        if is_warned && (limit == 0 || used_bytes < tenth * 7) {
+        let has_warned = self.has_warned.load(Ordering::Relaxed);
+        if has_warned && (limit == 0 || used_bytes < tenth * 7) {
             self.has_warned.store(false, Ordering::Relaxed);
         }
-        let is_near = limit > 0 && used_bytes >= tenth * 8;
+        let is_nearly_full = limit > 0 && used_bytes >= tenth * 8;
         // Only one of several concurrent writes logs the warning.
-        is_near && !is_warned && !self.has_warned.swap(true, Ordering::Relaxed)
+        is_nearly_full && !has_warned && !self.has_warned.swap(true, Ordering::Relaxed)
     }
 }
 
@@ -295,8 +300,9 @@ fn first_new_entry(catalog: &Catalog, registration: &Registration) -> Option<Str
         return Some(format!("service {:?}", service.id.as_str()));
     }
     let mut checks = registration.checks.iter();
-    let new = checks.find(|check| node_entry.check(&check.id).is_none() && !is_maintenance(check));
-    new.map(|check| format!("check {:?}", check.id.as_str()))
+    let new_check =
+        checks.find(|check| node_entry.check(&check.id).is_none() && !is_maintenance(check));
+    new_check.map(|check| format!("check {:?}", check.id.as_str()))
 }
 
 /// Returns whether the check puts its node or service into maintenance. Such a check must be
@@ -338,7 +344,7 @@ mod tests {
     #[test]
     fn in_flight_writes_count_against_the_limit() {
         let (_writer, reader) = open_server();
-        let (capacity, mut new) = (
+        let (capacity, mut operations) = (
             Arc::new(Capacity::default()),
             [Operation::from(registration()).into()],
         );
@@ -346,10 +352,10 @@ mod tests {
         capacity
             .catalog
             .set_max_bytes(registration().bytes() * 3 / 2);
-        let first = capacity.admit(&reader, &mut new).unwrap();
-        assert!(capacity.admit(&reader, &mut new).is_err());
+        let first = capacity.admit(&reader, &mut operations).unwrap();
+        assert!(capacity.admit(&reader, &mut operations).is_err());
         drop(first);
-        assert!(capacity.admit(&reader, &mut new).is_ok());
+        assert!(capacity.admit(&reader, &mut operations).is_ok());
     }
 
     #[test]
@@ -357,7 +363,7 @@ mod tests {
         let (mut writer, reader) = open_server();
         let command = herald_store::Command::new(0, [Operation::from(registration())]);
         writer.apply(vec![(Index(1), command)]).unwrap();
-        let (capacity, mut new) = (
+        let (capacity, mut register_n2) = (
             Arc::new(Capacity::default()),
             [Operation::from(node("n2")).into()],
         );
@@ -369,12 +375,12 @@ mod tests {
         let _update = capacity
             .admit(&reader, &mut [Operation::from(registration()).into()])
             .unwrap();
-        assert!(capacity.admit(&reader, &mut new).is_ok());
+        assert!(capacity.admit(&reader, &mut register_n2).is_ok());
     }
 
     #[test]
     fn warns_once_each_time_the_catalog_is_nearly_full() {
-        let capacity = Capacity::default().catalog;
+        let budget = Capacity::default().catalog;
         // With a limit of 1,000 bytes, the warning is logged at 800 and rearmed below 700.
         for (used_bytes, expected) in [
             (799, false),
@@ -386,12 +392,12 @@ mod tests {
             (800, true),
         ] {
             assert_eq!(
-                capacity.should_warn(used_bytes, 1_000),
+                budget.should_warn(used_bytes, 1_000),
                 expected,
                 "{used_bytes}"
             );
         }
         // A limit of 0 means unlimited.
-        assert!(!capacity.should_warn(u64::MAX, 0));
+        assert!(!budget.should_warn(u64::MAX, 0));
     }
 }

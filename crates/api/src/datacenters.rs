@@ -62,7 +62,7 @@ impl WanRouter {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let mut changed = pool.members_changed();
+        let mut member_changes = pool.members_changed();
         let wan = Arc::new(Self {
             pool,
             config,
@@ -74,7 +74,7 @@ impl WanRouter {
         let router = Arc::clone(&wan);
         tasks.spawn(async move {
             // Refresh eagerly, so that calls waiting on a failed server move to another one.
-            while changed.changed().await.is_ok() {
+            while member_changes.changed().await.is_ok() {
                 drop(router.routes());
             }
         });
@@ -134,11 +134,14 @@ impl WanRouter {
         }
         routes.datacenters.retain(|datacenter, route| {
             // A datacenter that is no longer listed gets an empty server list.
-            let new = by_datacenter.remove(datacenter).unwrap_or_default();
-            if new != route.addresses {
-                route.forwarder.servers.set_consul(new.has_consul);
-                route.forwarder.servers.set(&new.alive, &new.failed);
-                route.addresses = new;
+            let new_addresses = by_datacenter.remove(datacenter).unwrap_or_default();
+            if new_addresses != route.addresses {
+                route.forwarder.servers.set_consul(new_addresses.has_consul);
+                route
+                    .forwarder
+                    .servers
+                    .set(&new_addresses.alive, &new_addresses.failed);
+                route.addresses = new_addresses;
             }
             // Retain an entry without servers while its forwarder is in use, so that the holders of
             // the forwarder get the new addresses if the datacenter returns.
@@ -255,8 +258,8 @@ mod tests {
 
     /// Returns the sorted datacenter names, as seen from `dc1`.
     fn names(members: &[Member], distance: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
-        let by_datacenter = sorted_by_distance("dc1".parse().unwrap(), members, distance);
-        by_datacenter.iter().map(ToString::to_string).collect()
+        let datacenters = sorted_by_distance("dc1".parse().unwrap(), members, distance);
+        datacenters.iter().map(ToString::to_string).collect()
     }
 
     #[test]

@@ -58,8 +58,10 @@ impl EncodeLimiter {
         // Responses of up to `MAX_INLINE_ROWS` rows never wait, so only the bytes above that size
         // are counted. One response counts for at most half of `MAX_BACKLOG_BYTES`, so that even
         // the largest can be admitted.
-        let counted = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
-        let reservation = self.backlog.try_reserve(counted.min(MAX_BACKLOG_BYTES / 2));
+        let counted_bytes = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
+        let reservation = self
+            .backlog
+            .try_reserve(counted_bytes.min(MAX_BACKLOG_BYTES / 2));
         reservation.ok_or(EncodeLimitError::Busy)
     }
 

@@ -85,10 +85,10 @@ impl Api {
         });
         // Calls within a batch run concurrently. Batches run in sequence, which preserves the order
         // of changes to one entry.
-        let mut rest = &operations[..];
-        while !rest.is_empty() {
+        let mut remaining = &operations[..];
+        while !remaining.is_empty() {
             let batch;
-            (batch, rest) = rest.split_at(independent_prefix_len(rest));
+            (batch, remaining) = remaining.split_at(independent_prefix_len(remaining));
             let mut calls = Vec::new();
             for operation in batch {
                 calls.push(self.forward(context, node_id, operation.clone()));
@@ -132,43 +132,43 @@ fn required_permissions<'a>(operations: &'a [Operation], state: &'a State) -> Ve
 /// Returns how many leading operations change distinct entries: at least one, at most
 /// [`MAX_IN_FLIGHT`].
 fn independent_prefix_len(operations: &[Operation]) -> usize {
-    let mut seen: HashSet<EntryKey> = HashSet::new();
-    let mut nodes: HashSet<NodeName> = HashSet::new();
+    let mut batch_entries: HashSet<EntryKey> = HashSet::new();
+    let mut batch_nodes: HashSet<NodeName> = HashSet::new();
     for (count, operation) in operations.iter().enumerate() {
         let touched = touched_entries(operation);
         // A change to a whole node conflicts with any other change on that node.
         let conflicts = |(node, entry): &EntryKey| match entry {
-            None => nodes.contains(node),
+            None => batch_nodes.contains(node),
             Some(_) => {
-                seen.contains(&(node.clone(), entry.clone()))
-                    || seen.contains(&(node.clone(), None))
+                batch_entries.contains(&(node.clone(), entry.clone()))
+                    || batch_entries.contains(&(node.clone(), None))
             }
         };
         if count == MAX_IN_FLIGHT || touched.iter().any(conflicts) {
             // Take at least one operation, or the caller would loop forever.
             return count.max(1);
         }
-        nodes.extend(touched.iter().map(|(node, _)| node.clone()));
-        seen.extend(touched);
+        batch_nodes.extend(touched.iter().map(|(node, _)| node.clone()));
+        batch_entries.extend(touched);
     }
     operations.len()
 }
 
 /// Returns the entries that an operation changes. IDs are case-insensitive, as in the catalog.
 fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
-    let service = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
-    let check = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
+    let service_key = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
+    let check_key = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
     match operation {
         Operation::Register(registration) => {
             let node = || registration.node.name.clone();
             let registered_service = registration.service.as_ref();
             let mut touched: Vec<EntryKey> = Vec::new();
-            touched.extend(registered_service.map(|it| (node(), service(it.id.as_str()))));
-            for it in &registration.checks {
-                touched.push((node(), check(it.id.as_str())));
+            touched.extend(registered_service.map(|it| (node(), service_key(it.id.as_str()))));
+            for check in &registration.checks {
+                touched.push((node(), check_key(check.id.as_str())));
                 // A service's check must stay in order with changes to the service itself.
-                let owner = it.service_id.as_ref();
-                touched.extend(owner.map(|id| (node(), service(id.as_str()))));
+                let owner = check.service_id.as_ref();
+                touched.extend(owner.map(|id| (node(), service_key(id.as_str()))));
             }
             // Without a service or checks, the registration changes the node itself.
             if touched.is_empty() {
@@ -182,7 +182,7 @@ fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
             vec![(node.clone(), None)]
         }
         Operation::Deregister(Deregistration::Service(node, id)) => {
-            vec![(node.clone(), service(id.as_str()))]
+            vec![(node.clone(), service_key(id.as_str()))]
         }
         Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => Vec::new(),
     }

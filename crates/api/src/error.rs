@@ -112,19 +112,22 @@ impl MethodError {
 
     /// Classifies an error message received from a server.
     pub(super) fn from_server(message: &str) -> Self {
-        let inner = strip_hop_prefixes(message);
+        let bare_message = strip_hop_prefixes(message);
         // Callers match on these errors, so restore their variants instead of wrapping the message.
-        if inner == Self::NoPathToDatacenter.to_string() {
+        if bare_message == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
         }
         let lookup_errors = [QueryLookupError::NotFound, QueryLookupError::TemplateById];
-        if let Some(error) = lookup_errors.into_iter().find(|it| inner == it.to_string()) {
+        if let Some(error) = lookup_errors
+            .into_iter()
+            .find(|it| bare_message == it.to_string())
+        {
             return error.into();
         }
-        let contains = |fragment| inner.contains(fragment);
+        let contains = |fragment| bare_message.contains(fragment);
         // Check for rejections first: they quote user-supplied names, which could contain the
         // phrases that identify the other errors.
-        let kind = match is_rejection_message(inner) {
+        let variant = match is_rejection_message(bare_message) {
             // A full table's message names the setting that limits it, `*_max_bytes`. Older herald
             // versions call these settings `*_octets_max`.
             true if contains("_max_bytes)") || contains("_octets_max)") => RemoteError::Full,
@@ -137,7 +140,7 @@ impl MethodError {
             false => RemoteError::Failed,
         };
         // Add this hop's prefix, as a Consul agent does.
-        kind(format!("{HOP_PREFIX}{message}")).into()
+        variant(format!("{HOP_PREFIX}{message}")).into()
     }
 
     /// Returns whether this particular write was rejected, so that an immediate retry would fail
@@ -201,10 +204,11 @@ fn strip_hop_prefixes(mut message: &str) -> &str {
 /// Returns whether the message says that a server could not forward the call, as a Consul server
 /// does when its leader is dead.
 pub(super) fn is_forwarding_failure(message: &str) -> bool {
-    let inner = strip_hop_prefixes(message);
+    let bare_message = strip_hop_prefixes(message);
     // `EOF` counts only if it follows a hop prefix, which shows that it was the server's own
     // outgoing call that was cut off.
-    inner.starts_with(UNREACHABLE_PREFIX) || (inner != message && inner == "EOF")
+    bare_message.starts_with(UNREACHABLE_PREFIX)
+        || (bare_message != message && bare_message == "EOF")
 }
 
 /// Returns whether the message says that the request is invalid, or that a table rejected the

@@ -88,25 +88,25 @@ impl Api {
         options: KeyQueryOptions,
     ) -> Vec<PoolKeys> {
         let wan = membership.wan.as_ref().filter(|_| !options.lan_only);
-        let query = async |pool: &Pool| {
+        let query_pool = async |pool: &Pool| {
             pool.keyring_operation(operation.clone(), options.relay_factor)
                 .await
         };
-        let query_wan = async { Some(query(wan?).await) };
+        let query_wan = async { Some(query_pool(wan?).await) };
         // Only a server can reach remote datacenters; a client agent skips them.
         let server = self.server().ok().filter(|_| !options.lan_only);
-        let remote_results = server.iter().flat_map(|server| {
+        let remote_queries = server.iter().flat_map(|server| {
             // The first datacenter is the local one, whose pool is queried directly.
-            let remote_results = server.datacenters().into_iter().skip(1);
-            remote_results.map(|it| {
+            let remote_datacenters = server.datacenters().into_iter().skip(1);
+            remote_datacenters.map(|it| {
                 server.query_remote_keyring(it, context, encode_request(operation, options))
             })
         });
-        let remote_results = join_all(remote_results.collect::<Vec<_>>());
+        let remote_results = join_all(remote_queries.collect::<Vec<_>>());
         // Each query may wait for unresponsive members until it times out, so run them
         // concurrently.
         let (wan, lan, remote_results) =
-            tokio::join!(query_wan, query(&membership.lan), remote_results);
+            tokio::join!(query_wan, query_pool(&membership.lan), remote_results);
         // The `wan` parameter says whether the report comes from the WAN pool.
         let to_pool_keys = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
         let wan = wan.map(|report| to_pool_keys(true, report));
@@ -131,7 +131,7 @@ impl Server {
             datacenter: Some(datacenter.clone()),
             ..context.clone()
         };
-        let queried = async {
+        let remote_query = async {
             // Requests and responses contain gossip keys, so never exchange them with an unverified
             // peer.
             let router = self.wan_router.as_ref();
@@ -153,7 +153,7 @@ impl Server {
         };
         // Report the failure in this datacenter's result, so that the results of the other
         // datacenters are still returned.
-        if let Err(error) = queried.await {
+        if let Err(error) = remote_query.await {
             result.error = Some(error.to_string());
         }
         result
@@ -211,11 +211,11 @@ impl PoolKeys {
 
     /// Fills in the result from a remote server's response.
     fn fill_from_response(&mut self, response: KeyringResponse<'_>) {
-        let number = |count: u64| count.try_into().unwrap_or(usize::MAX);
+        let to_usize = |count: u64| count.try_into().unwrap_or(usize::MAX);
         let counts = |map: Option<Map<'_, u64>>| {
             let pairs = map.unwrap_or_default().0.into_iter();
             pairs
-                .map(|(key, count)| (key.into(), number(count)))
+                .map(|(key, count)| (key.into(), to_usize(count)))
                 .collect()
         };
         let messages = response.messages.unwrap_or_default().0.into_iter();
@@ -223,7 +223,7 @@ impl PoolKeys {
             .map(|(name, text)| (name.into(), text.into()))
             .collect();
         (self.keys, self.primary_keys) = (counts(response.keys), counts(response.primary_keys));
-        self.members = number(response.members);
+        self.members = to_usize(response.members);
         self.error = (!response.error.is_empty()).then(|| response.error.into());
     }
 

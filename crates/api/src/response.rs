@@ -58,14 +58,14 @@ impl<M: Read> ReadResponse<M> {
     ) -> Result<T, MethodError> {
         // A forwarded response occupies memory while it waits, so its bytes are reserved until it
         // is encoded.
-        let (rows, _reservation) = match &self.source {
+        let (estimated_rows, _reservation) = match &self.source {
             RowSource::State(state) => (self.method.estimated_rows(state), None),
             RowSource::Forwarded(bytes) => (
                 bytes.len() / TYPICAL_ROW_BYTES,
                 Some(limiter.reserve(bytes.len())?),
             ),
         };
-        let encoding = limiter.run_sized(rows, move || self.encode_now(encoder));
+        let encoding = limiter.run_sized(estimated_rows, move || self.encode_now(encoder));
         Ok(encoding.await??)
     }
 

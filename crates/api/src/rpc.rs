@@ -135,27 +135,28 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     // Preallocating a few rows saves a small response nine reallocations.
     let mut out = Vec::with_capacity(4 * TYPICAL_ROW_BYTES);
     meta.collect_fields(&mut fields);
-    let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
+    let (fields_before_rows, fields_after_rows) =
+        fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
     // `old_dialect` is the older msgpack format that Consul's agent RPC uses.
     let mut writer = Writer::old_dialect(&mut out);
     // The map has one entry per metadata field, and one more for the rows.
     writer.map(fields.len() + 1);
-    wire::record::write_pairs(before, &mut writer);
+    wire::record::write_pairs(fields_before_rows, &mut writer);
     writer.string(M::FIELD);
 
-    let (start, mut count) = (out.len(), 0);
+    let (rows_start, mut row_count) = (out.len(), 0);
     for row in rows {
         row.write(&mut Writer::old_dialect(&mut out));
-        count += 1;
+        row_count += 1;
     }
     // A list's length precedes it but is only known now. Go encodes an empty result as nil.
     let mut length_prefix = Vec::new();
-    if count == 0 {
+    if row_count == 0 {
         Writer::old_dialect(&mut length_prefix).nil();
     } else if M::LIST {
-        Writer::old_dialect(&mut length_prefix).array(count);
+        Writer::old_dialect(&mut length_prefix).array(row_count);
     }
-    out.splice(start..start, length_prefix);
-    wire::record::write_pairs(after, &mut Writer::old_dialect(&mut out));
+    out.splice(rows_start..rows_start, length_prefix);
+    wire::record::write_pairs(fields_after_rows, &mut Writer::old_dialect(&mut out));
     out
 }

@@ -153,9 +153,9 @@ impl Server {
             drop(state);
             let is_ahead = || seen_index > self.reader.applied().max(Index(1));
             let was_ahead = is_ahead();
-            let limit = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
+            let max_wait = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
             // Measure from the original start, so that wake-ups do not extend the wait.
-            let deadline = start + wait.min(limit);
+            let deadline = start + wait.min(max_wait);
             let is_done = tokio::select! {
                 biased;
                 changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {

@@ -160,7 +160,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     write(&api, register("web", 1)).await;
     // With a limit of one byte, the catalog is already full.
     api.capacity().catalog.set_max_bytes(1);
-    let rejected = async |operations| {
+    let rejection_message = async |operations| {
         let context = RequestContext::default();
         let error = api.apply(&context, operations).await.unwrap_err();
         assert!(error.is_rejection() && error.is_full(), "{error}");
@@ -169,7 +169,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         assert!(parsed.is_full());
         error.to_string()
     };
-    let message = rejected(register("db", 1)).await;
+    let message = rejection_message(register("db", 1)).await;
     assert!(
         message.starts_with("failed inserting service \"db\": "),
         "{message}"
@@ -180,7 +180,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     );
     let mut with_new_check = register("web", 1);
     add_check(&mut with_new_check, "c", "web");
-    let message = rejected(with_new_check).await;
+    let message = rejection_message(with_new_check).await;
     assert!(
         message.starts_with("failed inserting check \"c\": "),
         "{message}"
@@ -197,7 +197,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     )
     .await;
     assert_eq!(api.reader().catalog().bytes(), 0);
-    let message = rejected(register("web", 1)).await;
+    let message = rejection_message(register("web", 1)).await;
     assert!(
         message.starts_with("failed inserting node \"n1\": "),
         "{message}"
@@ -261,9 +261,9 @@ async fn blocking_query_wakes_only_when_its_service_changes() {
     write(&api, register("db", 1)).await;
     write(&api, register("web", 1)).await;
     assert!(still_waits!(&mut read));
-    let changed = write(&api, register("web", 2)).await;
+    let change_index = write(&api, register("web", 2)).await;
     let response = read.await.unwrap();
-    assert_eq!(response.meta.index, changed);
+    assert_eq!(response.meta.index, change_index);
     let port = response.encode_now(|mut rows| Some(rows.next()?.service?.port));
     assert_eq!(port, Ok(Some(2)));
 }

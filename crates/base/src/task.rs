@@ -83,8 +83,9 @@ impl Tasks {
         // `TaskTracker::wait` completes only once the tracker is closed.
         self.tracker.close();
         let threads = std::mem::take(&mut *self.threads.lock());
-        let (joined, all_joined) = mpsc::sync_channel(1);
-        let join = move || joined.send(threads.into_iter().all(|thread| thread.join().is_ok()));
+        let (result_sender, join_result) = mpsc::sync_channel(1);
+        let join =
+            move || result_sender.send(threads.into_iter().all(|thread| thread.join().is_ok()));
         // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
         // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
@@ -92,7 +93,7 @@ impl Tasks {
         let spawned = builder.spawn(join);
         let finished = async {
             self.tracker.wait().await;
-            let wait = move || spawned.is_ok() && all_joined.recv_timeout(limit).unwrap_or(false);
+            let wait = move || spawned.is_ok() && join_result.recv_timeout(limit).unwrap_or(false);
             tokio::task::spawn_blocking(wait).await.unwrap_or(false)
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)

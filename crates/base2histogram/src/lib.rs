@@ -53,17 +53,17 @@ impl<T> Histogram<T> {
     /// Returns the sample count and percentiles.
     pub fn percentile_stats(&self) -> PercentileStats {
         let samples = self.samples();
-        let at = |permille| self.quantile(samples, permille);
+        let at_permille = |permille| self.quantile(samples, permille);
         PercentileStats {
             samples,
-            p0_1: at(1),
-            p1: at(10),
-            p5: at(50),
-            p10: at(100),
-            p50: at(500),
-            p90: at(900),
-            p99: at(990),
-            p99_9: at(999),
+            p0_1: at_permille(1),
+            p1: at_permille(10),
+            p5: at_permille(50),
+            p10: at_permille(100),
+            p50: at_permille(500),
+            p90: at_permille(900),
+            p99: at_permille(990),
+            p99_9: at_permille(999),
         }
     }
 
@@ -74,11 +74,11 @@ impl<T> Histogram<T> {
     /// Returns the lower bound of the bucket that contains the `permille` quantile, or 0 without
     /// samples.
     fn quantile(&self, samples: u64, permille: u64) -> u64 {
-        let wanted = (u128::from(samples) * u128::from(permille)).div_ceil(1_000);
+        let target_rank = (u128::from(samples) * u128::from(permille)).div_ceil(1_000);
         let mut seen = 0;
         let reached = self.counts.iter().position(|count| {
             seen += u128::from(*count);
-            seen >= wanted.max(1)
+            seen >= target_rank.max(1)
         });
         reached.map_or(0, lower_bound)
     }
@@ -161,8 +161,8 @@ impl<T> fmt::Display for AsciiChart<T> {
         let width = self.rows.iter().map(|(name, _)| name.chars().count()).max();
         for (name, histogram) in &self.rows {
             write!(formatter, "{name:>width$}:", width = width.unwrap_or(0))?;
-            for power in histogram.counts.chunks(1 << DETAIL_BITS) {
-                write!(formatter, " {}", power.iter().sum::<u64>())?;
+            for buckets in histogram.counts.chunks(1 << DETAIL_BITS) {
+                write!(formatter, " {}", buckets.iter().sum::<u64>())?;
             }
             writeln!(formatter)?;
         }

@@ -103,7 +103,7 @@ impl FromStr for HttpAddress {
             Some(path) => return Ok(Self::Socket(path.into())),
             None => {}
         }
-        let (authority, secure) = match text.strip_prefix("https://") {
+        let (authority, is_secure) = match text.strip_prefix("https://") {
             Some(authority) => (authority, true),
             None => (text.strip_prefix("http://").unwrap_or(text), false),
         };
@@ -113,18 +113,22 @@ impl FromStr for HttpAddress {
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
                 (host, port.parse().map_err(|_| invalid())?)
             }
-            _ if secure => (authority, HTTPS_PORT),
+            _ if is_secure => (authority, HTTPS_PORT),
             _ => (authority, HTTP_PORT),
         };
         let target = Target::new(host, port);
         // Allow only what occurs in host names and IP addresses; `%` starts an IPv6 zone.
-        let allowed =
+        let is_allowed =
             |character: char| character.is_ascii_alphanumeric() || ".:-_%".contains(character);
-        if target.host.is_empty() || !target.host.chars().all(allowed) {
+        if target.host.is_empty() || !target.host.chars().all(is_allowed) {
             return Err(invalid());
         }
         let address = Self::Plain(target);
-        Ok(if secure { address.with_tls() } else { address })
+        Ok(if is_secure {
+            address.with_tls()
+        } else {
+            address
+        })
     }
 }
 

@@ -51,12 +51,12 @@ fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::R
         (header.recursion_desired, " rd"),
         (header.recursion_available, " ra"),
     ];
-    let set = flags.iter().filter(|(is_set, _)| *is_set);
-    let set: String = set.map(|(_, name)| *name).collect();
+    let set_flags = flags.iter().filter(|(is_set, _)| *is_set);
+    let set_flags: String = set_flags.map(|(_, name)| *name).collect();
     // `dig` counts the OPT record as additional, but hickory stores it outside that section.
     writeln!(
         formatter,
-        ";; flags:{set}; QUERY: {}, ANSWER: {}, AUTHORITY: {}, ADDITIONAL: {}\n",
+        ";; flags:{set_flags}; QUERY: {}, ANSWER: {}, AUTHORITY: {}, ADDITIONAL: {}\n",
         message.queries.len(),
         message.answers.len(),
         message.authorities.len(),
@@ -95,7 +95,7 @@ fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
 /// Returns the code and text of each extended error (RFC 8914 §2).
 pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
     let options = edns.options().as_ref().iter();
-    let error = |(_, option): &(_, EdnsOption)| {
+    let to_extended_error = |(_, option): &(_, EdnsOption)| {
         // hickory passes extended errors through as an unknown option.
         let EdnsOption::Unknown(EXTENDED_ERROR, data) = option else {
             return None;
@@ -104,7 +104,7 @@ pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
         let text = String::from_utf8_lossy(text).into_owned();
         Some((u16::from_be_bytes(*code), text))
     };
-    options.filter_map(error).collect()
+    options.filter_map(to_extended_error).collect()
 }
 
 /// Formats a record as a line of a zone file.
@@ -136,9 +136,9 @@ fn quote(string: &[u8]) -> String {
 
 /// Returns the tabs that pad `name`, plus a prefix of `prefix_bytes`, to tab stop `stop`.
 fn tabs(name: &str, prefix_bytes: usize, stop: usize) -> String {
-    let reached = (name.len() + prefix_bytes) / 8;
+    let stops_passed = (name.len() + prefix_bytes) / 8;
     // A name that is longer than its column still needs one separator.
-    "\t".repeat(stop.saturating_sub(reached).max(1))
+    "\t".repeat(stop.saturating_sub(stops_passed).max(1))
 }
 
 #[cfg(test)]

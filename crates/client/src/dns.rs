@@ -153,8 +153,8 @@ impl Answer {
     /// Returns whether the authority section holds an SOA record, as negative answers must
     /// (RFC 2308 §3).
     pub fn has_soa(&self) -> bool {
-        let soa = |record: &Record| record.record_type() == RecordType::SOA;
-        self.message.authorities.iter().any(soa)
+        let is_soa = |record: &Record| record.record_type() == RecordType::SOA;
+        self.message.authorities.iter().any(is_soa)
     }
 }
 
@@ -189,7 +189,7 @@ pub async fn send_query(
         // `send_pipelined` returns exactly one answer per question.
         return Ok(answers.remove(0));
     }
-    let bytes = question.message().to_vec().map_err(DnsQueryError::Encode)?;
+    let query_bytes = question.message().to_vec().map_err(DnsQueryError::Encode)?;
     let started = clock::now();
     let receive = async {
         let socket = connect_udp(server).await?;
@@ -197,7 +197,7 @@ pub async fn send_query(
         loop {
             // A resent query has the same ID, so a delayed answer to an earlier attempt is accepted
             // too.
-            socket.send(&bytes).await?;
+            socket.send(&query_bytes).await?;
             let Ok(received) = tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut buffer)).await
             else {
                 continue;
@@ -205,7 +205,7 @@ pub async fn send_query(
             let length = received?;
             let datagram = buffer.get(..length).unwrap_or_default();
             // Ignore datagrams whose ID, in the first two bytes, differs from the query's.
-            if datagram.get(..2) == bytes.get(..2) {
+            if datagram.get(..2) == query_bytes.get(..2) {
                 return Ok(datagram.to_vec());
             }
         }

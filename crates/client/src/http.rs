@@ -236,31 +236,35 @@ impl HttpClient {
     }
 
     async fn connect(&self, label: &RequestLabel) -> Result<Box<dyn IoStream>, RequestError> {
-        let unreachable = |error| RequestError::Connect(label.clone(), self.address.clone(), error);
+        let connect_error =
+            |error| RequestError::Connect(label.clone(), self.address.clone(), error);
         // An in-process client has only a placeholder address, which must not be dialed.
         if let Some(pipes) = &self.pipes {
             let (client_end, server_end) = tokio::io::duplex(PIPE_BUFFER_BYTES);
-            let stopped = |_| unreachable(io::Error::other("the agent is stopping"));
+            let stopped = |_| connect_error(io::Error::other("the agent is stopping"));
             pipes.send(server_end).await.map_err(stopped)?;
             return Ok(Box::new(client_end));
         }
         let target = match &self.address {
             HttpAddress::Plain(target) | HttpAddress::Secure(target) => target,
             HttpAddress::Socket(path) => {
-                let stream = UnixStream::connect(path).await.map_err(unreachable)?;
+                let stream = UnixStream::connect(path).await.map_err(connect_error)?;
                 return Ok(Box::new(stream));
             }
         };
         let host = target.host.as_str();
         let stream = TcpStream::connect((host, target.port)).await;
-        let stream = stream.map_err(unreachable)?;
+        let stream = stream.map_err(connect_error)?;
         if !self.address.is_secure() {
             return Ok(Box::new(stream));
         }
-        let failed = |error| RequestError::Tls(label.clone(), error);
+        let tls_error = |error| RequestError::Tls(label.clone(), error);
         let tls = self.tls.as_ref();
-        let tls = tls.ok_or_else(|| failed(io::Error::other("this client has no TLS settings")))?;
-        Ok(Box::new(tls.connect(host, stream).await.map_err(failed)?))
+        let tls =
+            tls.ok_or_else(|| tls_error(io::Error::other("this client has no TLS settings")))?;
+        Ok(Box::new(
+            tls.connect(host, stream).await.map_err(tls_error)?,
+        ))
     }
 
     fn build_request(

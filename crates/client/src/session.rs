@@ -121,10 +121,10 @@ impl SessionClient {
     /// # Errors
     /// [`SessionLoss`], no later than one TTL after the last successful renewal was sent.
     pub async fn keep_alive(&self, session: &Session) -> Result<Infallible, SessionLoss> {
-        // `renewed` is when the last successful renewal was sent, and `failure` the last error
+        // `renewed_at` is when the last successful renewal was sent, and `failure` the last error
         // since.
-        let (ttl, mut renewed) = (session.ttl, session.created);
-        let (mut due, mut failure) = (renewed + ttl / 2, None);
+        let (ttl, mut renewed_at) = (session.ttl, session.created);
+        let (mut due, mut failure) = (renewed_at + ttl / 2, None);
         loop {
             let renewal = async {
                 sleep_until(due).await;
@@ -132,8 +132,8 @@ impl SessionClient {
             };
             // Count from when the last renewal was sent: the servers cannot have restarted the TTL
             // before then.
-            match timeout_at(renewed + ttl, renewal).await {
-                Ok((sent, Ok(true))) => (renewed, due, failure) = (sent, sent + ttl / 2, None),
+            match timeout_at(renewed_at + ttl, renewal).await {
+                Ok((sent, Ok(true))) => (renewed_at, due, failure) = (sent, sent + ttl / 2, None),
                 Ok((_, Ok(false))) => return Err(SessionLoss::Ended),
                 // A failed renewal does not mean that the session is gone, so retry until the TTL
                 // runs out.

@@ -140,10 +140,10 @@ fn inject_fault(network: &mut Network) {
 /// - the timeout of a suspicion that no other member confirms;
 /// - the time for gossip to spread the result.
 pub(crate) fn detection_bound(config: &SwimConfig, nodes: usize) -> Duration {
-    let others = u32::try_from(nodes - 1).expect("the pool size fits in a u32");
-    let rounds = config.probe_interval * (2 * others);
+    let other_members = u32::try_from(nodes - 1).expect("the pool size fits in a u32");
+    let wait_for_probe = config.probe_interval * (2 * other_members);
     let dissemination = config.gossip_interval * (2 * config.retransmit_limit(nodes));
-    rounds + config.probe_interval + SuspicionBounds::new(config, nodes).max + dissemination
+    wait_for_probe + config.probe_interval + SuspicionBounds::new(config, nodes).max + dissemination
 }
 
 /// Kills one member. All others must detect it in time, and no other member may be declared dead.

@@ -291,9 +291,9 @@ impl Vivaldi {
             return (direction, 0.0);
         }
         // The random vector was nearly zero too. Fall back to the first axis.
-        let mut first = [0.0; DIMENSIONS];
-        first[0] = 1.0;
-        (first, 0.0)
+        let mut first_axis = [0.0; DIMENSIONS];
+        first_axis[0] = 1.0;
+        (first_axis, 0.0)
     }
 }
 

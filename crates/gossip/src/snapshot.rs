@@ -94,15 +94,15 @@ impl SnapshotFile {
         // Drop a last line torn by a crash, so that the next record starts on a new line.
         let last_newline = content.iter().rposition(|byte| *byte == b'\n');
         content.truncate(last_newline.map_or(0, |end| end + 1));
-        let bytes = u64::try_from(content.len()).unwrap_or(MAX_FILE_BYTES);
-        file.set_len(bytes)?;
+        let size_bytes = u64::try_from(content.len()).unwrap_or(MAX_FILE_BYTES);
+        file.set_len(size_bytes)?;
         file.seek(SeekFrom::End(0))?;
         let mut state = SavedState::default();
         state.replay(&content, rejoin_after_leave);
         Ok(Self {
             path: path.to_owned(),
             file,
-            size_bytes: bytes,
+            size_bytes,
             state,
             rejoin_after_leave,
             needs_compaction: false,
@@ -289,9 +289,9 @@ impl Snapshot {
         mut snapshot_file: SnapshotFile,
         stopping: CancellationToken,
     ) {
-        let mut failing = false;
+        let mut is_failing = false;
         loop {
-            let stop = tokio::select! {
+            let is_last_write = tokio::select! {
                 () = stopping.cancelled() => true,
                 () = self.wakeup.notified() => false,
             };
@@ -302,16 +302,16 @@ impl Snapshot {
                 return; // The runtime is shutting down.
             };
             match result {
-                Ok(()) => failing = false,
+                Ok(()) => is_failing = false,
                 // A full disk fails every write, so log only the first of consecutive failures.
-                Err(error) if !failing => {
-                    failing = true;
+                Err(error) if !is_failing => {
+                    is_failing = true;
                     let path = returned_file.path.display();
                     tracing::error!("cannot write the snapshot {path}: {error}");
                 }
                 Err(_) => {}
             }
-            if stop {
+            if is_last_write {
                 return;
             }
             snapshot_file = returned_file;

@@ -14,15 +14,15 @@ pub struct Timers<K> {
 impl<K: Ord + Clone> Timers<K> {
     /// Sets the deadline of `key`, replacing its previous deadline. `None` removes the deadline.
     pub fn set(&mut self, key: &K, deadline: Option<Instant>) {
-        let before = match deadline {
+        let old_deadline = match deadline {
             Some(deadline) => self.by_key.insert(key.clone(), deadline),
             None => self.by_key.remove(key),
         };
-        if before == deadline {
+        if old_deadline == deadline {
             return;
         }
-        if let Some(before) = before {
-            self.by_time.remove(&(before, key.clone()));
+        if let Some(old_deadline) = old_deadline {
+            self.by_time.remove(&(old_deadline, key.clone()));
         }
         if let Some(deadline) = deadline {
             self.by_time.insert((deadline, key.clone()));

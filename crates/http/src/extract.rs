@@ -126,8 +126,8 @@ impl FromRequestParts<SharedApp> for Call {
 /// Fills in the datacenter, peer, consistency and blocking query parameters of `context`.
 fn parse_context(context: &mut RequestContext, query: &Query) -> ApiResult<()> {
     // `?datacenter` takes precedence over `?dc`.
-    let requested = query.get_non_empty("datacenter");
-    if let Some(name) = requested.or_else(|| query.get_non_empty("dc")) {
+    let datacenter_param = query.get_non_empty("datacenter");
+    if let Some(name) = datacenter_param.or_else(|| query.get_non_empty("dc")) {
         // A malformed name gets the same error as an unknown datacenter.
         let no_path = || ApiError::from_read(MethodError::NoPathToDatacenter);
         context.datacenter = Some(name.parse().map_err(|_| no_path())?);

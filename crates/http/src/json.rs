@@ -142,17 +142,17 @@ impl Formatter for HtmlSafeFormatter {
         if !(fragment.bytes()).fold(false, |found, byte| found | is_special(byte)) {
             return writer.write_all(fragment.as_bytes());
         }
-        let mut rest = fragment;
-        while let Some(position) = rest.find(|character| escape(character).is_some()) {
-            let (plain, special) = rest.split_at(position);
+        let mut unwritten = fragment;
+        while let Some(position) = unwritten.find(|character| escape(character).is_some()) {
+            let (plain, special) = unwritten.split_at(position);
             writer.write_all(plain.as_bytes())?;
             let mut characters = special.chars();
             if let Some(escaped) = characters.next().and_then(escape) {
                 writer.write_all(escaped.as_bytes())?;
             }
-            rest = characters.as_str();
+            unwritten = characters.as_str();
         }
-        writer.write_all(rest.as_bytes())
+        writer.write_all(unwritten.as_bytes())
     }
 
     /// Writes bytes as a base64 string, as Go does. This needs neither escaping nor allocation.
@@ -175,10 +175,10 @@ impl Formatter for HtmlSafeFormatter {
     /// Formats floats as Consul does: `0`, `1.5`, and an exponent only for very large or small
     /// values.
     fn write_f64<W: ?Sized + io::Write>(&mut self, writer: &mut W, value: f64) -> io::Result<()> {
-        let size = value.abs();
-        if size == 0.0 || (1e-6..1e21).contains(&size) {
+        let magnitude = value.abs();
+        if magnitude == 0.0 || (1e-6..1e21).contains(&magnitude) {
             write!(writer, "{value}")
-        } else if size < 1.0 {
+        } else if magnitude < 1.0 {
             write!(writer, "{value:e}")
         } else {
             // Go writes the sign of a positive exponent; Rust does not.

@@ -106,10 +106,10 @@ fn decode_form(text: &str) -> ApiResult<String> {
 pub(crate) fn decode_percent(text: &str) -> ApiResult<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let invalid = || format!("invalid URL escape in {}", quote_truncated(text));
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
+    let mut input = text.bytes();
+    while let Some(byte) = input.next() {
         bytes.push(match byte {
-            b'%' => decode_escape(&mut rest).ok_or_else(|| ApiError::bad_request(invalid()))?,
+            b'%' => decode_escape(&mut input).ok_or_else(|| ApiError::bad_request(invalid()))?,
             _ => byte,
         });
     }

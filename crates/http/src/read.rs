@@ -190,7 +190,7 @@ pub(crate) async fn lookup_local<M: Lookup>(
 /// Parses a `Cache-Control` header, ignoring unknown directives. Returns `None` if an age is not a
 /// number.
 fn cache_policy(header: &str) -> Option<CachePolicy> {
-    let seconds = |text: &str| {
+    let parse_age = |text: &str| {
         // A negative age counts as zero.
         let seconds = text.parse::<i64>().ok()?.try_into().unwrap_or(0);
         Some(Duration::from_secs(seconds))
@@ -198,8 +198,8 @@ fn cache_policy(header: &str) -> Option<CachePolicy> {
     let mut policy = CachePolicy::default();
     for directive in header.to_ascii_lowercase().split(',').map(str::trim) {
         match directive.split_once('=') {
-            Some(("max-age", age)) => policy.max_age = Some(seconds(age)?),
-            Some(("stale-if-error", age)) => policy.stale_if_error = seconds(age)?,
+            Some(("max-age", age)) => policy.max_age = Some(parse_age(age)?),
+            Some(("stale-if-error", age)) => policy.stale_if_error = parse_age(age)?,
             None if directive == "must-revalidate" => policy.max_age = Some(Duration::ZERO),
             _ => {}
         }

@@ -244,8 +244,8 @@ async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -
         bytes
     };
     // A large body would stall the other requests on this runtime thread.
-    let inline = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
-    let bytes = if inline {
+    let is_small = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
+    let bytes = if is_small {
         transform()
     } else {
         match run_blocking(transform).await {
@@ -280,11 +280,11 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
     values.flat_map(|value| value.split(',')).any(|coding| {
         let mut parts = coding.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default();
-        let rejected = parts.any(|part| {
+        let has_zero_weight = parts.any(|part| {
             let weight = part.strip_prefix("q=").or_else(|| part.strip_prefix("Q="));
             weight.is_some_and(|weight| weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0))
         });
-        name.eq_ignore_ascii_case("gzip") && !rejected
+        name.eq_ignore_ascii_case("gzip") && !has_zero_weight
     })
 }
 

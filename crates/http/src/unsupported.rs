@@ -54,8 +54,8 @@ pub(crate) fn reason(path: &str) -> Option<&'static str> {
         // Match whole segments only: `/v1/config` must not cover `/v1/configuration`.
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    let found = UNSUPPORTED.iter().find(|(listed, _)| covers(listed));
-    found.map(|(_, reason)| *reason)
+    let entry = UNSUPPORTED.iter().find(|(listed, _)| covers(listed));
+    entry.map(|(_, reason)| *reason)
 }
 
 /// Handles a path without a route: 501 if it is listed as unsupported (401 for ACL endpoints),

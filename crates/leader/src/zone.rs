@@ -75,12 +75,12 @@ impl<M: MemberSource> Duty for Publisher<M> {
     async fn lead(&mut self) {
         // The secondaries whose serials this leader has taken into account. `None` until it first
         // publishes.
-        let mut seen = None;
+        let mut known_secondaries = None;
         loop {
             let config = self.config.borrow_and_update().clone();
             let delay = match config {
                 Some(config) => self
-                    .poll_and_publish(&config, &mut seen)
+                    .poll_and_publish(&config, &mut known_secondaries)
                     .await
                     .map_or(RETRY_DELAY, |()| POLL_INTERVAL),
                 // Zone transfer is disabled, so wait for a reload.
@@ -101,30 +101,30 @@ impl<M: MemberSource> Publisher<M> {
         seen: &mut Option<BTreeSet<SocketAddr>>,
     ) -> Option<()> {
         let serials = self.query_secondaries(config).await;
-        let current = self.reader.peek(|state| state.zone.version().cloned());
-        if let (Some(current), Some(seen)) = (&current, &*seen) {
+        let current_version = self.reader.peek(|state| state.zone.version().cloned());
+        if let (Some(current_version), Some(seen)) = (&current_version, &*seen) {
             // A secondary that was unreachable until now may hold a zone from before a restore or
             // from another cluster, even if its serial is lower.
             let is_diverged = |(address, serial): &(SocketAddr, Serial)| {
-                serial.is_after(current.serial) || !seen.contains(address)
+                serial.is_after(current_version.serial) || !seen.contains(address)
             };
-            if current.settings == config.settings && !serials.iter().any(is_diverged) {
+            if current_version.settings == config.settings && !serials.iter().any(is_diverged) {
                 return Some(());
             }
         }
         // A server of an older release would halt at the first zone command in the Raft log. If a
         // zone has been published before, all servers are known to support the command.
-        if current.is_none()
+        if current_version.is_none()
             && !all_can_apply(zone::KIND, &self.raft.status(), &self.members.members())
         {
             return None;
         }
         // Use the Unix time as the minimum serial. It usually exceeds earlier serials, even that of
         // a secondary that is down.
-        let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
+        let time_serial = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
         let next_serials = serials.iter().map(|(_, serial)| serial.next());
         let version = Version {
-            serial: next_serials.fold(time, Serial::later),
+            serial: next_serials.fold(time_serial, Serial::later),
             settings: Arc::clone(&config.settings),
         };
         propose(&self.raft, Operation::Zone(version)).await?;

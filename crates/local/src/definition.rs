@@ -108,13 +108,15 @@ pub(super) fn assign_check_ids(
     definition: ServiceDefinition,
 ) -> Result<(Service, Checks), NameError> {
     let ServiceDefinition { service, checks } = definition;
-    let several = checks.len() > 1;
-    let mut numbered = BTreeMap::new();
+    let has_several_checks = checks.len() > 1;
+    let mut checks_by_id = BTreeMap::new();
     for (position, mut check) in checks.into_iter().enumerate() {
         // These default IDs and names are Consul's, which clients rely on.
         let id: CheckId = match check.id.take() {
             Some(id) => id,
-            None if several => format!("service:{}:{}", service.id, position + 1).parse()?,
+            None if has_several_checks => {
+                format!("service:{}:{}", service.id, position + 1).parse()?
+            }
             None => format!("service:{}", service.id).parse()?,
         };
         if check.name.is_empty() {
@@ -123,10 +125,10 @@ pub(super) fn assign_check_ids(
         check.service_id = Some(service.id.clone());
         // IDs compare case-insensitively. Remove the entry first, or the map would keep the earlier
         // spelling of the ID.
-        numbered.remove(&id);
-        numbered.insert(id, check);
+        checks_by_id.remove(&id);
+        checks_by_id.insert(id, check);
     }
-    Ok((service, numbered))
+    Ok((service, checks_by_id))
 }
 
 /// Adds the tagged addresses that the service's own IP address implies: `lan_ipv4` and `wan_ipv4`,

@@ -134,20 +134,20 @@ impl JournalWriter {
             batch.iter().map(plan).unzip()
         };
         let records: Vec<Record> = plans.iter().flatten().cloned().collect();
-        let written = if records.is_empty() {
+        let write_result = if records.is_empty() {
             Ok(())
         } else {
             self.metrics.writes.inc();
             self.append_registrations(plans).await
         };
-        let written = written.map_err(|reason| {
+        let write_result = write_result.map_err(|reason| {
             self.metrics.failures.inc();
             tracing::error!("rejecting registrations, cannot write the journal: {reason}");
             PersistError::Disk { reason }
         });
         for (queued, rejection) in batch.into_iter().zip(rejections) {
             drop(queued.reservation);
-            let outcome = match (rejection, &written) {
+            let outcome = match (rejection, &write_result) {
                 (Some(rejection), _) => Err(ChangeError::Rejected(rejection)),
                 (None, Err(error)) => Err(ChangeError::Persist(error.clone())),
                 (None, Ok(())) => {
@@ -162,7 +162,7 @@ impl JournalWriter {
         }
         // If a written record does not match the state after the batch has been applied, schedule a
         // deferred write to correct it.
-        if written.is_ok() {
+        if write_result.is_ok() {
             self.shared.core().reconcile_written(&records);
         }
     }
@@ -170,28 +170,28 @@ impl JournalWriter {
     /// Writes the deferred changes. Returns whether the write must be retried.
     async fn flush_deferred(&mut self) -> bool {
         let registrations = self.shared.core().take_registrations();
-        let mut written = Ok(());
+        let mut write_result = Ok(());
         if !registrations.is_empty() {
-            written = self.append_registrations(vec![registrations.clone()]).await;
-            if written.is_err() {
+            write_result = self.append_registrations(vec![registrations.clone()]).await;
+            if write_result.is_err() {
                 self.shared.core().mark_unsaved(&registrations);
             }
         }
         let states_written = self.write_states().await;
-        self.track_failure(written.and(states_written))
+        self.track_failure(write_result.and(states_written))
     }
 
     /// Writes the check states (status and output) and notifies the TTL reports that wait for them.
     async fn write_states(&self) -> Result<(), String> {
         let (now, wall_time) = (clock::now(), clock::since_epoch());
-        let (states, count) = self.shared.core().take_states(now, wall_time);
+        let (states, state_changes) = self.shared.core().take_states(now, wall_time);
         if !states.is_empty()
             && let Err(reason) = self.append_states(states.clone()).await
         {
             self.shared.core().mark_unsaved(&states);
             return Err(reason);
         }
-        self.shared.persisted_states.send_replace(count);
+        self.shared.persisted_states.send_replace(state_changes);
         Ok(())
     }
 

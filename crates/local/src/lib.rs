@@ -173,8 +173,8 @@ pub fn start_with_storage(
         metrics: sync::SyncMetrics::new(metrics),
     };
     tasks.spawn(sync.run());
-    let timer = Arc::clone(&shared);
-    tasks.spawn(async move { timer.run_timer().await });
+    let timer_shared = Arc::clone(&shared);
+    tasks.spawn(async move { timer_shared.run_timer().await });
     Ok(Local {
         shared,
         runner,
@@ -287,10 +287,10 @@ impl Local {
             result.map(|()| core.state_change_count())
         };
         let (result, generation) = self.shared.change(report);
-        let count = result?;
+        let state_changes = result?;
         tokio::join!(
             self.wait_until_synced(generation),
-            self.wait_until_persisted(count)
+            self.wait_until_persisted(state_changes)
         );
         Ok(())
     }
@@ -433,8 +433,8 @@ impl Local {
             return;
         };
         let mut synced = self.shared.synced.subscribe();
-        let outcome = synced.wait_for(|synced| *synced >= generation);
+        let sync_done = synced.wait_for(|synced| *synced >= generation);
         // On timeout the change remains in effect, and its sync continues in the background.
-        drop(tokio::time::timeout(self.shared.ack_timeout, outcome).await);
+        drop(tokio::time::timeout(self.shared.ack_timeout, sync_done).await);
     }
 }

@@ -103,8 +103,9 @@ impl RawService {
         ignored_field(fields, "Token");
         // In a file, `check` may also be a list. A request body takes only one object there.
         if fields.dialect() == Dialect::File {
-            let more = fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field));
-            checks.extend(more);
+            let singular_checks =
+                fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field));
+            checks.extend(singular_checks);
             fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
             // In files, these fields are validated but not stored.
             fields.get_with("Locality", |it| it.map(String::from_field));
@@ -128,8 +129,8 @@ impl RawService {
         if self.service.service.is_empty() {
             return Err(DefinitionError::ServiceName);
         }
-        let tags = self.service.tags.as_ref().map_or(0, Vec::len);
-        for (what, count) in [("tags", tags), ("checks", self.checks.len())] {
+        let tag_count = self.service.tags.as_ref().map_or(0, Vec::len);
+        for (what, count) in [("tags", tag_count), ("checks", self.checks.len())] {
             if count > MAX_LIST_LENGTH {
                 return Err(DefinitionError::Length { what, count });
             }
@@ -184,12 +185,15 @@ impl RawCheck {
     /// Reads a check nested in a service. An empty object is ignored.
     fn from_service_field(field: &mut Field<'_>) -> Option<Self> {
         let is_file = field.dialect() == Dialect::File;
-        let (owner, raw) = field.object(|fields| {
+        let (service_id, raw) = field.object(|fields| {
             // A nested check belongs to the enclosing service, whatever its own `ServiceID` says.
-            let id = if is_file { "ID" } else { "CheckID" };
-            (ignored_field(fields, "ServiceID"), Self::read(fields, id))
+            let id_field = if is_file { "ID" } else { "CheckID" };
+            (
+                ignored_field(fields, "ServiceID"),
+                Self::read(fields, id_field),
+            )
         })?;
-        if owner.is_empty() && raw == Self::default() {
+        if service_id.is_empty() && raw == Self::default() {
             return None;
         }
         if is_file {
@@ -318,8 +322,9 @@ impl CheckDefinition {
             return Ok(());
         }
         // Suggest the same URL with `http://`, replacing any other scheme.
-        let (_, rest) = url.split_once("://").unwrap_or(("", url));
-        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (_, without_scheme) = url.split_once("://").unwrap_or(("", url));
+        let (host, path) =
+            without_scheme.split_at(without_scheme.find('/').unwrap_or(without_scheme.len()));
         // Strip credentials, so that the error message does not leak a password.
         let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
         let example = format!("http://{host}{path}");

@@ -41,8 +41,8 @@ impl AliasProbe {
         let others = checks.into_iter().filter(|local| {
             // Skip this check itself and node-level alias checks (those without a service).
             // Otherwise they would keep each other stuck in their current status.
-            let alias = matches!(local.definition.kind, CheckKind::Alias { .. });
-            local.check.id != self.id && !(alias && local.check.service_id.is_none())
+            let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
+            local.check.id != self.id && !(is_alias && local.check.service_id.is_none())
         });
         known_target(others.map(|local| &local.check))
     }

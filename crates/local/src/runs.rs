@@ -70,11 +70,11 @@ impl RunDispatcher {
         loop {
             // Take the class permit first, so that runs wait in the queue, where they can still be
             // cancelled.
-            let permit = acquire_permit(&class_permits).await;
+            let class_permit = acquire_permit(&class_permits).await;
             let job = self.next_due(class).await;
             // Take the permit that both classes share only once there is a job, or an idle class
             // would hold one.
-            let permits = (permit, acquire_permit(&all_permits).await);
+            let permits = (class_permit, acquire_permit(&all_permits).await);
             // Create the guard before spawning, so that the run is recorded even if the task never
             // starts.
             let guard = RunGuard::new(&self, &job);

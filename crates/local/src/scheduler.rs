@@ -111,11 +111,11 @@ impl RunQueue {
 
     /// Records that a run has finished. Returns whether it was the check's current run.
     pub(super) fn finish(&mut self, id: &CheckId, number: u64) -> bool {
-        let current = self.runs.get(id).is_some_and(|run| run.number == number);
-        if current {
+        let is_current = self.runs.get(id).is_some_and(|run| run.number == number);
+        if is_current {
             self.cancel(id);
         }
-        current
+        is_current
     }
 
     /// Cancels the check's run, if it has one.

@@ -87,11 +87,11 @@ impl Shared {
         change: impl FnOnce(&mut Core, Instant) -> T,
     ) -> (T, Option<u64>) {
         let mut core = self.core();
-        let (generation, next) = (core.generation(), core.next_deadline());
+        let (old_generation, old_deadline) = (core.generation(), core.next_deadline());
         let result = change(&mut core, clock::now());
         // Publish under the lock, so that readers see states in the order of the changes.
         self.publish(&mut core);
-        if core.next_deadline() != next {
+        if core.next_deadline() != old_deadline {
             self.timer_wake.notify_one();
         }
         for class in [RunClass::Light, RunClass::Heavy] {
@@ -105,7 +105,7 @@ impl Shared {
         let new_generation = core.generation();
         drop(core);
         // An unchanged generation means that there is nothing to sync or to wait for.
-        if new_generation == generation {
+        if new_generation == old_generation {
             return (result, None);
         }
         self.sync_wake.notify_one();
@@ -134,11 +134,11 @@ impl Shared {
     /// Ticks the core whenever one of its deadlines is reached.
     pub(super) async fn run_timer(&self) {
         loop {
-            let next = self.core().next_deadline();
+            let deadline = self.core().next_deadline();
             tokio::select! {
                 // The deadline has changed; read it again.
                 () = self.timer_wake.notified() => {}
-                () = sleep_until(next) => drop(self.change(Core::tick)),
+                () = sleep_until(deadline) => drop(self.change(Core::tick)),
             }
         }
     }

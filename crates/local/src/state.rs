@@ -84,8 +84,12 @@ impl LocalState {
     /// own checks and those of the node.
     pub fn checks_affecting(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
         let ids_of_service = self.checks_by_service.get(&Some(service.clone()));
-        let node = self.checks_by_service.get(&None);
-        let mut ids: Vec<_> = ids_of_service.into_iter().chain(node).flatten().collect();
+        let ids_of_node = self.checks_by_service.get(&None);
+        let mut ids: Vec<_> = ids_of_service
+            .into_iter()
+            .chain(ids_of_node)
+            .flatten()
+            .collect();
         ids.sort();
         let checks = ids.into_iter().filter_map(|id| self.checks.get(id));
         checks.collect()
@@ -137,9 +141,9 @@ impl LocalState {
             return;
         };
         let check = &mut Arc::make_mut(local).check;
-        let before = std::mem::replace(&mut check.status, report.status);
+        let old_status = std::mem::replace(&mut check.status, report.status);
         check.output = report.output;
-        self.by_status[before as usize] -= 1;
+        self.by_status[old_status as usize] -= 1;
         self.by_status[report.status as usize] += 1;
     }
 

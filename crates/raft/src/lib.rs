@@ -287,7 +287,7 @@ impl Raft {
         let context = context.clone();
         let started = Arc::new(AtomicBool::new(false));
         let started_flag = Arc::clone(&started);
-        let outcome = async move {
+        let proposal = async move {
             started_flag.store(true, Ordering::Relaxed);
             let outcome = proposer.propose(&context, command).await;
             // The guard is dropped here, on the Raft thread, so that cancelling the caller does not
@@ -296,7 +296,7 @@ impl Raft {
             outcome
         };
         // `None` means that the Raft thread stopped before the proposal finished.
-        let outcome = self.node.run_on_raft_thread(outcome).await;
+        let outcome = self.node.run_on_raft_thread(proposal).await;
         outcome.unwrap_or_else(|| {
             // A proposal that was dropped part-way may already be in the log.
             Err(if started.load(Ordering::Relaxed) {

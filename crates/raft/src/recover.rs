@@ -120,20 +120,20 @@ impl StoppedServer {
     pub async fn force_new_cluster(&mut self) -> Result<Peer, RecoverError> {
         let this_server = self.servers.iter().find(|server| server.id == self.id);
         let peer = this_server.ok_or(RecoverError::NoMembership)?.peer.clone();
-        let last = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
+        let last_log_id = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
         let last_vote = self.log.read_vote().await?;
         let term = last_vote.map_or(0, |vote| vote.leader_id.term);
         // Use a term above any that this server has seen, so that the new entry supersedes its log.
-        let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
+        let vote = Vote::new_committed(term.max(last_log_id.leader_id.term) + 1, self.id);
         let peers = BTreeMap::from([(self.id, peer.clone())]);
-        let servers = Membership::new(vec![[self.id].into()], peers);
+        let membership = Membership::new(vec![[self.id].into()], peers);
         // Write the new cluster id first, so that the old cluster rejects this server even if
         // recovery is interrupted.
         self.log.set_cluster_id(rand::random()).await?;
         self.log.save_vote(&vote).await?;
         let entry = Entry {
-            log_id: LogId::new(vote.leader_id, last.index + 1),
-            payload: EntryPayload::Membership(servers.map_err(io::Error::other)?),
+            log_id: LogId::new(vote.leader_id, last_log_id.index + 1),
+            payload: EntryPayload::Membership(membership.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
         // This log now defines the cluster's history, so remove the marker file that keeps a server
@@ -150,10 +150,10 @@ impl StoppedServer {
         for number in 1..MAX_OLD_DIRECTORIES {
             // Never overwrite a directory that was moved aside earlier: the operator may still need
             // that log.
-            let aside = self.directory.with_extension(format!("old-{number}"));
-            if !aside.try_exists()? {
-                std::fs::rename(&self.directory, &aside)?;
-                return Ok(aside);
+            let new_path = self.directory.with_extension(format!("old-{number}"));
+            if !new_path.try_exists()? {
+                std::fs::rename(&self.directory, &new_path)?;
+                return Ok(new_path);
             }
         }
         let directory = self.directory.display();
@@ -175,19 +175,19 @@ impl StoppedServer {
 async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
     let mut log = log.clone();
     let mut entries = pin!(log.entries_stream(..).await);
-    let mut newest = None;
+    let mut latest_membership = None;
     // Uncommitted entries count too: in Raft a membership takes effect once it is appended.
     while let Some(entry) = entries.try_next().await? {
         if let EntryPayload::Membership(servers) = entry.payload {
-            newest = Some(servers);
+            latest_membership = Some(servers);
         }
     }
-    if newest.is_none() {
+    if latest_membership.is_none() {
         let snapshots = SnapshotStore::open(Some(directory));
         let (snapshots, _) = snapshots.map_err(|error| RecoverError::Open(error.to_string()))?;
         let meta = snapshots.latest().map(|(meta, _)| meta);
-        newest = meta.map(|meta| meta.last_membership.membership().clone());
+        latest_membership = meta.map(|meta| meta.last_membership.membership().clone());
     }
-    let servers = newest.as_ref().map(Server::from_membership);
+    let servers = latest_membership.as_ref().map(Server::from_membership);
     Ok(servers.unwrap_or_default())
 }

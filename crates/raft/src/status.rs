@@ -106,11 +106,11 @@ impl Status {
     /// This is true of the leader, of a voter, and of a learner that has applied everything that it
     /// knows to be committed. It is false of a new server until that server has caught up.
     pub fn has_state(&self, local_id: ServerId) -> bool {
-        let in_cluster = |server: &Server| {
+        let is_local_with_state = |server: &Server| {
             server.id == local_id && (server.voter || self.applied >= self.committed)
         };
         let has_log = !self.log_incomplete && self.applied > Index::ZERO;
-        self.is_leader() || (has_log && self.servers.iter().any(in_cluster))
+        self.is_leader() || (has_log && self.servers.iter().any(is_local_with_state))
     }
 
     /// Returns whether this server belongs to a cluster, and so must never bootstrap another.

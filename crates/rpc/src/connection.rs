@@ -77,24 +77,25 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), RejectReason> {
         let tls = self.tls.as_ref().ok_or(RejectReason::Tls)?;
-        let mut inner = match timeout_at(deadline, tls.accept(connection)).await {
-            Ok(Ok(inner)) => inner,
+        let mut tls_stream = match timeout_at(deadline, tls.accept(connection)).await {
+            Ok(Ok(tls_stream)) => tls_stream,
             Ok(Err(error)) => {
                 tracing::debug!("TLS with {peer} failed: {error}");
                 return Err(RejectReason::Tls);
             }
             Err(_) => return Err(RejectReason::Silent),
         };
-        let protocol_byte = read_protocol_byte(&mut inner, deadline).await?;
+        let protocol_byte = read_protocol_byte(&mut tls_stream, deadline).await?;
         // Client agents have certificates from the same CAs, but must not take part in Raft.
         if protocol_byte == protocol::RAFT
-            && let Err(error) = tls.verify_peer_is_server(&inner)
+            && let Err(error) = tls.verify_peer_is_server(&tls_stream)
         {
             tracing::warn!("{peer} may not take part in Raft: {error}");
             return Err(RejectReason::Role);
         }
-        let verified = Tls::is_verified(&inner);
-        self.dispatch(protocol_byte, inner, peer, verified).await
+        let verified = Tls::is_verified(&tls_stream);
+        self.dispatch(protocol_byte, tls_stream, peer, verified)
+            .await
     }
 
     /// Returns the identity and memory quotas of a caller. `verified` says whether the caller
@@ -170,9 +171,9 @@ impl Server {
         let context = Arc::new(self.peer_context(peer, verified));
         let stream_quota = self.streams.for_address(peer.ip());
         let accept = |stream| self.serve_stream(stream, &context, &stream_quota);
-        let end = yamux::serve(connection, self.mux.clone(), accept).await;
-        tracing::debug!("session with {peer} ended: {end}");
-        self.metrics.muxes.with([end.into()]).inc();
+        let close_reason = yamux::serve(connection, self.mux.clone(), accept).await;
+        tracing::debug!("session with {peer} ended: {close_reason}");
+        self.metrics.muxes.with([close_reason.into()]).inc();
     }
 
     /// Serves a stream in its own task, so that even a panic affects no other stream.

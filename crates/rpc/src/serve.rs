@@ -178,7 +178,7 @@ impl CallServer {
 
     async fn call(&self, method: &str, body: &[u8], context: &PeerContext) -> CallResult {
         // This future is dropped if the caller disconnects, so a drop guard counts abandoned calls.
-        let mut abandoned = AbandonGuard(Some(&self.metrics));
+        let mut abandon_guard = AbandonGuard(Some(&self.metrics));
         let call = Call {
             method,
             body,
@@ -187,7 +187,7 @@ impl CallServer {
         };
         let outcome = self.service.call(call).await;
         // The call has completed, so disarm the guard.
-        abandoned.0 = None;
+        abandon_guard.0 = None;
         self.metrics.calls.inc();
         if outcome.is_err() {
             self.metrics.failures.inc();

@@ -20,14 +20,14 @@ pub(super) async fn serve(
     budget: MemoryBudget,
     timeout: Duration,
 ) -> Result<(), FrameError> {
-    let mut incoming = ValueReader::new(connection, budget);
+    let mut reader = ValueReader::new(connection, budget);
     let timed_out = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-    let request = tokio::time::timeout(timeout, incoming.next_value(MAX_REQUEST_BYTES));
+    let request = tokio::time::timeout(timeout, reader.next_value(MAX_REQUEST_BYTES));
     let Some(request) = request.await.map_err(timed_out)?? else {
         return Ok(());
     };
     let response = service.snapshot(&request).await;
-    let stream = incoming.stream();
+    let stream = reader.stream();
     let sent = tokio::time::timeout(timeout, async {
         stream.write_all(&response).await?;
         stream.shutdown().await

@@ -313,8 +313,14 @@ impl State {
             failovers,
             zone,
         } = self;
-        let single: [&dyn AnyTable; 4] = [coordinates, history, failovers, &zone.version];
-        chain!(single, kv.tables(), sessions.tables(), queries.tables())
+        let standalone_tables: [&dyn AnyTable; 4] =
+            [coordinates, history, failovers, &zone.version];
+        chain!(
+            standalone_tables,
+            kv.tables(),
+            sessions.tables(),
+            queries.tables()
+        )
     }
 
     fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
@@ -329,9 +335,10 @@ impl State {
             failovers,
             zone,
         } = self;
-        let single: [&mut dyn AnyTable; 4] = [coordinates, history, failovers, &mut zone.version];
+        let standalone_tables: [&mut dyn AnyTable; 4] =
+            [coordinates, history, failovers, &mut zone.version];
         let grouped = chain!(kv.tables_mut(), sessions.tables_mut(), queries.tables_mut());
-        single.into_iter().chain(grouped)
+        standalone_tables.into_iter().chain(grouped)
     }
 
     /// Returns the table whose rows are stored alongside their nodes in a snapshot.
@@ -417,7 +424,7 @@ impl State {
         if self.zone.version().is_none() {
             return command(self, changes);
         }
-        let before = Arc::clone(&self.catalog);
+        let old_catalog = Arc::clone(&self.catalog);
         // The dirty set lists the catalog entries that the batch has changed so far. Put it aside,
         // so that the zone sees only the entries that this command changes.
         let batch_dirty = std::mem::take(&mut changes.catalog.dirty);
@@ -427,7 +434,7 @@ impl State {
             index: self.applied,
             changed: &mut changes.names,
         };
-        let (catalogs, time) = ((&*before, &*self.catalog), changes.catalog.time);
+        let (catalogs, time) = ((&*old_catalog, &*self.catalog), changes.catalog.time);
         self.zone.revise(catalogs, &command_dirty, time, ctx);
         // The DNS views are rebuilt once per batch and still need this command's dirty entries.
         changes.catalog.dirty.extend(command_dirty);

@@ -169,11 +169,11 @@ fn range<'a, V>(
 fn prefix_end(prefix: &str) -> Option<String> {
     // `char::MAX` has no successor, so strip it from the end and increment the last remaining
     // character.
-    let mut name = prefix.trim_end_matches(char::MAX).to_owned();
-    let last = name.pop()?;
+    let mut end = prefix.trim_end_matches(char::MAX).to_owned();
+    let last_char = end.pop()?;
     // A range of `char` skips the surrogate gap, which adding 1 would not.
-    name.extend((last..=char::MAX).nth(1));
-    Some(name)
+    end.extend((last_char..=char::MAX).nth(1));
+    Some(end)
 }
 
 /// Receives one snapshot entry, in the form of a function that writes its fields.

@@ -81,11 +81,11 @@ impl Writer {
         let outcomes: Result<Vec<_>, _> = outcomes.collect();
         // Earlier commands of the batch have already modified the working state.
         let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
-        let before = self.publish(&changes)?;
+        let old_state = self.publish(&changes)?;
         // A watcher that registers after this check loads the state that was just published.
         if !self.shared.watches.is_empty() {
             let keys = changes.catalog.watch_keys.into_iter().map(Scope::Catalog);
-            self.wake(&before, keys.collect::<HashSet<_>>());
+            self.wake(&old_state, keys.collect::<HashSet<_>>());
             self.wake_names(&changes.names);
         }
         Ok(outcomes)
@@ -116,10 +116,10 @@ impl Writer {
             names: Vec::new(),
         };
         self.state = state;
-        let before = self.publish(&changes)?;
+        let old_state = self.publish(&changes)?;
         // A snapshot does not say what changed, so compare, for every watched scope, the Raft index
         // that last changed it.
-        self.wake(&before, self.shared.watches.keys());
+        self.wake(&old_state, self.shared.watches.keys());
         Ok(())
     }
 
@@ -247,19 +247,19 @@ fn apply_all(
     // A single step is rejected before it mutates anything, so only a command with several steps
     // needs a copy of the state to roll back to.
     let mutating = operations.iter().skip_while(|it| it.is_read_only());
-    let steps: usize = mutating.map(Operation::step_count).sum();
-    let before = (steps > 1).then(|| state.clone());
-    let (names_len, mut replies) = (changes.names.len(), Vec::new());
+    let step_count: usize = mutating.map(Operation::step_count).sum();
+    let rollback_state = (step_count > 1).then(|| state.clone());
+    let (old_names_len, mut replies) = (changes.names.len(), Vec::new());
     for operation in operations {
         match state.apply(operation, published, changes) {
             Ok(reply) => replies.extend(reply),
             Err(ApplyError::Invariant(violation)) => return Err(violation),
             Err(ApplyError::Rejected(error)) => {
-                if let Some(before) = before {
-                    *state = before;
+                if let Some(rollback_state) = rollback_state {
+                    *state = rollback_state;
                     // The watchers of the rows in `changes.names` are woken without comparing
                     // indexes, so drop the names that the undone steps added.
-                    changes.names.truncate(names_len);
+                    changes.names.truncate(old_names_len);
                 }
                 return Ok(Outcome::Refused(error));
             }

@@ -43,7 +43,7 @@ pub enum DurationError {
 /// # Errors
 /// [`DurationError`].
 pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
-    let (negative, unsigned) = match text.as_bytes().first() {
+    let (is_negative, unsigned) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
@@ -55,7 +55,7 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
     };
     let length = Duration::from_nanos(u64::try_from(nanoseconds).map_err(|_| invalid(text))?);
     // `-0s` is zero, not a negative duration.
-    Ok(if negative && nanoseconds > 0 {
+    Ok(if is_negative && nanoseconds > 0 {
         SignedDuration::Negative(length)
     } else {
         SignedDuration::NonNegative(length)
@@ -67,7 +67,7 @@ pub fn format(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
     let mut text = String::new();
     // Go prints a duration below one second in the largest unit that fits.
-    let (unit, name) = match nanoseconds {
+    let (unit, unit_name) = match nanoseconds {
         0 => return "0s".to_owned(),
         1..MICROSECOND => (NANOSECOND, "ns"),
         MICROSECOND..MILLISECOND => (MICROSECOND, "µs"),
@@ -81,16 +81,16 @@ pub fn format(duration: Duration) -> String {
     if nanoseconds >= MINUTE {
         push(&mut text, nanoseconds % HOUR / MINUTE, "m");
     }
-    // `last` is the part below a minute. It is printed in `unit`, with its fraction.
-    let last = nanoseconds % MINUTE;
-    push(&mut text, last / unit, "");
-    if !last.is_multiple_of(unit) {
+    // `below_minute` is the part below a minute. It is printed in `unit`, with its fraction.
+    let below_minute = nanoseconds % MINUTE;
+    push(&mut text, below_minute / unit, "");
+    if !below_minute.is_multiple_of(unit) {
         let digits = unit.ilog10() as usize;
-        let fraction = format!("{:0digits$}", last % unit);
+        let fraction = format!("{:0digits$}", below_minute % unit);
         text.push('.');
         text.push_str(fraction.trim_end_matches('0'));
     }
-    text.push_str(name);
+    text.push_str(unit_name);
     text
 }
 

@@ -259,9 +259,9 @@ impl Datacenter {
 impl FromStr for Datacenter {
     type Err = DatacenterError;
     fn from_str(text: &str) -> Result<Self, DatacenterError> {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         match text.len() {
-            1..=MAX_LABEL_BYTES if text.bytes().all(allowed) => {
+            1..=MAX_LABEL_BYTES if text.bytes().all(is_allowed) => {
                 Ok(Self(text.to_ascii_lowercase().into()))
             }
             1..=MAX_LABEL_BYTES => Err(DatacenterError::Characters(text.to_owned())),

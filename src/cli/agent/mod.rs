@@ -172,15 +172,15 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
         StopRequest::Leave => leave_gracefully(&agent, &mut signals).await,
     };
     // A second signal cuts the shutdown short.
-    let forced = signals.wait_for_second(caught_at);
-    let stopped = tokio::select! {
+    let second_signal = signals.wait_for_second(caught_at);
+    let all_tasks_finished = tokio::select! {
         stopped = agent.stop() => stopped,
-        () = forced => {
+        () = second_signal => {
             code = 1;
             false
         }
     };
-    if !stopped {
+    if !all_tasks_finished {
         tracing::warn!(target: "herald::agent", "stopped without waiting for all tasks to finish");
     }
     tracing::info!(target: "herald::agent", "Exit code: code={code}");
@@ -210,8 +210,8 @@ enum StopRequest {
 
 impl StopRequest {
     /// Converts the reason why an agent ended on its own, without a signal.
-    fn from_exit_reason(end: ExitReason) -> Self {
-        match end {
+    fn from_exit_reason(exit_reason: ExitReason) -> Self {
+        match exit_reason {
             ExitReason::Left => Self::Stop { code: 0 },
             ExitReason::Failed(reason) => {
                 tracing::error!(target: "herald::agent", "{reason}");
@@ -227,14 +227,14 @@ impl StopRequest {
 async fn leave_gracefully(agent: &Agent, signals: &mut Signals) -> u8 {
     print("==> Gracefully shutting down agent...\n");
     let caught_at = clock::now();
-    let left = tokio::select! {
-        left = tokio::time::timeout(LEAVE_TIMEOUT, agent.leave()) => left,
+    let outcome = tokio::select! {
+        outcome = tokio::time::timeout(LEAVE_TIMEOUT, agent.leave()) => outcome,
         () = signals.wait_for_second(caught_at) => {
             tracing::warn!(target: "herald::agent", "Caught second signal, exiting without leaving");
             return 1;
         }
     };
-    match left {
+    match outcome {
         Ok(Ok(())) => {
             tracing::info!(target: "herald::agent", "Graceful exit completed");
             return 0;
@@ -274,8 +274,8 @@ impl Signals {
     /// SIGHUP.
     async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> StopRequest {
         // A requested stop is a success, whether or not the agent leaves.
-        let stop_request = |leaves: bool| {
-            if leaves {
+        let stop_request = |should_leave: bool| {
+            if should_leave {
                 StopRequest::Leave
             } else {
                 StopRequest::Stop { code: 0 }

@@ -64,12 +64,12 @@ fn bind(primaries: &Primaries) -> String {
     let key = primaries.with_key(|name, secret| {
         format!("key \"{name}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\n")
     });
-    let signed = primaries.with_key(|name, _| format!(" key \"{name}\""));
+    let key_clause = primaries.with_key(|name, _| format!(" key \"{name}\""));
     let servers = primaries.each_server("\n", |it| {
-        format!("        {} port {}{signed};", it.ip(), it.port())
+        format!("        {} port {}{key_clause};", it.ip(), it.port())
     });
     let addresses = primaries.servers.iter().map(SocketAddr::ip).unique();
-    let tcp = addresses
+    let tcp_only_servers = addresses
         .map(|ip| format!("server {ip} {{ tcp-only yes; }};"))
         .join("\n");
     format!(
@@ -78,7 +78,7 @@ fn bind(primaries: &Primaries) -> String {
 # Add this line to the options in named.conf.options, or changes arrive up to 0.5 s later:
 #   serial-query-rate 1000;
 # Linux reports a closed UDP port only once a second, and BIND waits 5 s for each missing report.
-{tcp}
+{tcp_only_servers}
 {key}zone \"{zone}\" {{
     type secondary;
     file \"{zone}.zone\";
@@ -105,11 +105,11 @@ fn knot(primaries: &Primaries) -> String {
     let key = primaries.with_key(|name, secret| {
         format!("key:\n  - id: {name}\n    algorithm: hmac-sha256\n    secret: {secret}\n")
     });
-    let signed = primaries.with_key(|name, _| format!("\n    key: {name}"));
+    let key_line = primaries.with_key(|name, _| format!("\n    key: {name}"));
     let ids = (1..=primaries.servers.len()).map(|number| format!("herald-{number}"));
     let remotes = ids.clone().zip(&primaries.servers).map(|(id, it)| {
         let (ip, port) = (it.ip(), it.port());
-        format!("  - id: {id}\n    address: {ip}@{port}{signed}")
+        format!("  - id: {id}\n    address: {ip}@{port}{key_line}")
     });
     let (remotes, ids) = (remotes.format("\n"), ids.format(", "));
     format!(
@@ -137,10 +137,10 @@ fn nsd(primaries: &Primaries) -> String {
     let key = primaries.with_key(|name, secret| {
         format!("key:\n    name: {name}\n    algorithm: hmac-sha256\n    secret: \"{secret}\"\n")
     });
-    let signed = primaries.key.as_ref().map_or("NOKEY", |key| &key.name);
+    let key_name = primaries.key.as_ref().map_or("NOKEY", |key| &key.name);
     let servers = primaries.each_server("\n", |it| {
         let (ip, port) = (it.ip(), it.port());
-        format!("    request-xfr: {ip}@{port} {signed}\n    allow-notify: {ip} {signed}")
+        format!("    request-xfr: {ip}@{port} {key_name}\n    allow-notify: {ip} {key_name}")
     });
     format!(
         "\

@@ -119,12 +119,12 @@ rebind-domain-ok=/{domains}/
 }
 
 fn unbound(forwarding: &Forwarding) -> String {
-    let each = |option: &str, rest: &str| {
-        forwarding.each_zone("\n", |zone| format!("    {option}: \"{zone}.\"{rest}"))
+    let per_zone = |option: &str, suffix: &str| {
+        forwarding.each_zone("\n", |zone| format!("    {option}: \"{zone}.\"{suffix}"))
     };
-    let insecure = each("domain-insecure", "");
-    let private = each("private-domain", "");
-    let local = each("local-zone", " transparent");
+    let insecure = per_zone("domain-insecure", "");
+    let private = per_zone("private-domain", "");
+    let local = per_zone("local-zone", " transparent");
     let servers = forwarding.each_server("\n", |it| {
         format!("    stub-addr: {}@{}", it.ip(), it.port())
     });

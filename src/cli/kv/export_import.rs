@@ -66,7 +66,7 @@ pub(super) fn import(options: &ImportOptions) -> Result<()> {
 
 impl ImportOptions {
     async fn import(&self) -> Result<()> {
-        let failed = |key: &str| format!("Error! Failed writing data for key {key}");
+        let write_error = |key: &str| format!("Error! Failed writing data for key {key}");
         // Everything is validated before the first write.
         let mut writes = Vec::new();
         for ExportEntry { key, flags, value } in self.entries()? {
@@ -76,13 +76,13 @@ impl ImportOptions {
                 "" => key,
                 prefix => format!("{prefix}/{key}"),
             };
-            ensure!(!key.is_empty(), "{}: Missing key name", failed(&key));
+            ensure!(!key.is_empty(), "{}: Missing key name", write_error(&key));
             writes.push((key, value, flags));
         }
         let client = self.store.client()?;
         for (key, value, flags) in writes {
             let written = client.put(&key, &value, flags, Condition::Always).await;
-            written.with_context(|| failed(&key))?;
+            written.with_context(|| write_error(&key))?;
             print_line(format!("Imported: {key}").as_bytes())?;
         }
         Ok(())

@@ -65,8 +65,8 @@ impl Lock {
     pub(super) async fn acquire(&self, timeout: Option<Duration>) -> Result<bool> {
         let (start, mut blocking) = (clock::now(), None);
         loop {
-            let read = self.read(blocking).await.context("failed to read lock")?;
-            let state = self.parse_state(&read.content)?;
+            let response = self.read(blocking).await.context("failed to read lock")?;
+            let state = self.parse_state(&response.content)?;
             let is_full = state.holders.len() >= self.limit;
             // Do not attempt a write while all slots are taken; just wait for a change.
             if !is_full {
@@ -81,7 +81,7 @@ impl Lock {
             if remaining.is_zero() {
                 return Ok(false);
             }
-            let (index, wait) = (read.index, wait.min(remaining));
+            let (index, wait) = (response.index, wait.min(remaining));
             blocking = Some(BlockingQuery { index, wait });
         }
     }
@@ -192,8 +192,8 @@ impl Lock {
         let mut sessions: BTreeSet<String> = sessions.collect();
         let is_contender = sessions.contains(&self.session);
         let key = self.key();
-        let shared = entries.iter().find(|entry| entry.key == key);
-        match shared {
+        let lock_entry = entries.iter().find(|entry| entry.key == key);
+        match lock_entry {
             // Without the shared key nobody is a holder, even if contender keys exist.
             None => sessions.clear(),
             Some(entry) if self.limit == 1 => ensure!(
@@ -207,7 +207,7 @@ impl Lock {
             }
         }
         Ok(LockState {
-            cas: shared.map_or(0, |entry| entry.modify_index),
+            cas: lock_entry.map_or(0, |entry| entry.modify_index),
             holders: sessions,
             is_contender,
         })

@@ -103,12 +103,12 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
 }
 
 fn rows(configuration: Configuration, members: &[Member]) -> Vec<Vec<String>> {
-    let head = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
+    let header = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
     let rows = configuration.servers.into_iter().map(|it| {
         let (state, protocol) = (state(&it, members), &it.protocol_version);
         row![it.node, it.id, it.address, state, it.voter, protocol]
     });
-    std::iter::once(head).chain(rows).collect()
+    std::iter::once(header).chain(rows).collect()
 }
 
 fn remove_peer(options: &RemoveOptions) -> Result<()> {

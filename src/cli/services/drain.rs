@@ -72,14 +72,14 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
 fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
     let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
         (0, []) => "it knows no live server".to_owned(),
-        (all, []) => {
-            let done = if undo {
+        (count, []) => {
+            let action = if undo {
                 "Ended the drain of"
             } else {
                 "Drained"
             };
             print(&format!(
-                "{done} service: {id} ({all} of {all} servers confirmed)\n"
+                "{action} service: {id} ({count} of {count} servers confirmed)\n"
             ));
             return Ok(());
         }

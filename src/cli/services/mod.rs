@@ -214,9 +214,9 @@ fn print_warnings(file: &ServiceFile) {
 fn from_files(files: &[String]) -> Result<Vec<Value>> {
     let mut services = Vec::new();
     for file in files {
-        let found = config::read_services(Path::new(file))?;
-        print_warnings(&found);
-        services.extend(found.services.into_iter().map(service_for_api));
+        let service_file = config::read_services(Path::new(file))?;
+        print_warnings(&service_file);
+        services.extend(service_file.services.into_iter().map(service_for_api));
     }
     Ok(services)
 }
@@ -225,9 +225,9 @@ fn from_files(files: &[String]) -> Result<Vec<Value>> {
 fn ids_from_files(files: &[String]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for file in files {
-        let found = config::read_services_to_remove(Path::new(file))?;
-        print_warnings(&found);
-        for service in found.services {
+        let service_file = config::read_services_to_remove(Path::new(file))?;
+        print_warnings(&service_file);
+        for service in service_file.services {
             let id = service_id(&service);
             ids.push(id.with_context(|| format!("{file}: a service has neither id nor name"))?);
         }

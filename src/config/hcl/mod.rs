@@ -72,11 +72,11 @@ impl Parser<'_> {
     /// Consumes the next token if it equals `expected`.
     fn consume_if(&mut self, expected: &Token) -> Result<bool, Problem> {
         let next = self.next_token()?;
-        let found = next.0 == *expected;
-        if !found {
+        let is_expected = next.0 == *expected;
+        if !is_expected {
             self.peeked = Some(next);
         }
-        Ok(found)
+        Ok(is_expected)
     }
 
     /// Parses the members of an object, up to and including `end`.
@@ -110,10 +110,10 @@ impl Parser<'_> {
                     return Ok(self.entry(key, line, node));
                 }
                 (Token::Open, _) => return self.block(key, &labels, line, depth + 1),
-                (other, found) => {
+                (other, token_line) => {
                     let expected = if labels.is_empty() { "= or {" } else { "{" };
                     let message = format!("expected {expected} after {key:?}, found {other}");
-                    return Err(self.problem(found, message));
+                    return Err(self.problem(token_line, message));
                 }
             }
         }
@@ -216,18 +216,18 @@ impl Parser<'_> {
 }
 
 /// Adds a member to an object, merging it with an existing member of the same key.
-fn add_member(entries: &mut Vec<Entry>, other: Entry) {
-    let Some(entry) = entries.iter_mut().find(|entry| entry.key == other.key) else {
-        entries.push(other);
+fn add_member(entries: &mut Vec<Entry>, incoming: Entry) {
+    let Some(entry) = entries.iter_mut().find(|entry| entry.key == incoming.key) else {
+        entries.push(incoming);
         return;
     };
     // A second `service` or `check` block is another definition, not more fields of the first.
-    if is_repeatable(&other.key) {
+    if is_repeatable(&incoming.key) {
         entry.node.wrap_in_list();
     }
-    match (&mut entry.node.value, other.node.value) {
-        (Value::List(items), value @ Value::Object(_)) if is_repeatable(&other.key) => {
-            let location = other.node.location;
+    match (&mut entry.node.value, incoming.node.value) {
+        (Value::List(items), value @ Value::Object(_)) if is_repeatable(&incoming.key) => {
+            let location = incoming.node.location;
             items.push(Node { location, value });
         }
         (Value::List(items), Value::List(more)) => items.extend(more),
@@ -238,9 +238,9 @@ fn add_member(entries: &mut Vec<Entry>, other: Entry) {
         }
         (_, value) => {
             entry.node.value = value;
-            entry.node.location = other.node.location;
+            entry.node.location = incoming.node.location;
             // Remember where the overridden value was, for the duplicate key warning.
-            entry.replaces = Some(std::mem::replace(&mut entry.location, other.location));
+            entry.replaces = Some(std::mem::replace(&mut entry.location, incoming.location));
         }
     }
 }

@@ -113,10 +113,11 @@ impl<'a> Scanner<'a> {
             } else if self.rest.starts_with("/*") {
                 let line = self.line;
                 // The opening star cannot also close the comment: `/*/` only opens one.
-                let inner = self.rest.get(2..).and_then(|inner| inner.find("*/"));
-                let inner = inner.ok_or_else(|| (line, "unterminated /* comment".to_owned()))?;
+                let inner_length = self.rest.get(2..).and_then(|inner| inner.find("*/"));
+                let inner_length =
+                    inner_length.ok_or_else(|| (line, "unterminated /* comment".to_owned()))?;
                 // 4 is the length of `/*` and `*/`.
-                let (comment, rest) = self.rest.split_at(inner + 4);
+                let (comment, rest) = self.rest.split_at(inner_length + 4);
                 self.line += comment.matches('\n').count();
                 self.rest = rest;
             } else {
@@ -168,7 +169,7 @@ impl<'a> Scanner<'a> {
     fn escape(&mut self) -> Result<char, ScanError> {
         let line = self.line;
         let ch = self.next();
-        let (digits, radix) = match ch {
+        let (digit_count, radix) = match ch {
             Some('n') => return Ok('\n'),
             Some('t') => return Ok('\t'),
             Some('r') => return Ok('\r'),
@@ -187,12 +188,12 @@ impl<'a> Scanner<'a> {
             }
             other => return Err(bad_escape(line, &String::from_iter(other))),
         };
-        let found = self.digits(digits);
-        let all = format!("{}{found}", String::from_iter(ch));
+        let digits = self.digits(digit_count);
+        let sequence = format!("{}{digits}", String::from_iter(ch));
         // A `\x` escape denotes a single byte, which is a character only if it is ASCII.
-        decode_char(&found, digits, radix)
-            .filter(|ch| digits > 2 || ch.is_ascii())
-            .ok_or_else(|| bad_escape(line, &all))
+        decode_char(&digits, digit_count, radix)
+            .filter(|ch| digit_count > 2 || ch.is_ascii())
+            .ok_or_else(|| bad_escape(line, &sequence))
     }
 
     /// Consumes up to `count` hex digits.
@@ -210,7 +211,7 @@ impl<'a> Scanner<'a> {
         self.next();
         let marker = opener.strip_prefix("<<");
         let marker = marker.ok_or_else(|| (line, "unexpected '<'".to_owned()))?;
-        let (indented, marker) = match marker.strip_prefix('-') {
+        let (strips_indent, marker) = match marker.strip_prefix('-') {
             Some(marker) => (true, marker),
             None => (false, marker),
         };
@@ -221,14 +222,15 @@ impl<'a> Scanner<'a> {
         }
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
-            let found = self.take_while(|ch| ch != '\n');
+            let current_line = self.take_while(|ch| ch != '\n');
             // Leave the newline after the closing marker unconsumed: it may end the assignment.
-            if found.trim() == marker {
-                let indent = found.get(..found.len() - found.trim_start().len());
-                return Ok(join_lines(&lines, indent.filter(|_| indented)));
+            if current_line.trim() == marker {
+                let indent =
+                    current_line.get(..current_line.len() - current_line.trim_start().len());
+                return Ok(join_lines(&lines, indent.filter(|_| strips_indent)));
             }
             self.next();
-            lines.push(found);
+            lines.push(current_line);
         }
         Err((line, format!("unterminated heredoc <<{marker}")))
     }
@@ -239,8 +241,8 @@ impl<'a> Scanner<'a> {
         // Take the whole word, so that `1x` is one invalid number rather than two tokens.
         for ch in self.rest.chars() {
             // A sign belongs to the number only at its start or after an exponent.
-            let sign = "+-".contains(ch) && (end == 0 || "eE".contains(previous));
-            if !(ch.is_ascii_alphanumeric() || ch == '.' || sign) {
+            let is_sign = "+-".contains(ch) && (end == 0 || "eE".contains(previous));
+            if !(ch.is_ascii_alphanumeric() || ch == '.' || is_sign) {
                 break;
             }
             end += ch.len_utf8();
@@ -307,9 +309,9 @@ fn parse_integer(text: &str) -> Option<Number> {
 }
 
 fn parse_float(text: &str) -> Option<Number> {
-    let plain = |ch: char| ch.is_ascii_digit() || ".eE+-".contains(ch);
+    let is_float_char = |ch: char| ch.is_ascii_digit() || ".eE+-".contains(ch);
     // Reject `inf` and `NaN`, and integers that overflowed or are invalid octal.
-    if !text.chars().all(plain) || !text.contains(['.', 'e', 'E']) {
+    if !text.chars().all(is_float_char) || !text.contains(['.', 'e', 'E']) {
         return None;
     }
     Number::from_f64(text.parse().ok()?).map(merge::normalize_number)

@@ -100,11 +100,14 @@ fn descriptions() -> Vec<Description> {
 /// Renders one table for the top-level settings and one per section.
 fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
     let mut sections = BTreeMap::<_, Vec<_>>::new();
-    for (names, found) in descriptions().into_iter().into_group_map_by(|it| it.names) {
+    for (names, descriptions) in descriptions().into_iter().into_group_map_by(|it| it.names) {
         let names = names.split('|').collect_vec();
         // A setting with one name per gossip pool (`lan|wan`) has one description per pool, and
         // each description gets its own row. For any other setting, all names share one row.
-        for (names, key) in names.chunks(names.len() / found.len()).zip(&found) {
+        for (names, key) in names
+            .chunks(names.len() / descriptions.len())
+            .zip(&descriptions)
+        {
             let section = names[0].split_once('.').map(|(section, _)| section);
             let rows = sections.entry(section).or_default();
             rows.push(row(names, key, keys, flags));
@@ -134,7 +137,7 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
     let spellings = keys.keys().map(String::as_str).filter(is_spelling);
     let spellings = names.iter().copied().chain(spellings);
     let flag = flags.get(name).map(|flag| format!("flag `-{flag}`"));
-    let mut all = spellings.map(|name| format!("`{name}`")).chain(flag);
+    let mut labels = spellings.map(|name| format!("`{name}`")).chain(flag);
     let values = values(&keys[name]);
     // If the doc comment states a default, show that instead of the field's actual value, which may
     // depend on the host.
@@ -144,7 +147,7 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
     };
     let change = if key.reloads { "reload" } else { "restart" };
     [
-        all.join("<br>"),
+        labels.join("<br>"),
         meaning.into(),
         values,
         default,

@@ -27,8 +27,8 @@ pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, Str
     }
     let mut expanded = String::new();
     let mut rest = text;
-    while let Some((before, from)) = rest.split_once("{{") {
-        let (template, after) = from
+    while let Some((before, after_opening)) = rest.split_once("{{") {
+        let (template, after) = after_opening
             .split_once("}}")
             .ok_or_else(|| format!("address template {text:?} has no closing }}}}"))?;
         expanded.push_str(before);

@@ -195,9 +195,9 @@ fn every_key_of_a_check_reaches_its_definition() {
         .iter()
         .map(|entry| entry.definition.kind.check_type().as_str())
         .collect();
-    let all = "udp grpc h2ping h2ping os_service docker alias script http";
-    assert_eq!(types.join(" "), all);
-    let pings: Vec<_> = definitions
+    let expected_types = "udp grpc h2ping h2ping os_service docker alias script http";
+    assert_eq!(types.join(" "), expected_types);
+    let h2ping_uses_tls: Vec<_> = definitions
         .checks
         .iter()
         .filter_map(|entry| match entry.definition.kind {
@@ -205,7 +205,7 @@ fn every_key_of_a_check_reaches_its_definition() {
             _ => None,
         })
         .collect();
-    assert_eq!(pings, [false, true], "TLS is on by default");
+    assert_eq!(h2ping_uses_tls, [false, true], "TLS is on by default");
 }
 
 #[test]

@@ -243,8 +243,8 @@ fn node_id_is_loaded_from_data_dir() {
     // A corrupt file is an error.
     directory.write("node-id", "x");
     let error = id(&text).unwrap_err();
-    let start = format!("{}: node id \"x\" is not a UUID", file.display());
-    assert!(error.starts_with(&start), "{error}");
+    let expected_prefix = format!("{}: node id \"x\" is not a UUID", file.display());
+    assert!(error.starts_with(&expected_prefix), "{error}");
 }
 
 #[test]

@@ -140,8 +140,11 @@ fn compaction_settings_are_applied() {
         ("raft_trailing_logs", -1),
     ] {
         let error = load_error(&format!(r#"{{"{key}": {value}}}"#));
-        let named = [key, &value.to_string(), "from 0 to 16777216"];
-        assert!(named.iter().all(|text| error.contains(text)), "{error}");
+        let expected_parts = [key, &value.to_string(), "from 0 to 16777216"];
+        assert!(
+            expected_parts.iter().all(|text| error.contains(text)),
+            "{error}"
+        );
     }
 }
 

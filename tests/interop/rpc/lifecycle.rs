@@ -103,8 +103,8 @@ async fn deregistration_and_leave_remove_catalog_entries() {
         remaining == ["extra", "serfHealth", "service:web-2"]
     })
     .await;
-    let left = pair.agent.run(&["leave"]).await;
-    assert_eq!(left.code, 0, "{}", left.err);
+    let finished = pair.agent.run(&["leave"]).await;
+    assert_eq!(finished.code, 0, "{}", finished.err);
     wait_for_status(&pair.server, "c", "left").await;
     wait_within(15, "the node is gone", async || {
         !pair.server.has_node("c").await
@@ -199,8 +199,8 @@ async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
     let mut pair = pair().await;
     register(&pair, 1).await;
     pair.wait_for_count("web", "", 1).await;
-    let left = pair.server.run(&["leave"]).await;
-    assert_eq!(left.code, 0, "{}", left.err);
+    let finished = pair.server.run(&["leave"]).await;
+    assert_eq!(finished.code, 0, "{}", finished.err);
     wait_within(30, "the server has exited", async || {
         pair.server.process.exit_status().unwrap().is_some()
     })

@@ -229,8 +229,8 @@ async fn dns_answers_match() {
     }
     // SRV targets come with glue records.
     let answer = pair.agent.query("web.service.consul SRV").await;
-    let glue = answer.targets();
-    let glue = glue.iter().filter_map(|target| answer.glue(target));
+    let targets = answer.targets();
+    let glue = targets.iter().filter_map(|target| answer.glue(target));
     let mut glue: Vec<String> = glue.map(|address| address.to_string()).collect();
     glue.sort();
     assert_eq!(glue, instances);

@@ -147,8 +147,11 @@ fn add_load(
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
     let (keys, time) = (options.keys, options.time);
     let cluster = Cluster::start(bench, program, 3).await?;
-    let index = cluster.leader_index().await?;
-    let (leader, follower) = (&cluster.servers[index], &cluster.servers[(index + 1) % 3]);
+    let leader_index = cluster.leader_index().await?;
+    let (leader, follower) = (
+        &cluster.servers[leader_index],
+        &cluster.servers[(leader_index + 1) % 3],
+    );
     let (at_leader, at_follower) = (slice::from_ref(leader), slice::from_ref(follower));
     fill(leader, keys).await?;
     // A stale read of a key that has not arrived yet would fail.

@@ -77,8 +77,11 @@ impl Watcher {
 /// Starts a blocking query on each of the first `keys` keys. Then repeatedly changes one further
 /// key under the same prefix, and measures the wake-ups.
 pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
-    let index = cluster.leader_index().await?;
-    let (leader, follower) = (&cluster.servers[index], &cluster.servers[(index + 1) % 3]);
+    let leader_index = cluster.leader_index().await?;
+    let (leader, follower) = (
+        &cluster.servers[leader_index],
+        &cluster.servers[(leader_index + 1) % 3],
+    );
     let (connecting, opened, woken) = (Semaphore::new(MAX_CONNECTING), Cell::new(0), Cell::new(0));
     // Each watcher blocks as soon as it is connected, since a server closes idle connections.
     let watch = async |number: usize| -> Result<()> {

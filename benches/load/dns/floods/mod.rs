@@ -184,10 +184,11 @@ async fn measure(
     time: Duration,
 ) -> Result<Phase> {
     let before = Counters::read(agent, generator).await?;
-    let (cpu, start, mut stats) = (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
+    let (cpu_before, start, mut stats) =
+        (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
     generator.open_loop(rate, time, &mut stats)?;
     let (agent_cpu, elapsed) = (
-        agent.daemon.cpu_time()?.saturating_sub(cpu),
+        agent.daemon.cpu_time()?.saturating_sub(cpu_before),
         start.elapsed(),
     );
     generator.drain(&mut stats);

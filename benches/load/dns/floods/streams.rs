@@ -128,20 +128,22 @@ impl Clients {
     /// Sends requests over one connection until it fails. A [`Kind::Churn`] client returns after
     /// one request.
     async fn use_connection(&self) -> Result<()> {
-        let count = |requests: usize| self.tally.borrow_mut().succeeded += requests;
+        let record_successes = |requests: usize| self.tally.borrow_mut().succeeded += requests;
         match self.kind {
-            Kind::Churn => query(&mut connect(self.dns).await?, 1).await.map(count),
+            Kind::Churn => query(&mut connect(self.dns).await?, 1)
+                .await
+                .map(record_successes),
             Kind::Pipeline => {
                 let mut stream = connect(self.dns).await?;
                 loop {
-                    count(query(&mut stream, PIPELINE).await?);
+                    record_successes(query(&mut stream, PIPELINE).await?);
                 }
             }
             Kind::HttpRead => {
                 let mut connection = Connection::open(self.http).await?;
                 loop {
                     connection.get("/v1/health/service/web").await?;
-                    count(1);
+                    record_successes(1);
                 }
             }
             Kind::HttpWrite => {
@@ -153,20 +155,20 @@ impl Clients {
                     connection
                         .put("/v1/agent/service/register", body.to_string())
                         .await?;
-                    count(1);
+                    record_successes(1);
                 }
             }
             Kind::RpcRead => loop {
                 // This is a non-blocking read (index 0) that expects three instances.
                 self.session.health("web", 0, 3).await?;
-                count(1);
+                record_successes(1);
             },
             Kind::RpcWrite => loop {
                 let (number, port) = self.next_instance();
                 self.session
                     .register(&format!("rpc:{number}"), port)
                     .await?;
-                count(1);
+                record_successes(1);
             },
         }
     }

@@ -269,14 +269,14 @@ pub(super) enum FieldPart {
 impl SelectorTarget {
     /// Looks up `selector` in the given kind of row.
     pub(super) fn find(row_kind: RowKind, selector: &Selector) -> Option<Self> {
-        let checks = [("Checks", Field::Checks, FieldType::List)];
+        let checks_column = [("Checks", Field::Checks, FieldType::List)];
         let columns = [
             NodeRow::COLUMNS,
             ServiceRow::COLUMNS,
             CheckRow::COLUMNS,
             MemberRow::COLUMNS,
         ];
-        let mut columns = columns.into_iter().flatten().chain(&checks);
+        let mut columns = columns.into_iter().flatten().chain(&checks_column);
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
         columns.find_map(|&(name, field, kind)| {
             let name = row_kind.selector(field, name)?;

@@ -212,7 +212,7 @@ impl<'a> Lexer<'a> {
     fn escape(&mut self, position: Position) -> Result<char, SyntaxError> {
         // These are Go's escapes. For `\x`, `\u` and `\U`, the match gives the number of hex digits
         // to read.
-        let digits = match self.bump() {
+        let digit_count = match self.bump() {
             Some(ch @ ('"' | '\\')) => return Ok(ch),
             Some('a') => return Ok('\x07'),
             Some('b') => return Ok('\x08'),
@@ -230,7 +230,7 @@ impl<'a> Lexer<'a> {
             }
         };
         let mut code = 0_u32;
-        for _ in 0..digits {
+        for _ in 0..digit_count {
             let Some(digit) = self.peek().and_then(|ch| ch.to_digit(16)) else {
                 return Err(SyntaxError::expected(self.position, &["[0-9a-fA-F]"]));
             };
@@ -238,7 +238,7 @@ impl<'a> Lexer<'a> {
             code = (code << 4) | digit;
         }
         // A byte escape of 0x80 or above would be only part of a UTF-8 character.
-        let decoded = char::from_u32(code).filter(|_| digits > 2 || code < 0x80);
+        let decoded = char::from_u32(code).filter(|_| digit_count > 2 || code < 0x80);
         decoded.ok_or_else(|| SyntaxError::other(position, "the escape is not a valid character"))
     }
 

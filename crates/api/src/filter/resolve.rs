@@ -123,15 +123,17 @@ fn parse_int(text: &str) -> Result<i64, String> {
         [b'0', _, ..] => (8, &digits[1..]),
         _ => (10, digits),
     };
-    let fail = |reason: &str| format!("strconv.ParseInt: parsing {text:?}: {reason}");
+    let error_message = |reason: &str| format!("strconv.ParseInt: parsing {text:?}: {reason}");
     // `from_str_radix` would accept a sign in this position.
     if digits.starts_with(['+', '-']) {
-        return Err(fail("invalid syntax"));
+        return Err(error_message("invalid syntax"));
     }
     // Parse with the sign attached, or `i64::MIN` would overflow.
     i64::from_str_radix(&format!("{sign}{digits}"), base).map_err(|error| match error.kind() {
-        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => fail("value out of range"),
-        _ => fail("invalid syntax"),
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => {
+            error_message("value out of range")
+        }
+        _ => error_message("invalid syntax"),
     })
 }
 

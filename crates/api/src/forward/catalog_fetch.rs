@@ -52,12 +52,12 @@ impl Forwarder {
             .map(|it| Box::pin(self.fetch_index(context, it)));
         // Block until the list that one of the `methods` returns has changed. Then read the Raft
         // indexes of the other lists without blocking.
-        let (first, position, _) = select_all(queries).await;
-        let mut index = first?;
+        let (first_index, first_position, _) = select_all(queries).await;
+        let mut index = first_index?;
         // The index of the list that responded first is already known.
-        methods.remove(position);
-        for other in methods {
-            index = index.max(self.fetch_index(&non_blocking, other).await?);
+        methods.remove(first_position);
+        for method in methods {
+            index = index.max(self.fetch_index(&non_blocking, method).await?);
         }
         // Fetch the rows last, so that they are at least as new as the index.
         let fetch = self.fetch_fragment(&non_blocking, CatalogSubset::All);

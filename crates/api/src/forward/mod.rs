@@ -169,24 +169,27 @@ impl Forwarder {
     ) -> Result<Vec<u8>, MethodError> {
         // `rotation` is the order in which the servers are tried.
         let rotation = &self.servers.rotation;
-        let send = |limit| self.send_with_retries(caller, context, (wait, limit), method, request);
+        let send = |time_limit| {
+            self.send_with_retries(caller, context, (wait, time_limit), method, request)
+        };
         if self.servers.path != ServerPath::Wan {
             return send(timeout(context, CALL_TIMEOUT)).await;
         }
-        let limit = timeout(context, WAN_READ_TIMEOUT);
+        let time_limit = timeout(context, WAN_READ_TIMEOUT);
         let target = rotation.first();
         // Hedge only a non-blocking read: a blocking query is slow by design.
         let Some(server) = target.filter(|_| wait.is_zero() && rotation.len() > 1) else {
-            return Box::pin(send(limit)).await;
+            return Box::pin(send(time_limit)).await;
         };
         // Leave at least half of the timeout for the second attempt.
-        let (mut first, hedge_delay) = (Box::pin(send(limit)), HEDGE_DELAY.min(limit / 2));
+        let (mut first, hedge_delay) =
+            (Box::pin(send(time_limit)), HEDGE_DELAY.min(time_limit / 2));
         if let Ok(response) = tokio::time::timeout(hedge_delay, &mut first).await {
             return response;
         }
         // Rotate the slow server away, so that the second attempt goes to another one.
         rotation.mark_failed(server);
-        let second = Box::pin(send(limit.saturating_sub(hedge_delay)));
+        let second = Box::pin(send(time_limit.saturating_sub(hedge_delay)));
         // The first success wins. A failure counts only once both attempts have failed.
         match select(first, second).await {
             Either::Left((Ok(response), _)) | Either::Right((Ok(response), _)) => Ok(response),
@@ -197,18 +200,18 @@ impl Forwarder {
     }
 
     /// Sends a read, and retries on the next server whenever the connection breaks. `wait` is how
-    /// long the query may block, and `limit` is the timeout on top of that.
+    /// long the query may block, and `time_limit` is the timeout on top of that.
     async fn send_with_retries(
         &self,
         caller: &Caller,
         context: &RequestContext,
-        (wait, limit): (Duration, Duration),
+        (wait, time_limit): (Duration, Duration),
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let wait_deadline = clock::now() + wait;
         // Servers add a jitter of up to 1/16 of the wait.
-        let deadline = wait_deadline + wait / 16 + limit;
+        let deadline = wait_deadline + wait / 16 + time_limit;
         let request = || {
             // Each attempt gets the remainder of the wait.
             let remaining = wait_deadline.saturating_duration_since(clock::now());
@@ -217,8 +220,8 @@ impl Forwarder {
             header.shared.crossed_wan = self.servers.path == ServerPath::Wan;
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
-        let (mut retries, mut leader_wait_left) = (RetryBudget::default(), limit);
-        let servers = self.server_count();
+        let (mut retries, mut leader_wait_left) = (RetryBudget::default(), time_limit);
+        let server_count = self.server_count();
         loop {
             // If no server is reachable, a read that is not stale must fail quickly. Lock holders
             // rely on such reads to learn that they may have lost their lock.
@@ -229,7 +232,7 @@ impl Forwarder {
             match caller.call_with(method, &request, deadline).await {
                 // A read changes nothing, so it is safe to send again.
                 Err(CallerError::Call(CallError::Broken(error)))
-                    if retries.should_retry(servers, sent_at, clock::now())
+                    if retries.should_retry(server_count, sent_at, clock::now())
                         && clock::now() < deadline =>
                 {
                     tracing::debug!("retrying {method}: {error}");

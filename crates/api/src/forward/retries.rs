@@ -21,14 +21,20 @@ pub(super) struct RetryBudget {
 
 impl RetryBudget {
     /// Records a call that was sent at `sent_at` and has failed at `now`. Returns whether to retry
-    /// on another server. `servers` is the number of servers.
-    pub(super) fn should_retry(&mut self, servers: usize, sent_at: Instant, now: Instant) -> bool {
+    /// on another server.
+    pub(super) fn should_retry(
+        &mut self,
+        server_count: usize,
+        sent_at: Instant,
+        now: Instant,
+    ) -> bool {
         // The earlier failures belong to a past outage, so start counting again.
         if now > sent_at + HEALTHY_AFTER {
             *self = Self::default();
         }
         self.count += 1;
-        self.count <= servers && now < *self.first_failure.get_or_insert(now) + MAX_RETRY_WINDOW
+        self.count <= server_count
+            && now < *self.first_failure.get_or_insert(now) + MAX_RETRY_WINDOW
     }
 }
 

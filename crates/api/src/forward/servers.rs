@@ -119,17 +119,17 @@ impl Servers {
                 MAX_VIEW_WATCHES,
             ),
         };
-        let caller = |permits| {
+        let caller_with_limit = |permits| {
             let pool = pool.with_separate_limit(permits);
             Caller::new(pool, Arc::clone(&rotation), rotate_policy)
         };
-        let blocking_queries = caller(max_blocking_queries);
+        let blocking_queries = caller_with_limit(max_blocking_queries);
         Self {
             path,
-            calls: caller(default_limit),
+            calls: caller_with_limit(default_limit),
             consistent_blocking_queries: blocking_queries.blocking(),
             blocking_queries,
-            view_watches: caller(max_view_watches),
+            view_watches: caller_with_limit(max_view_watches),
             heartbeats_from: Arc::default(),
             has_consul: Arc::default(),
             last_failure: Arc::default(),
@@ -140,12 +140,12 @@ impl Servers {
     /// Sets the live and the failed servers as gossip reports them, and aborts calls that are
     /// waiting on a failed server. In a remote datacenter, failed servers are still tried, after
     /// the live ones, because gossip takes up to a minute to notice that they are back.
-    pub fn set(&self, servers: &[SocketAddr], failed: &[SocketAddr]) {
+    pub fn set(&self, live: &[SocketAddr], failed: &[SocketAddr]) {
         if self.path == ServerPath::Wan {
-            self.rotation.set(&[servers, failed].concat());
+            self.rotation.set(&[live, failed].concat());
             self.rotation.move_to_back(failed);
         } else {
-            self.rotation.set(servers);
+            self.rotation.set(live);
         }
         for server in failed {
             self.calls.evict(*server);

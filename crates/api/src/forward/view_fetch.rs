@@ -31,8 +31,8 @@ impl ViewSource for Forwarder {
     fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
         Box::pin(async move {
             let update = self.fetch_update(key, options).await?;
-            let missing = update.content.is_none() && !options.is_watch;
-            if missing && !update.has_leader && options.consistency == Consistency::Stale {
+            let is_missing = update.content.is_none() && !options.is_watch;
+            if is_missing && !update.has_leader && options.consistency == Consistency::Stale {
                 // This server may be partitioned, and then cannot be sure that the name does not
                 // exist. Repeat the read through the leader.
                 let leader_options = ReadOptions {
@@ -153,9 +153,9 @@ impl Forwarder {
             ..ServiceRequest::default()
         });
         let (method, rows) = (health::ServiceNodes::METHOD, ResponseRows::Health);
-        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
-        let exists = state.service(name).is_some();
-        Ok(update.with_content(exists.then(|| ViewContent::Service(Box::new(state)))))
+        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let exists = fetched.service(name).is_some();
+        Ok(update.with_content(exists.then(|| ViewContent::Service(Box::new(fetched)))))
     }
 
     async fn fetch_node(
@@ -168,8 +168,8 @@ impl Forwarder {
             ..NodeRequest::default()
         });
         let (method, rows) = (catalog::NodeServices::METHOD, ResponseRows::NodeServices);
-        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
-        let node = state.node(name).map(|entry| entry.node.clone());
+        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let node = fetched.node(name).map(|entry| entry.node.clone());
         Ok(update.with_content(node.map(ViewContent::Node)))
     }
 
@@ -187,16 +187,16 @@ impl Forwarder {
         };
         let (method, rows) = (catalog::ListNodes::METHOD, ResponseRows::Nodes);
         let request = address_request(ip, "Address");
-        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
         // A node takes precedence, which also saves the more expensive service query.
-        if let Some(entry) = state.nodes().next() {
+        if let Some(entry) = fetched.nodes().next() {
             let owner = AddressOwner::Node(entry.node.name.clone());
             return Ok(update.with_content(Some(ViewContent::Owner(owner))));
         }
         let (method, rows) = (internal::ServiceDump::METHOD, ResponseRows::Health);
         let request = address_request(ip, "Service.Address");
-        let (state, update) = self.fetch_rows(method, &request, rows, options).await?;
-        let service = state.services().next();
+        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let service = fetched.services().next();
         let owner = service.map(|entry| AddressOwner::Service(entry.name.clone()));
         Ok(update.with_content(owner.map(ViewContent::Owner)))
     }

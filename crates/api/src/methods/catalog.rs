@@ -108,10 +108,11 @@ impl Read for ListServices {
                 .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
                 .collect()
         } else {
-            let owned =
+            let to_owned_tags =
                 |tags: Vec<Arc<str>>| tags.iter().map(|tag| tag.to_string().into()).collect();
             let entries = state.catalog.services();
-            let rows = entries.map(|entry| (entry.name.as_str().into(), owned(entry.tags())));
+            let rows =
+                entries.map(|entry| (entry.name.as_str().into(), to_owned_tags(entry.tags())));
             rows.collect()
         };
         let rotated = state.catalog.rotate_tags(services.into_iter());

@@ -53,7 +53,7 @@ impl Read for ServiceNodes {
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let selection = &self.service.selection;
-        let rows = || {
+        let matching_instances = || {
             self.service.instances(state).filter(|&(node, instance)| {
                 let row = HealthRow {
                     node,
@@ -65,18 +65,20 @@ impl Read for ServiceNodes {
         };
         // Whether unreachable nodes are hidden depends on all matching instances, so this takes two
         // passes over them.
-        let hides_unreachable = !self.include_unreachable && should_hide_unreachable(state, rows());
-        let visible = rows().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
+        let hides_unreachable =
+            !self.include_unreachable && should_hide_unreachable(state, matching_instances());
+        let visible =
+            matching_instances().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
         let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
         visible.map(|(node, instance)| {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
             if self.include_unreachable {
                 row.unreachable = node.unreachable;
                 // Only the check that explains the status gets a timestamp.
-                if let Some(fault) = node.worst_check_of(instance) {
+                if let Some(worst_check) = node.worst_check_of(instance) {
                     let checks = row.checks.iter_mut().flatten();
-                    let matching = checks.filter(|check| check.id == fault.check.id.as_str());
-                    matching.for_each(|check| check.since = fault.since.0);
+                    let matching = checks.filter(|check| check.id == worst_check.check.id.as_str());
+                    matching.for_each(|check| check.since = worst_check.since.0);
                 }
             }
             row

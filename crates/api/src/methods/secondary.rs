@@ -36,9 +36,9 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
             ..RequestContext::default()
         };
         let required = [Resource::OPERATOR.write("")];
-        let allowed = service.api.authorize(&context, &required);
+        let authorization = service.api.authorize(&context, &required);
         // Acknowledge and discard the report, so that the secondary stops retrying.
-        return Some(allowed.map(|_| encode(&true)).map_err(Into::into));
+        return Some(authorization.map(|_| encode(&true)).map_err(Into::into));
     }
     let (_, key) = LISTS.iter().find(|(method, _)| *method == call.method)?;
     // Replication uses stale reads. Any other read comes from a user, who should learn that the

@@ -108,9 +108,9 @@ impl NodeSelector {
     }
 
     pub(super) fn scopes(&self, state: &State) -> Vec<WatchKey> {
-        let found = self.find(state).map(|entry| entry.node.name.clone());
+        let registered_name = self.find(state).map(|entry| entry.node.name.clone());
         // Watch a missing node by name, so that its registration wakes the query.
-        let name = found.or_else(|| self.name_or_id.parse().ok());
+        let name = registered_name.or_else(|| self.name_or_id.parse().ok());
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeServices)]
     }
 

@@ -58,9 +58,9 @@ pub(crate) struct Selection {
 
 impl Selection {
     /// Creates a selection from a request's filter, compiled for the given kind of row.
-    pub(crate) fn new(options: &QueryOptions<'_>, rows: RowKind) -> Result<Self, MethodError> {
+    pub(crate) fn new(options: &QueryOptions<'_>, row_kind: RowKind) -> Result<Self, MethodError> {
         let text = Some(&options.filter).filter(|text| !text.is_empty());
-        let filter = text.map(|text| Filter::parse(text, rows)).transpose();
+        let filter = text.map(|text| Filter::parse(text, row_kind)).transpose();
         let prefix = "Failed to create boolean expression evaluator";
         let filter = filter.map_err(|error| MethodError::Invalid(format!("{prefix}: {error}")))?;
         Ok(Self {
@@ -98,7 +98,7 @@ impl Selection {
         &self,
         state: &State,
         rows: impl Iterator<Item = T> + 'a,
-        node: impl Fn(&T) -> &NodeEntry,
+        node_of: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
         // As in Consul, an origin without a coordinate leaves the order unchanged.
         let Some(round_trip) = self.near.as_ref().and_then(|it| state.rtt_estimator(it)) else {
@@ -106,7 +106,7 @@ impl Selection {
         };
         let mut rows: Vec<_> = rows.collect();
         rows.sort_by_cached_key(|row| {
-            let name = &node(row).node.name;
+            let name = &node_of(row).node.name;
             let distance = round_trip(name);
             // Put the origin first: by their coordinates, other nodes can appear even nearer.
             let is_origin = self.near.as_ref() == Some(name);
@@ -154,7 +154,7 @@ impl Selection {
         state: &'a State,
         datacenter: &Datacenter,
     ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
-        let mut tags: BTreeMap<&ServiceName, BTreeSet<&str>> = BTreeMap::new();
+        let mut tags_by_service: BTreeMap<&ServiceName, BTreeSet<&str>> = BTreeMap::new();
         let nodes = state.catalog.nodes();
         let nodes = nodes.filter(|entry| self.matches_node(&entry.node));
         let instances = nodes.flat_map(|node| node.instances().map(move |it| (node, it)));
@@ -164,10 +164,10 @@ impl Selection {
             self.matches_row(&CatalogRow { node, service })
         });
         for (_, instance) in matches {
-            let service_tags = tags.entry(&instance.service.name).or_default();
+            let service_tags = tags_by_service.entry(&instance.service.name).or_default();
             service_tags.extend(instance.service.tags.iter().map(|tag| &**tag));
         }
-        let tags = tags.into_iter();
+        let tags = tags_by_service.into_iter();
         tags.map(|(name, tags)| (name.as_str(), tags)).collect()
     }
 

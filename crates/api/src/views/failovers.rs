@@ -95,8 +95,8 @@ impl Replica {
         loop {
             // `mem::take` resets `index` to zero, so that the read after a failure does not block.
             let delay = match self.read(&api, std::mem::take(&mut index)).await {
-                Ok(Some(newer)) => {
-                    index = newer;
+                Ok(Some(new_index)) => {
+                    index = new_index;
                     super::MIN_READ_INTERVAL
                 }
                 Ok(None) => UNSUPPORTED_RETRY_DELAY,

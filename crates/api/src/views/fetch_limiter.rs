@@ -29,12 +29,12 @@ impl FetchLimiter {
     }
 
     /// Admits a fetch if the limits allow it, and returns whether it did. The rate limit applies
-    /// only if `is_first` is set, which means that the name is not cached yet.
-    pub(super) fn try_acquire(&mut self, now: Instant, is_first: bool) -> bool {
+    /// only if `is_uncached` is set, which means that the name is not cached yet.
+    pub(super) fn try_acquire(&mut self, now: Instant, is_uncached: bool) -> bool {
         if self.in_flight >= self.max_in_flight {
             return false;
         }
-        if is_first {
+        if is_uncached {
             let elapsed = now.saturating_duration_since(self.last_refill);
             // The bucket holds one second's worth of tokens, which bounds a burst.
             let elapsed = elapsed.min(Duration::from_secs(1)).as_secs_f64();

@@ -25,10 +25,10 @@ impl AbsentNames {
     /// Adds or removes a name. Only one task calls this, so no concurrent update can be lost.
     pub(super) fn set(&self, key: &ViewKey, is_absent: bool) {
         // Copy the set only if it changes, because this runs on every update.
-        let all = self.0.load();
-        match (all.contains(key), is_absent) {
-            (false, true) => self.0.store(Arc::new(all.update(key.clone()))),
-            (true, false) => self.0.store(Arc::new(all.without(key))),
+        let names = self.0.load();
+        match (names.contains(key), is_absent) {
+            (false, true) => self.0.store(Arc::new(names.update(key.clone()))),
+            (true, false) => self.0.store(Arc::new(names.without(key))),
             _ => {}
         }
     }

@@ -67,13 +67,13 @@ impl ResponseCache {
 
     /// Returns the response's age: the time during which a change may have been missed.
     pub(crate) fn age(&self, read: &CachedRead, response: &CachedResponse) -> Duration {
-        let since = |time| clock::now().saturating_duration_since(time);
+        let time_since = |time| clock::now().saturating_duration_since(time);
         let inner = self.0.lock();
         // While the servers were responding, the blocking query would have reported any change.
         // `silence` is the time since any of them last heard from the leader.
-        match inner.contact_at.filter(|_| !read.is_polled).map(since) {
+        match inner.contact_at.filter(|_| !read.is_polled).map(time_since) {
             Some(silence) if silence <= HEARTBEAT_GRACE => Duration::ZERO,
-            silence => since(response.current_at).min(silence.unwrap_or(Duration::MAX)),
+            silence => time_since(response.current_at).min(silence.unwrap_or(Duration::MAX)),
         }
     }
 

@@ -247,7 +247,7 @@ impl ViewTask {
     }
 
     fn handle_request(&mut self, request: ViewRequest) {
-        let (now, fresh) = (clock::now(), request.kind == RequestKind::Fresh);
+        let (now, needs_fresh) = (clock::now(), request.kind == RequestKind::Fresh);
         if request.kind == RequestKind::Watched {
             self.watched.insert(request.key.clone());
             // An entry in the negative cache would answer the request below without ever starting a
@@ -257,8 +257,8 @@ impl ViewTask {
         let view = self.views.get_mut(&request.key);
         let cached = view.and_then(|view| Some((view.presence?, view)));
         // A name that already has a view does not count against the fetch rate.
-        let is_first = cached.is_none();
-        if !fresh {
+        let is_uncached = cached.is_none();
+        if !needs_fresh {
             if let Some((presence, view)) = cached {
                 view.last_used = now;
                 return send_reply(request.reply, Ok(presence));
@@ -267,20 +267,20 @@ impl ViewTask {
                 return send_reply(request.reply, Ok(Presence::Missing));
             }
         }
-        let key = (request.key, fresh);
-        let has_capacity = self.has_capacity_for(&key.0);
-        match self.fetches.get_mut(&key) {
+        let fetch_key = (request.key, needs_fresh);
+        let has_capacity = self.has_capacity_for(&fetch_key.0);
+        match self.fetches.get_mut(&fetch_key) {
             // The fetch in flight started before this request, so it is not fresh enough.
-            Some(waiters) if fresh => waiters.next.push(request.reply),
+            Some(waiters) if needs_fresh => waiters.next.push(request.reply),
             // Share the fetch in flight, so that a burst of queries causes one read.
             Some(waiters) => waiters.current.push(request.reply),
-            None if has_capacity && self.limiter.try_acquire(now, is_first) => {
-                self.start_fetch(key, vec![request.reply]);
+            None if has_capacity && self.limiter.try_acquire(now, is_uncached) => {
+                self.start_fetch(fetch_key, vec![request.reply]);
             }
             None => {
                 self.metrics.rejected.inc();
                 // Without a view or a fetch, nothing would ever remove the name from `watched`.
-                self.unwatch_without_view(&key.0);
+                self.unwatch_without_view(&fetch_key.0);
                 send_reply(request.reply, Err(ViewError::Busy));
             }
         }
@@ -301,10 +301,10 @@ impl ViewTask {
     }
 
     /// Starts a fetch that the limiter has admitted.
-    fn start_fetch(&mut self, (view_key, fresh): FetchKey, waiters: Vec<Reply>) {
+    fn start_fetch(&mut self, (view_key, needs_fresh): FetchKey, waiters: Vec<Reply>) {
         self.metrics.fetches.inc();
         let options = ReadOptions {
-            consistency: if fresh {
+            consistency: if needs_fresh {
                 Consistency::Default
             } else {
                 Consistency::Stale
@@ -314,13 +314,16 @@ impl ViewTask {
             timeout: FETCH_TIMEOUT,
             is_watch: false,
         };
-        let entry = self.fetches.entry((view_key.clone(), fresh)).or_default();
+        let entry = self
+            .fetches
+            .entry((view_key.clone(), needs_fresh))
+            .or_default();
         entry.current = waiters;
         let (source, reports) = (Arc::clone(&self.shared.source), self.shared.reports.clone());
         // Read in a separate task, so that a slow server does not stall the other views.
         self.tasks.spawn(async move {
             let outcome = source.read(&view_key, &options).await;
-            let report = ReadReport::Fetched((view_key, fresh), outcome);
+            let report = ReadReport::Fetched((view_key, needs_fresh), outcome);
             // The send fails only when the agent is stopping.
             drop(reports.send(report).await);
         });
@@ -445,8 +448,8 @@ impl ViewTask {
             self.enforce_count_limit(view_key, now)?;
         }
         match (view_key, content) {
-            (ViewKey::Service(name), ViewContent::Service(state)) => {
-                self.catalog.put_service(name, &state, index)?;
+            (ViewKey::Service(name), ViewContent::Service(fetched)) => {
+                self.catalog.put_service(name, &fetched, index)?;
             }
             (_, ViewContent::Node(node)) => self.catalog.put_node(&node, index)?,
             (ViewKey::Address(ip), ViewContent::Owner(owner)) => {
@@ -507,10 +510,10 @@ impl ViewTask {
             regressions: 0,
             is_heartbeat: is_pinned(&view_key),
         };
-        let stopped = stop.clone();
+        let stop_signal = stop.clone();
         self.tasks.spawn(async move {
             tokio::select! {
-                () = stopped.cancelled() => {}
+                () = stop_signal.cancelled() => {}
                 () = watcher.run() => {}
             }
         });
@@ -606,17 +609,20 @@ impl ViewTask {
         self.missing.sweep(now);
         self.refresh_last_used(now);
         // A reachable server would have answered a heartbeat within this time.
-        let recent = HEARTBEAT_INTERVAL + READ_TIMEOUT;
-        if self.last_response_at.is_none_or(|time| now - time > recent) {
+        let max_silence = HEARTBEAT_INTERVAL + READ_TIMEOUT;
+        if self
+            .last_response_at
+            .is_none_or(|time| now - time > max_silence)
+        {
             return;
         }
         let views = self.views.iter().filter(|(view_key, view)| {
-            let max = match view_key {
+            let max_idle = match view_key {
                 ViewKey::Address(_) => MAX_ADDRESS_IDLE,
                 ViewKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
                 _ => MAX_IDLE,
             };
-            !is_pinned(view_key) && now - view.last_used > max
+            !is_pinned(view_key) && now - view.last_used > max_idle
         });
         let unused: Vec<_> = views.map(|(view_key, _)| view_key.clone()).collect();
         for view_key in unused {
@@ -628,7 +634,7 @@ impl ViewTask {
     fn refresh_last_used(&mut self, now: Instant) {
         let dns = self.reader.dns();
         for (view_key, view) in &mut self.views {
-            let used = match view_key {
+            let was_used = match view_key {
                 ViewKey::Service(name) => {
                     // On each use, DNS sets a flag in the slot that holds the name's data;
                     // `take_used` reads and clears the flag.
@@ -643,7 +649,7 @@ impl ViewTask {
                 // Every use of a cached response arrives as a request, which updates `last_used`.
                 ViewKey::Read(_) => false,
             };
-            if used {
+            if was_used {
                 view.last_used = now;
             }
         }

@@ -138,8 +138,8 @@ from_field! {
     }),
     Weights => |field| field.object(|fields| {
         // As in Consul, a missing weight is 1 in a file and 0 in a request body.
-        let missing = i64::from(fields.dialect() == Dialect::File);
-        let mut weight = |name| fields.get::<Option<_>>(name).unwrap_or(missing);
+        let default_weight = i64::from(fields.dialect() == Dialect::File);
+        let mut weight = |name| fields.get::<Option<_>>(name).unwrap_or(default_weight);
         Self { passing: weight("Passing"), warning: weight("Warning") }
     }),
     ServiceConnect<'_> => |field| field.object(|fields| {
@@ -175,7 +175,7 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
 /// or else the first entry.
 fn port(fields: &mut Fields<'_>) -> u16 {
     let port: u16 = fields.get("Port");
-    let named: Vec<(bool, u16)> = fields.get_with("Ports", |ports| {
+    let named_ports: Vec<(bool, u16)> = fields.get_with("Ports", |ports| {
         ports.one_or_many(|named| {
             named.object(|fields| {
                 // Read the name only to mark the field as known; herald has no named ports.
@@ -184,8 +184,8 @@ fn port(fields: &mut Fields<'_>) -> u16 {
             })
         })
     });
-    let default = named.iter().find(|(is_default, _)| *is_default);
-    let default = default.or(named.first()).filter(|_| port == 0);
+    let default = named_ports.iter().find(|(is_default, _)| *is_default);
+    let default = default.or(named_ports.first()).filter(|_| port == 0);
     default.map_or(port, |(_, port)| *port)
 }
 

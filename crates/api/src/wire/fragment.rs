@@ -68,8 +68,8 @@ pub(crate) fn read_response<'a>(
     for _ in 0..reader.map()? {
         let key = reader.bytes()?;
         if key == rows.field().as_bytes() {
-            let read = rows.read(&mut reader, fragment);
-            read.map_err(|error| error.at(rows.field()))?;
+            let result = rows.read(&mut reader, fragment);
+            result.map_err(|error| error.at(rows.field()))?;
         } else if !meta.decode_field(key, &mut reader)? {
             reader.skip()?;
         }
@@ -80,26 +80,26 @@ pub(crate) fn read_response<'a>(
 /// Decodes a node and its services by ID. The services may precede the node.
 fn read_node(reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
     let mut node = None;
-    let mut services = None;
+    let mut services_reader = None;
     for _ in 0..reader.map()? {
         match reader.bytes()? {
             b"Node" => node = Option::<Node<'_>>::read(reader)?,
             b"Services" => {
                 // Remember the position, and decode the services once the node is known.
-                services = Some(reader.clone());
+                services_reader = Some(reader.clone());
                 reader.skip()?;
             }
             _ => reader.skip()?,
         }
     }
     let node = node.map(|node| put_node(node, fragment)).transpose()?;
-    let (Some(node), Some(mut services)) = (node.flatten(), services) else {
+    let (Some(node), Some(mut services_reader)) = (node.flatten(), services_reader) else {
         return Ok(());
     };
-    for _ in 0..services.map()? {
+    for _ in 0..services_reader.map()? {
         // Skip the key: the row repeats the service ID.
-        services.bytes()?;
-        put_service(&node, NodeService::read(&mut services)?, fragment)?;
+        services_reader.bytes()?;
+        put_service(&node, NodeService::read(&mut services_reader)?, fragment)?;
     }
     Ok(())
 }

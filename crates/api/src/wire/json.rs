@@ -147,7 +147,8 @@ impl Serialize for RawStruct<'_> {
 /// # Errors
 /// [`ReadError`] for malformed input, or a number that JSON cannot represent.
 pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
-    let text = |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.bytes()?).into_owned());
+    let read_text =
+        |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.bytes()?).into_owned());
     // The first byte of a msgpack value gives its type.
     Ok(match reader.remaining().first() {
         Some(0xc0) => {
@@ -159,7 +160,7 @@ pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
         // Only uint64 can exceed `i64`; all other integers take the last arm.
         Some(0xcf) => reader.unsigned::<u64>()?.into(),
         // Strings and binary data.
-        Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => text(reader)?.into(),
+        Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => read_text(reader)?.into(),
         // Arrays.
         Some(0x90..=0x9f | 0xdc | 0xdd) => {
             let items = (0..reader.array()?).map(|_| read(reader));
@@ -167,7 +168,7 @@ pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
         }
         // Maps.
         Some(0x80..=0x8f | 0xde | 0xdf) => {
-            let pairs = (0..reader.map()?).map(|_| Ok((text(reader)?, read(reader)?)));
+            let pairs = (0..reader.map()?).map(|_| Ok((read_text(reader)?, read(reader)?)));
             Value::Object(pairs.collect::<Result<_, ReadError>>()?)
         }
         _ => reader.signed::<i64>()?.into(),

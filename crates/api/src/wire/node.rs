@@ -111,11 +111,11 @@ impl<'a> NodeInfo<'a> {
     /// Creates the row for a catalog node with its services and checks.
     pub fn new(entry: &'a NodeEntry) -> Self {
         let node = &*entry.node;
-        let check =
+        let to_row =
             |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));
         Self {
             address: node.address.to_string().into(),
-            checks: non_empty(entry.checks().map(|entry| check(entry)).collect()),
+            checks: non_empty(entry.checks().map(|entry| to_row(entry)).collect()),
             id: text_or_empty(node.id),
             meta: meta_to_wire(&node.meta),
             node: node.name.as_str().into(),

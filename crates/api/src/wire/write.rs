@@ -12,16 +12,16 @@ impl<'a> RegisterRequest<'a> {
     pub fn new(registration: &'a Registration) -> Self {
         let node = &registration.node;
         let service = registration.service.as_ref();
-        let check = |check: &'a Check| {
+        let to_row = |check: &'a Check| {
             // Only the service in this request can supply the check's service name and tags.
             let owner = service.filter(|it| check.service_id.as_ref() == Some(&it.id));
             HealthCheck::from_model(check, node.name.as_str(), owner)
         };
-        let mut checks: Vec<_> = registration.checks.iter().map(check).collect();
-        let single = checks.pop_if(|_| registration.checks.len() == 1);
+        let mut checks: Vec<_> = registration.checks.iter().map(to_row).collect();
+        let single_check = checks.pop_if(|_| registration.checks.len() == 1);
         Self {
             address: node.address.to_string().into(),
-            check: single,
+            check: single_check,
             checks: non_empty(checks),
             id: text_or_empty(node.id),
             node: node.name.as_str().into(),

@@ -77,10 +77,10 @@ impl InheritedSockets {
         // Stored sockets can be reused only with the same addresses and number of workers, so their
         // name includes a hash of that layout. Nothing is stored if a port is ephemeral, because it
         // differs at each start.
-        let layout =
+        let layout_hash =
             crc32c::crc32c(format!("{udp_addresses:?} {tcp_addresses:?} {workers}").as_bytes());
         let has_fixed_ports = tcp_addresses.iter().all(|address| address.port() != 0);
-        self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout:08x}"));
+        self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout_hash:08x}"));
         // Release outdated sockets first: systemd's copies would keep their ports bound.
         self.release_outdated();
 
@@ -110,11 +110,11 @@ impl InheritedSockets {
     /// Takes the inherited UDP sockets bound to `address`.
     pub fn take_udp(&self, address: SocketAddr) -> Vec<UdpSocket> {
         let is_match = |inherited: &InheritedSocket| matches!(inherited.socket, Socket::Udp(bound, _) if bound == address);
-        let next = || match self.remove(is_match)? {
+        let take_next_socket = || match self.remove(is_match)? {
             Socket::Udp(_, socket) => Some(socket),
             _ => None,
         };
-        std::iter::from_fn(next).collect()
+        std::iter::from_fn(take_next_socket).collect()
     }
 
     /// Takes the inherited TCP listener bound to `address`, if any.

@@ -63,8 +63,8 @@ impl QuotaPool {
         let mut sources = self.0.sources.lock();
         // The map holds weak references: a quota lives only while a connection or reservation uses
         // it.
-        let known = sources.by_address.get(&address).and_then(Weak::upgrade);
-        let per_source = known.unwrap_or_else(|| {
+        let existing_quota = sources.by_address.get(&address).and_then(Weak::upgrade);
+        let per_source = existing_quota.unwrap_or_else(|| {
             let per_source = Arc::new(Semaphore::new(self.0.max_per_source));
             sources.insert(address, Arc::downgrade(&per_source));
             per_source

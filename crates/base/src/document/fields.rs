@@ -153,12 +153,12 @@ impl Field<'_> {
 
     /// Reads an object with `reader`, which must take every field it knows.
     pub fn object<T>(&mut self, reader: impl FnOnce(&mut Fields<'_>) -> T) -> Option<T> {
-        let (before, is_null) = (self.report.count.get(), self.node.value == Value::Null);
+        let (errors_before, is_null) = (self.report.count.get(), self.node.value == Value::Null);
         let mut fields = self.open(self.report);
         let value = reader(&mut fields);
         fields.finish();
         // A partly valid object would only cause follow-up errors.
-        (!is_null && self.report.count.get() == before).then_some(value)
+        (!is_null && self.report.count.get() == errors_before).then_some(value)
     }
 
     /// Reads a list, with `reader` for each item.
@@ -336,7 +336,7 @@ impl Fields<'_> {
         // The reference documentation is generated from the names that readers request.
         #[cfg(any(test, feature = "test-support"))]
         super::shape::record_request(&self.remaining, name);
-        let (report, mut found) = (self.report, None::<Entry>);
+        let (report, mut chosen_entry) = (self.report, None::<Entry>);
         let is_file = report.dialect == Dialect::File;
         let alias = self.aliases.iter().find(|(known, _)| *known == name);
         let is_named = |it: &mut Entry| {
@@ -345,15 +345,15 @@ impl Fields<'_> {
         };
         for entry in self.remaining.extract_if(.., is_named) {
             // In a file, two spellings of one key are an error rather than a silent override.
-            if let Some(first) = found.as_ref().filter(|_| is_file) {
+            if let Some(first) = chosen_entry.as_ref().filter(|_| is_file) {
                 let message = format!("is given twice, first as {:?}", first.key);
                 let path = join_path(&self.path, &entry.key);
                 report.record(|| Problem::at(entry.location, message).with_parent(&path));
             } else if is_file || entry.node.value != Value::Null {
-                found = Some(entry);
+                chosen_entry = Some(entry);
             }
         }
-        let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
+        let Entry { key, node, .. } = chosen_entry.filter(|it| it.node.value != Value::Null)?;
         // Errors in a file quote the key as it is spelt there. Errors in a body use the canonical
         // name.
         let segment = PathSegment::Key(if is_file { key.into() } else { name.into() });
@@ -383,9 +383,9 @@ impl Fields<'_> {
         let (name, rest) = path.split_once('.').unwrap_or((path, ""));
         // Keep a section open once it is taken: which of its keys are unknown is clear only after
         // the last reader has finished.
-        let open = self.sections.iter().position(|(open, _)| *open == name);
-        let index = open.unwrap_or(self.sections.len());
-        if open.is_none() {
+        let open_index = self.sections.iter().position(|(key, _)| *key == name);
+        let index = open_index.unwrap_or(self.sections.len());
+        if open_index.is_none() {
             // A missing section is read as an empty object.
             let report = self.report;
             let mut missing = report.field("", PathSegment::Key(name.into()), Node::default());
@@ -439,10 +439,11 @@ fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
     }
     // Underscores are ignored only if `name` is an HTTP API name, which starts with a capital
     // letter.
-    let is_loose = dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
+    let ignores_underscores =
+        dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
     let lower = |byte: u8| byte.to_ascii_lowercase();
     let letters = key.bytes().filter(|byte| *byte != b'_');
-    is_loose && letters.map(lower).eq(name.bytes().map(lower))
+    ignores_underscores && letters.map(lower).eq(name.bytes().map(lower))
 }
 
 /// Converts an HTTP API name to its spelling in files: `TLSSkipVerify` becomes `tls_skip_verify`.

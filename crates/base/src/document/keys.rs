@@ -323,13 +323,13 @@ pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> K
     Key::new(name, move |source| {
         let mut field = source.take(name)?;
         let value = field.get()?;
-        let [found, min, max] = [value, *range.start(), *range.end()].map(duration::format);
+        let [actual, min, max] = [value, *range.start(), *range.end()].map(duration::format);
         let allowed = match *range.end() {
             _ if range.contains(&value) => return Some(value),
             Duration::MAX => format!("at least {min}"),
             _ => format!("from {min} to {max}"),
         };
-        field.reject(format!("duration of {found}, it must be {allowed}"))
+        field.reject(format!("duration of {actual}, it must be {allowed}"))
     })
 }
 

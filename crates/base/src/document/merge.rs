@@ -68,9 +68,9 @@ impl Node {
                 for mut entry in mem::take(entries) {
                     entry.node.normalize();
                     let mut entry = Entry::new(entry.key, entry.location, entry.node);
-                    let first = entries.iter().position(|first| first.key == entry.key);
+                    let earlier = entries.iter().position(|earlier| earlier.key == entry.key);
                     // Remember where the overridden value was, for the duplicate-key warning.
-                    entry.replaces = first.map(|at| entries.remove(at).location);
+                    entry.replaces = earlier.map(|at| entries.remove(at).location);
                     entries.push(entry);
                 }
             }
@@ -139,13 +139,13 @@ impl Node {
         for entry in self.entries() {
             let replaced = entry.replaces.iter();
             let duplicates = replaced.map(|first| duplicate_key(entry.location.clone(), first));
-            let found = duplicates.chain(entry.node.duplicate_key_warnings());
-            warnings.extend(found.map(|problem| problem.with_parent(&entry.key)));
+            let problems = duplicates.chain(entry.node.duplicate_key_warnings());
+            warnings.extend(problems.map(|problem| problem.with_parent(&entry.key)));
         }
         if let Value::List(items) = &self.value {
             for (number, item) in (1..).zip(items) {
-                let found = item.duplicate_key_warnings().into_iter();
-                warnings.extend(found.map(|it| it.with_parent(&format!("item {number}"))));
+                let problems = item.duplicate_key_warnings().into_iter();
+                warnings.extend(problems.map(|it| it.with_parent(&format!("item {number}"))));
             }
         }
         warnings
@@ -180,10 +180,10 @@ impl Node {
 /// Merges the member `other` of a later object into `entries`. With `free_keys`, the keys are
 /// user-defined and case-sensitive.
 fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
-    let same = |entry: &&mut Entry| {
+    let has_same_key = |entry: &&mut Entry| {
         entry.key == other.key || (!free_keys && entry.key.eq_ignore_ascii_case(&other.key))
     };
-    let Some(entry) = entries.iter_mut().find(same) else {
+    let Some(entry) = entries.iter_mut().find(has_same_key) else {
         entries.push(other);
         return;
     };
@@ -209,13 +209,13 @@ pub fn is_repeatable(key: &str) -> bool {
 /// Converts a number such as `8080.0` or `8e3` to an integer, and returns others unchanged.
 pub fn normalize_number(number: Number) -> Number {
     let text = number.to_string();
-    let digits = text.strip_suffix(".0").and_then(|text| text.parse().ok());
-    digits.map_or(number, |digits: i64| digits.into())
+    let integer = text.strip_suffix(".0").and_then(|text| text.parse().ok());
+    integer.map_or(number, |integer: i64| integer.into())
 }
 
 fn duplicate_key(location: SourceLocation, first: &SourceLocation) -> Problem {
-    let first = first.line().map(|line| format!(", first in line {line}"));
-    let first = first.unwrap_or_default();
-    let message = format!("is given twice{first}: the last value is used");
+    let line_hint = first.line().map(|line| format!(", first in line {line}"));
+    let line_hint = line_hint.unwrap_or_default();
+    let message = format!("is given twice{line_hint}: the last value is used");
     Problem::at(location, message)
 }

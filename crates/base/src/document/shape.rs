@@ -81,13 +81,13 @@ impl Shape {
         // object.
         probe(json!({MARK: 0}));
         let names = REQUESTED.take();
-        let field = |name: &str| Self::infer_value(&|value| probe(json!({name: value})));
+        let infer_field = |name: &str| Self::infer_value(&|value| probe(json!({name: value})));
         // A reader that requests no field by name accepts arbitrary keys.
         if names.is_empty() {
-            return Self::Map(field("key").into());
+            return Self::Map(infer_field("key").into());
         }
         let names = names.into_iter().unique();
-        Self::Object(names.map(|name| (name, field(name))).collect())
+        Self::Object(names.map(|name| (name, infer_field(name))).collect())
     }
 }
 

@@ -125,8 +125,8 @@ pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
 /// # Errors
 /// The text is not an IP address, is a wildcard address, has port 0 or names an interface.
 pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
-    let bare = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
-    match bare.or_else(|_| text.parse()) {
+    let with_default_port = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
+    match with_default_port.or_else(|_| text.parse()) {
         Err(_) => {
             Err("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")
         }

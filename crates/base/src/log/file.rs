@@ -133,8 +133,8 @@ impl LogFile {
     }
 
     fn should_report_error(&mut self) -> bool {
-        let recent = |last: Instant| last.elapsed() < ERROR_REPORT_INTERVAL;
-        let is_due = !self.last_error_report.is_some_and(recent);
+        let is_recent = |last: Instant| last.elapsed() < ERROR_REPORT_INTERVAL;
+        let is_due = !self.last_error_report.is_some_and(is_recent);
         if is_due {
             self.last_error_report = Some(clock::monotonic());
         }

@@ -123,11 +123,11 @@ impl Monitor {
         let result = change(&mut listeners);
         let ranks = listeners.iter().map(|queue| rank(queue.level));
         let max_rank = ranks.max().unwrap_or_default();
-        let before = self.shared.max_rank.swap(max_rank, Ordering::Relaxed);
+        let old_max_rank = self.shared.max_rank.swap(max_rank, Ordering::Relaxed);
         // Unlock first: rebuilding the call site cache below calls back into the `tracing`
         // subscriber.
         drop(listeners);
-        if before != max_rank {
+        if old_max_rank != max_rank {
             // tracing caches for each call site whether it is enabled.
             tracing_core::callsite::rebuild_interest_cache();
         }

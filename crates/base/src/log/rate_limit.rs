@@ -35,11 +35,11 @@ impl<const SECONDS: u64> OncePer<SECONDS> {
     /// from any fixed point.
     pub fn should_log(&mut self, now: Duration, name: &str) -> bool {
         if let Some(logged_at) = self.last_logged.get_mut(name) {
-            let due = now.saturating_sub(*logged_at) >= Self::INTERVAL;
-            if due {
+            let is_due = now.saturating_sub(*logged_at) >= Self::INTERVAL;
+            if is_due {
                 *logged_at = now;
             }
-            return due;
+            return is_due;
         }
         // Remove expired entries only when the map is full. Other entries are never evicted, or a
         // peer could bypass the limit by cycling through names.

@@ -36,8 +36,8 @@ where
     F: Fn() -> [(&'static str, f64); N],
 {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (value, reading) in (self.read)() {
-            let labels = [(self.label, value)];
+        for (label_value, reading) in (self.read)() {
+            let labels = [(self.label, label_value)];
             encoder.encode_family(&labels)?.encode_gauge(&reading)?;
         }
         Ok(())

@@ -65,26 +65,26 @@ pub(super) fn parse(text: &str) -> Vec<Family> {
 /// Converts to Prometheus text 0.0.4. In that format, a family's name includes the suffix of its
 /// samples (such as `_total`), and there are no info metrics or units.
 pub(super) fn to_prometheus(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
+    let mut output = String::with_capacity(text.len());
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         let help = line.strip_prefix("# HELP ");
         // The suffix on a `# HELP` line depends on the type, which is on the next line.
-        let following = lines.peek().and_then(|next| parse_type_line(next));
-        if let (Some(help), Some((name, kind))) = (help, following) {
+        let next_type_line = lines.peek().and_then(|next| parse_type_line(next));
+        if let (Some(help), Some((name, kind))) = (help, next_type_line) {
             let suffix = prometheus_suffix(kind);
             let help = help.strip_prefix(name).unwrap_or_default();
-            plain.extend(["# HELP ", name, suffix, help, "\n"]);
+            output.extend(["# HELP ", name, suffix, help, "\n"]);
         } else if let Some((name, kind)) = parse_type_line(line) {
             let (suffix, kind) = (prometheus_suffix(kind), prometheus_type(kind));
-            plain.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
+            output.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with('#') {
             // Copy the samples. The remaining comments, `# UNIT` and `# EOF`, exist only in
             // OpenMetrics and are dropped.
-            plain.extend([line, "\n"]);
+            output.extend([line, "\n"]);
         }
     }
-    plain
+    output
 }
 
 fn prometheus_suffix(kind: Kind) -> &'static str {

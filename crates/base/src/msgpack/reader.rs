@@ -236,7 +236,7 @@ impl<'a> Reader<'a> {
 
     /// Skips one value, within which containers may nest `depth` levels deep.
     fn skip_nested(&mut self, depth: usize) -> Result<(), ReadError> {
-        let values = match self.peek()? {
+        let nested_count = match self.peek()? {
             0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
             0x90..=0x9f | 0xdc | 0xdd => self.array()?,
             0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.bytes().map(drop),
@@ -247,12 +247,12 @@ impl<'a> Reader<'a> {
         };
         // An empty container adds no nesting level. `Scanner` counts levels in the same way, so
         // both accept the same input.
-        if values == 0 {
+        if nested_count == 0 {
             return Ok(());
         }
         // The depth limit bounds the recursion, so hostile input cannot overflow the stack.
         let depth = depth.checked_sub(1).ok_or(ReadError::Depth)?;
-        for _ in 0..values {
+        for _ in 0..nested_count {
             self.skip_nested(depth)?;
         }
         Ok(())
@@ -324,22 +324,22 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
     let Some((&marker, rest)) = value.split_first() else {
         return Ok(None);
     };
-    let fixed = |bytes| Ok(Some((bytes, 0)));
+    let fixed_size = |bytes| Ok(Some((bytes, 0)));
     // Values of fixed size return here. The others have a length field of `width` bytes, followed
     // by `extra` more header bytes.
     let (width, extra) = match marker {
-        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
+        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed_size(1),
         0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
         0x90..=0x9f => return Ok(Some((1, usize::from(marker & 0x0f)))),
-        0xa0..=0xbf => return fixed(1 + usize::from(marker & 0x1f)),
-        0xcc | 0xd0 => return fixed(2),
-        0xcd | 0xd1 | 0xd4 => return fixed(3),
-        0xd5 => return fixed(4),
-        0xca | 0xce | 0xd2 => return fixed(5),
-        0xd6 => return fixed(6),
-        0xcb | 0xcf | 0xd3 => return fixed(9),
-        0xd7 => return fixed(10),
-        0xd8 => return fixed(18),
+        0xa0..=0xbf => return fixed_size(1 + usize::from(marker & 0x1f)),
+        0xcc | 0xd0 => return fixed_size(2),
+        0xcd | 0xd1 | 0xd4 => return fixed_size(3),
+        0xd5 => return fixed_size(4),
+        0xca | 0xce | 0xd2 => return fixed_size(5),
+        0xd6 => return fixed_size(6),
+        0xcb | 0xcf | 0xd3 => return fixed_size(9),
+        0xd7 => return fixed_size(10),
+        0xd8 => return fixed_size(18),
         0xc4 | 0xd9 => (1, 0),
         0xc5 | 0xda | 0xdc | 0xde => (2, 0),
         0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),

@@ -86,9 +86,9 @@ fn parse_server_name(text: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Loads the configured CAs, or else the system's.
 fn load_roots(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
-    let both = "specify either a CA file or a CA directory, not both";
+    let conflict_message = "specify either a CA file or a CA directory, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
-        (Some(_), Some(_)) => Err(TlsError::Combination(both)),
+        (Some(_), Some(_)) => Err(TlsError::Combination(conflict_message)),
         (None, None) => system_roots(),
         (file, directory) => Ok(credentials::load_roots(file, directory)?),
     }

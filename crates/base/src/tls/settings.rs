@@ -39,21 +39,21 @@ fn from_sections<T: FromField + PartialEq>(
     name: &'static str,
     top: Option<T>,
 ) -> Option<T> {
-    let mut found = None;
+    let mut section_value = None;
     // Take the key from every section, even after a match, or it would be reported as unknown.
     for section in SECTIONS {
         if let Some(mut field) = fields.section(section).take(name)
             && let Some(value) = field.get()
-            && found.is_none()
+            && section_value.is_none()
         {
             if top.as_ref().is_some_and(|top| *top != value) {
                 let conflict = format!("conflicts with {name}, which is another spelling of it");
                 field.reject::<()>(conflict);
             }
-            found = Some(value);
+            section_value = Some(value);
         }
     }
-    found.or(top)
+    section_value.or(top)
 }
 
 /// Returns the spelling of the key `name` that the configuration `tree` uses, such as

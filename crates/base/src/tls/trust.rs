@@ -62,12 +62,12 @@ impl Trust {
 /// # Errors
 /// [`TlsError::NoAuthorities`] if no usable CA is found.
 pub fn system_roots() -> Result<RootCertStore, TlsError> {
-    let found = rustls_native_certs::load_native_certs();
+    let native = rustls_native_certs::load_native_certs();
     let mut store = RootCertStore::empty();
     // Some systems have CA certificates that rustls cannot parse; skip those.
-    store.add_parsable_certificates(found.certs);
+    store.add_parsable_certificates(native.certs);
     if store.is_empty() {
-        let reasons: Vec<_> = found.errors.iter().map(ToString::to_string).collect();
+        let reasons: Vec<_> = native.errors.iter().map(ToString::to_string).collect();
         return Err(TlsError::NoAuthorities(reasons.join(", ")));
     }
     Ok(store)

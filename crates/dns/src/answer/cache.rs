@@ -105,13 +105,13 @@ impl<V> SlotCache<V> {
 
     fn insert(&mut self, entry: Entry<V>) {
         // A slot whose name was removed counts as free, so it is reused before the table grows.
-        let free = |way: &&mut Option<Entry<V>>| {
+        let is_free = |way: &&mut Option<Entry<V>>| {
             way.as_ref().is_none_or(|entry| entry.slot.load().is_none())
         };
         loop {
             let start = self.set_start(entry.hash);
             let ways = self.entries.get_mut(start..start + WAYS);
-            if let Some(way) = ways.into_iter().flatten().find(free) {
+            if let Some(way) = ways.into_iter().flatten().find(is_free) {
                 *way = Some(entry);
                 return;
             }

@@ -259,8 +259,9 @@ impl Exchange<'_> {
         query.for_each(|(target, byte)| *target = *byte);
         // Fetching again cannot help if there is no upstream (no server to ask), or if a server
         // already confirmed the name and the name was then evicted from this agent's cache.
-        let is_final = self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
-        if !is_final {
+        let is_fetch_futile =
+            self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
+        if !is_fetch_futile {
             return Action::SlowPath;
         }
         // Whether the name exists is still unknown, so answer SERVFAIL, never NXDOMAIN.
@@ -297,8 +298,8 @@ impl Exchange<'_> {
         zone: &Zone,
     ) -> Action {
         let zone_start = self.name.label_count() - zone.label_count;
-        let (query_name, target) = QueryName::parse(self.name, zone_start, self.settings);
-        state.query.when_empty = match (target, query_name) {
+        let (query_name, datacenter_match) = QueryName::parse(self.name, zone_start, self.settings);
+        state.query.when_empty = match (datacenter_match, query_name) {
             (DatacenterMatch::Remote, _) => {
                 return self.answer_remote(state, remotes, buffer, zone, query_name);
             }
@@ -472,8 +473,8 @@ impl Exchange<'_> {
         };
         let edns = self.edns;
         // RFC 8914 has no code for an answer that omits instances, so it gets "Other" with a text.
-        let partial = state.query.coverage.map(|_| EdeCode::Other);
-        let errors = [stale_code, outcome.error.or(partial)];
+        let partial_code = state.query.coverage.map(|_| EdeCode::Other);
+        let errors = [stale_code, outcome.error.or(partial_code)];
         // Extended errors travel in the OPT record, which only an EDNS client gets.
         let length = if edns.is_none() || errors == [None, None] {
             message.finish(header, edns, &[])

@@ -40,7 +40,7 @@ pub(crate) struct Omission {
 pub(crate) fn report(
     context: &Context<'_>,
     state: &mut WorkerState,
-    found: &ServiceMatch<'_>,
+    service_match: &ServiceMatch<'_>,
     omission: Omission,
 ) {
     state.query.is_partial = true;
@@ -49,14 +49,14 @@ pub(crate) fn report(
     let signals_truncation = context.settings.enable_truncate
         && omission.limit != AnswerLimit::Addresses
         && context.client != ClientKind::Tcp;
-    let should_log = !signals_truncation && state.log_throttle.is_due(&found.view.name);
+    let should_log = !signals_truncation && state.log_throttle.is_due(&service_match.view.name);
     // A `Plain` client sent no OPT record, so it cannot receive an extended error.
-    let fits = context.client != ClientKind::Plain && omission.remaining >= MIN_EDE_BYTES;
+    let ede_fits = context.client != ClientKind::Plain && omission.remaining >= MIN_EDE_BYTES;
     // Counting the instances may need a scan, so skip it if no one will see the result.
-    if !should_log && !fits {
+    if !should_log && !ede_fits {
         return;
     }
-    let instances = found
+    let instances = service_match
         .candidates
         .count_distinct(context, state, omission.kind);
     // `count_distinct` may undercount, but at least one instance is known to be omitted.
@@ -64,9 +64,14 @@ pub(crate) fn report(
         answered: omission.answered,
         instances: instances.max(omission.answered + 1),
     };
-    state.query.coverage = fits.then_some(coverage);
+    state.query.coverage = ede_fits.then_some(coverage);
     if should_log {
-        log_partial_answer(context.client, &found.view.name, coverage, omission.limit);
+        log_partial_answer(
+            context.client,
+            &service_match.view.name,
+            coverage,
+            omission.limit,
+        );
     }
 }
 

@@ -49,7 +49,7 @@ impl PartialAnswerLog {
         let hash = hasher.finish();
         // Count from 1, because 0 marks an unused entry.
         let now = since_start.as_secs() + 1;
-        let entry = (hash & !u64::from(u32::MAX)) | (now & u64::from(u32::MAX));
+        let new_entry = (hash & !u64::from(u32::MAX)) | (now & u64::from(u32::MAX));
         // The lower half of the hash selects a group of `WAYS` entries.
         let start =
             usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) % (TABLE_SIZE / WAYS) * WAYS;
@@ -58,19 +58,19 @@ impl PartialAnswerLog {
             let logged_at = stored & u64::from(u32::MAX);
             logged_at != 0 && now.saturating_sub(logged_at) < LOG_INTERVAL.as_secs()
         };
-        let mut free = None;
+        let mut free_slot = None;
         for slot in slots {
             let stored = slot.load(Ordering::Relaxed);
             if !is_recent(stored) {
-                free = free.or(Some((slot, stored)));
-            } else if stored >> 32 == entry >> 32 {
+                free_slot = free_slot.or(Some((slot, stored)));
+            } else if stored >> 32 == new_entry >> 32 {
                 return false;
             }
         }
         // If another worker claims the entry first, the current worker does not log.
-        free.is_some_and(|(slot, stored)| {
+        free_slot.is_some_and(|(slot, stored)| {
             let claimed =
-                slot.compare_exchange(stored, entry, Ordering::Relaxed, Ordering::Relaxed);
+                slot.compare_exchange(stored, new_entry, Ordering::Relaxed, Ordering::Relaxed);
             claimed.is_ok()
         })
     }

@@ -71,9 +71,10 @@ pub(crate) fn answer(
     let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
     let position = |instance| positions.get(&Arc::as_ptr(instance)).copied();
     let order: Vec<_> = selected.views.iter().filter_map(position).collect();
-    let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
+    let service_match =
+        ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
     // `false`: unlike `_web._tcp.consul`, this name is not restricted to SRV records.
-    let truncated = service::write_records(context, state, message, &found, false);
+    let truncated = service::write_records(context, state, message, &service_match, false);
     Some(zone::finish_answer(
         context, message, name, labels, truncated,
     ))

@@ -125,8 +125,8 @@ impl Exchange<'_> {
             return Action::SlowPath;
         };
         // A query that failed over has its instances in another datacenter than the named one.
-        let answering = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
-        let datacenter = answering.or(named_datacenter);
+        let answering_datacenter = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
+        let datacenter = answering_datacenter.or(named_datacenter);
         let Some(datacenter) = datacenter.filter(|it| **it != self.settings.datacenter) else {
             return self.answer_local(state, buffer, zone, query_name);
         };

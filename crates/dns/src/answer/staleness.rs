@@ -32,8 +32,8 @@ impl Exchange<'_> {
             return Staleness::Usable(Duration::ZERO);
         }
         let age = self.freshness.age();
-        let allowed = self.settings.allow_stale;
-        if allowed && age <= self.settings.max_stale {
+        let allows_stale = self.settings.allow_stale;
+        if allows_stale && age <= self.settings.max_stale {
             return Staleness::Usable(age);
         }
         match self.results.map(|results| results.leader) {
@@ -53,7 +53,7 @@ impl Exchange<'_> {
                 Staleness::Usable(Duration::ZERO)
             }
             // With `allow_stale`, an answer older than `max_stale` is still better than none.
-            Some(LeaderSync::Unreachable) if allowed => Staleness::Usable(age),
+            Some(LeaderSync::Unreachable) if allows_stale => Staleness::Usable(age),
             Some(LeaderSync::Unreachable) => Staleness::Unusable(EdeCode::NoReachableAuthority),
         }
     }

@@ -243,7 +243,7 @@ impl WorkerState {
         }
         // In an outdated catalog even a cached name is unusable until a server has confirmed it.
         if self.catalog_mode == CatalogMode::Outdated
-            && !is_known(&self.resolved_names, |key| is_service(key, folded))
+            && !was_resolved(&self.resolved_names, |key| is_service(key, folded))
         {
             self.record_miss(parse(folded).map(ViewKey::Service));
             return None;
@@ -261,7 +261,7 @@ impl WorkerState {
     /// Looks up a node by lowercased name.
     pub(crate) fn node(&mut self, folded: &[u8]) -> Option<View<NodeView>> {
         if self.catalog_mode == CatalogMode::Outdated
-            && !is_known(&self.resolved_names, |key| is_node(key, folded))
+            && !was_resolved(&self.resolved_names, |key| is_node(key, folded))
         {
             self.record_miss(parse(folded).map(ViewKey::Node));
             return None;
@@ -281,11 +281,11 @@ impl WorkerState {
     pub(crate) fn node_by_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, Rcode> {
         let dns = self.catalog.dns();
         let folded = self.dotted.join(wire).ok_or(Rcode::NxDomain)?;
-        let usable = self.catalog_mode != CatalogMode::Outdated
-            || is_known(&self.resolved_names, |key| is_node(key, folded));
+        let is_usable = self.catalog_mode != CatalogMode::Outdated
+            || was_resolved(&self.resolved_names, |key| is_node(key, folded));
         // An outdated view must not be served, so treat it as a miss.
         let find = || Some((dns.node(folded)?, 0));
-        if usable && let Some((view, _)) = self.nodes.view(folded, find) {
+        if is_usable && let Some((view, _)) = self.nodes.view(folded, find) {
             return Ok(view);
         }
         let rcode = if dns.is_node_suffix(folded) {
@@ -302,8 +302,8 @@ impl WorkerState {
 
     /// Returns the node or service that owns an address.
     pub(crate) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
-        let known = is_known(&self.resolved_names, |key| *key == ViewKey::Address(ip));
-        if self.catalog_mode == CatalogMode::Outdated && !known {
+        let is_resolved = was_resolved(&self.resolved_names, |key| *key == ViewKey::Address(ip));
+        if self.catalog_mode == CatalogMode::Outdated && !is_resolved {
             self.record_miss(Some(ViewKey::Address(ip)));
             return None;
         }
@@ -332,9 +332,9 @@ impl WorkerState {
         {
             return;
         }
-        let mut known = self.resolved_names.iter();
+        let mut resolved = self.resolved_names.iter();
         // A name that a server has already resolved for this query is never fetched again.
-        match known.find(|(known, _)| *known == key) {
+        match resolved.find(|(name, _)| *name == key) {
             Some((_, Presence::Missing)) => {}
             Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
             None => {
@@ -390,8 +390,8 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
 }
 
 /// Returns whether a server has resolved, for this query, a name that satisfies `predicate`.
-fn is_known(known: &[(ViewKey, Presence)], predicate: impl Fn(&ViewKey) -> bool) -> bool {
-    known.iter().any(|(key, _)| predicate(key))
+fn was_resolved(names: &[(ViewKey, Presence)], predicate: impl Fn(&ViewKey) -> bool) -> bool {
+    names.iter().any(|(key, _)| predicate(key))
 }
 
 fn is_service(key: &ViewKey, folded: &[u8]) -> bool {

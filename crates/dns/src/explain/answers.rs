@@ -69,10 +69,19 @@ pub(super) async fn query_all(
     // CNAME targets are resolved by separate responders, so that the state of `responder` still
     // describes the queried name afterwards.
     let sources = sources.clone();
-    let targets = HandlerPool::new(Arc::new(move || Responder::new(sources.clone())));
+    let target_responders = HandlerPool::new(Arc::new(move || Responder::new(sources.clone())));
     let mut replies = Vec::with_capacity(CLIENTS.len());
     for client in &CLIENTS {
-        replies.push(query_as(&mut responder, &targets, slow_sources, question, client).await);
+        replies.push(
+            query_as(
+                &mut responder,
+                &target_responders,
+                slow_sources,
+                question,
+                client,
+            )
+            .await,
+        );
     }
     (replies, responder.failed_over().cloned())
 }
@@ -81,7 +90,7 @@ pub(super) async fn query_all(
 /// would send SERVFAIL.
 async fn query_as(
     responder: &mut Responder,
-    targets: &HandlerPool<Responder>,
+    target_responders: &HandlerPool<Responder>,
     sources: &SlowPathSources,
     question: &Question,
     client: &ClientProfile,
@@ -99,8 +108,8 @@ async fn query_as(
         // Try the sources in the same order as the slow path: the zones from files first, and then
         // memory, with any missing data fetched from the upstream.
         Action::SlowPath => {
-            if let Some(next) = sources.zones.answer(&query, &received, &settings) {
-                next
+            if let Some(zone_answer) = sources.zones.answer(&query, &received, &settings) {
+                zone_answer
             } else {
                 let attempt =
                     |it: &UpstreamResults| responder.try_answer(&received, &mut buffer, it);
@@ -113,7 +122,7 @@ async fn query_as(
     };
     match action {
         Action::Forward | Action::Alias { .. } => {
-            let answer = sources.complete(targets, action, &message, &received);
+            let answer = sources.complete(target_responders, action, &message, &received);
             answer.await.unwrap_or_default()
         }
         // `Transfer` covers SOA, AXFR and IXFR queries. Answer only the SOA query, because an
@@ -144,19 +153,19 @@ fn encode_query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     query
 }
 
-/// Summarizes the replies, and returns the records of the reply to `SHOWN_CLIENT`. `possible` is
-/// the number of records that an answer without limits would have. If that is unknown, the record
-/// count of the largest reply is used.
+/// Summarizes the replies, and returns the records of the reply to `SHOWN_CLIENT`.
+/// `unlimited_count` is the number of records that an answer without limits would have. If that is
+/// unknown, the record count of the largest reply is used.
 pub(super) fn describe(
     replies: &[Vec<u8>],
     settings: &Settings,
     qtype: u16,
-    possible: Option<usize>,
+    unlimited_count: Option<usize>,
 ) -> (Vec<ClientAnswer>, Records) {
     let decode = |reply: &Vec<u8>| Message::from_vec(reply).ok();
     let messages: Vec<_> = replies.iter().map(decode).collect();
     let max_records = messages.iter().flatten().map(|it| it.answers.len()).max();
-    let possible = possible.or(max_records).unwrap_or(0);
+    let unlimited_count = unlimited_count.or(max_records).unwrap_or(0);
     let answers = izip!(&CLIENTS, replies, &messages).map(|(client, reply, message)| {
         let Some(message) = message else {
             // The slow path sends SERVFAIL for a query that nothing answers.
@@ -174,7 +183,7 @@ pub(super) fn describe(
             bytes: reply.len(),
             truncated: message.metadata.truncation,
             errors: errors.map(|(code, text)| error_text(code, &text)).collect(),
-            limit: describe_limit(client, settings, qtype, message, possible),
+            limit: describe_limit(client, settings, qtype, message, unlimited_count),
         }
     });
     let shown = messages.get(SHOWN_CLIENT).and_then(Option::as_ref);
@@ -194,10 +203,10 @@ fn describe_limit(
     settings: &Settings,
     qtype: u16,
     message: &Message,
-    possible: usize,
+    unlimited_count: usize,
 ) -> Option<String> {
     let written = message.answers.len();
-    if written >= possible {
+    if written >= unlimited_count {
         return None;
     }
     let is_address = matches!(qtype, rtype::A | rtype::AAAA | rtype::ANY);
@@ -214,8 +223,8 @@ fn describe_limit(
         };
         format!("the message is limited to {size} bytes")
     };
-    let omitted = possible - written;
-    Some(format!("{omitted} of {possible}: {reason}"))
+    let omitted = unlimited_count - written;
+    Some(format!("{omitted} of {unlimited_count}: {reason}"))
 }
 
 fn records(message: &Message) -> Records {

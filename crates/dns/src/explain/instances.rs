@@ -257,11 +257,11 @@ fn describe_checks(node: &NodeEntry, instance: &Instance, status: Status) -> Str
     };
     let of_node = node.node_checks().filter(has_status);
     let of_instance = instance.checks.iter().filter(has_status);
-    let mut all = of_node
+    let mut descriptions = of_node
         .map(|entry| text("node ", entry))
         .chain(of_instance.map(|entry| text("", entry)));
-    let mut named: Vec<String> = all.by_ref().take(MAX_CHECKS).collect();
-    match all.count() {
+    let mut named: Vec<String> = descriptions.by_ref().take(MAX_CHECKS).collect();
+    match descriptions.count() {
         0 => {}
         more => named.push(format!("and {more} more")),
     }
@@ -275,8 +275,8 @@ fn describe_maintenance(node: &NodeEntry, instance: &Instance) -> String {
     let Some(check) = checks.find(|it| it.is_maintenance() && it.status == Status::Critical) else {
         return "in maintenance".to_owned();
     };
-    let of_node = check.id.as_str() == NODE_MAINTENANCE;
-    let prefix = if of_node { "node in" } else { "in" };
+    let is_node_check = check.id.as_str() == NODE_MAINTENANCE;
+    let prefix = if is_node_check { "node in" } else { "in" };
     match &*check.notes {
         "" => format!("{prefix} maintenance"),
         notes => format!("{prefix} maintenance: {notes}"),
@@ -284,12 +284,12 @@ fn describe_maintenance(node: &NodeEntry, instance: &Instance) -> String {
 }
 
 fn describe_unencodable(node: &NodeEntry, instance: &Instance) -> String {
-    let of_instance = &instance.service.address;
-    let of_node = &node.node.address;
-    match (of_instance.host(), of_node.host()) {
+    let instance_address = &instance.service.address;
+    let node_address = &node.node.address;
+    match (instance_address.host(), node_address.host()) {
         (Some(host), _) => format!("address {host:?} is not a valid host name"),
         (None, Some(host)) => format!("address {host:?} of the node is not a valid host name"),
-        (None, None) if of_instance.is_none() && of_node.is_none() => {
+        (None, None) if instance_address.is_none() && node_address.is_none() => {
             "there is no address".to_owned()
         }
         (None, None) => format!(

@@ -151,7 +151,7 @@ impl Explainer {
         let (replies, failed_over) =
             answers::query_all(&sources, &self.slow_sources, question).await;
         let name = question.name();
-        let failover = remote::failover_note(&sources, &name, failed_over.as_ref());
+        let failover_note = remote::failover_note(&sources, &name, failed_over.as_ref());
         // If another datacenter answered, the explanation must use its catalog and settings.
         let sources =
             remote::remote_sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
@@ -168,8 +168,8 @@ impl Explainer {
             WorkerState::new(sources.catalog.clone(), sources.unencodable.clone(), None);
         worker_state.datacenters = sources.datacenters.clone();
         let state = sources.catalog.state();
-        let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
-        let mut rule = rule::find(&context, &mut worker_state, loaded, &name);
+        let loaded_catalog = sources.freshness.is_loaded().then_some(&*state.catalog);
+        let mut rule = rule::find(&context, &mut worker_state, loaded_catalog, &name);
         rule::run_prepared_query(&mut rule, &settings, &self.slow_sources.upstream).await;
         let instances = rule.service.as_ref().and_then(|named_service| {
             let service_question = instances::ServiceQuestion {
@@ -190,7 +190,7 @@ impl Explainer {
             ttl => ttl,
         };
         let mut notes = rule.notes;
-        notes.extend(failover);
+        notes.extend(failover_note);
         if sources.unencodable.get() > 0 {
             notes.push("records that cannot be encoded were omitted".to_owned());
         }

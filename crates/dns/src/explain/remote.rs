@@ -43,11 +43,11 @@ pub(super) fn remote_sources(
     // The RCODE is the lower four bits of the fourth byte.
     let mut rcodes = replies.iter().filter_map(|it| Some(*it.get(3)? & 0xf));
     let is_answered = rcodes.any(|rcode| rcode != Rcode::ServFail as u8);
-    let is_named =
+    let names_known_remote =
         datacenter_match == DatacenterMatch::Remote && sources.datacenters.contains(label);
     // If the named datacenter only produced SERVFAIL, none of its data is available to explain.
     let datacenter = match failed_over {
-        None if is_named && is_answered => str::from_utf8(label).ok()?.parse().ok()?,
+        None if names_known_remote && is_answered => str::from_utf8(label).ok()?.parse().ok()?,
         other => other?,
     };
     let settings = sources.settings.load().for_datacenter(&datacenter)?;

@@ -117,9 +117,9 @@ fn catalog_name(
     let settings = context.settings;
     let zone_start = name.label_count() - zone.label_count;
     let datacenter = datacenter_label(name, zone_start);
-    let is_known = worker_state.datacenters.contains(datacenter);
+    let is_known_datacenter = worker_state.datacenters.contains(datacenter);
     let query_name = match QueryName::parse(name, zone_start, settings) {
-        (_, DatacenterMatch::Remote) if !is_known => QueryName::Missing,
+        (_, DatacenterMatch::Remote) if !is_known_datacenter => QueryName::Missing,
         // If the remote datacenter had answered, the caller would have passed that datacenter's
         // settings, and the name would have been parsed as local.
         (query_name, DatacenterMatch::Remote) if query_name.needs_catalog() => {

@@ -82,19 +82,20 @@ impl Cache {
 
     /// Caches a NOERROR or NXDOMAIN response if it is not truncated, is small, and has a TTL above
     /// 0.
-    pub(super) fn insert(&self, request: &Request, found: &Message) {
+    pub(super) fn insert(&self, request: &Request, response: &Message) {
         // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
         let is_missing_soa =
-            is_negative(request, found) && !has_type(&found.authorities, RecordType::SOA);
-        let ttl_seconds = found.all_sections().map(|it| it.ttl).min().unwrap_or(0);
-        if self.generation_entries == 0 || ttl_seconds == 0 || is_missing_soa || found.truncation {
+            is_negative(request, response) && !has_type(&response.authorities, RecordType::SOA);
+        let ttl_seconds = response.all_sections().map(|it| it.ttl).min().unwrap_or(0);
+        if self.generation_entries == 0 || ttl_seconds == 0 || is_missing_soa || response.truncation
+        {
             return;
         }
-        if let Ok(response) = found.to_vec()
-            && response.len() <= MAX_RESPONSE_BYTES
+        if let Ok(encoded) = response.to_vec()
+            && encoded.len() <= MAX_RESPONSE_BYTES
         {
             let entry = Entry {
-                response: response.into(),
+                response: encoded.into(),
                 stored_at: clock::now(),
                 ttl_seconds,
             };

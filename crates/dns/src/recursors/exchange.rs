@@ -115,9 +115,9 @@ pub(super) async fn send_query(
         interval: limit / UDP_ATTEMPTS,
         deadline: clock::now() + limit,
     };
-    let first = exchange.run(request).await;
+    let first_result = exchange.run(request).await;
     let is_rejection = |code| matches!(code, ResponseCode::FormErr | ResponseCode::NotImp);
-    let rejects_edns = match &first {
+    let rejects_edns = match &first_result {
         Ok(it) if is_rejection(it.response_code) => true,
         // After any other error, do not retry without EDNS if the client wants DNSSEC: the error
         // may be transient, and the unsigned answer would be cached.
@@ -130,9 +130,9 @@ pub(super) async fn send_query(
     if request.has_edns && rejects_edns {
         let plain = Request::plain(request.question.clone());
         // If the retry fails too, the first result is the more informative one.
-        return exchange.run(&plain).await.or(first);
+        return exchange.run(&plain).await.or(first_result);
     }
-    first
+    first_result
 }
 
 /// The parameters that all attempts of one query share.

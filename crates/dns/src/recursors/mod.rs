@@ -76,7 +76,7 @@ impl Recursors {
         // The cached answers and the health state belong to the old recursors, so a change of the
         // options replaces the whole resolver.
         current.take_if(|resolver| resolver.options != *options);
-        let new = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
-        Arc::clone(current.get_or_insert_with(new))
+        let create = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
+        Arc::clone(current.get_or_insert_with(create))
     }
 }

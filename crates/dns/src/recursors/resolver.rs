@@ -88,9 +88,9 @@ impl Resolver {
         let failure = || response::servfail(EdeCode::NoReachableAuthority);
         // Check the cache before taking a permit, so that cached names are answered during an
         // outage.
-        if let Some(found) = self.cache.get(&request) {
+        if let Some(cached) = self.cache.get(&request) {
             count("cached");
-            return found;
+            return cached;
         }
         // Fail fast instead of queueing behind a dead recursor.
         let Ok(permit) = Arc::clone(in_flight).try_acquire_owned() else {
@@ -98,10 +98,10 @@ impl Resolver {
             return failure();
         };
         let (lookup, _permit) = self.join(request, transport, permit);
-        let found = lookup.await.unwrap_or_else(|_| failure());
-        let is_answered = response::is_conclusive(&found);
+        let message = lookup.await.unwrap_or_else(|_| failure());
+        let is_answered = response::is_conclusive(&message);
         count(if is_answered { "answered" } else { "failed" });
-        found
+        message
     }
 
     /// If a lookup of `request` is in flight, returns that lookup and hands `permit` back.
@@ -123,12 +123,12 @@ impl Resolver {
         lookups.insert(request.clone(), lookup.clone());
         let resolver = Arc::clone(self);
         self.tasks.spawn(async move {
-            let found = resolver.query_in_order(&request, transport).await;
+            let message = resolver.query_in_order(&request, transport).await;
             // A cacheable result is already in the cache, so a client that arrives too late to join
             // this lookup finds it there.
             resolver.lookups.lock().remove(&request);
             // All clients may have given up, so a failed send is not an error.
-            drop((sender.send(found), permit));
+            drop((sender.send(message), permit));
         });
         (lookup, None)
     }
@@ -139,19 +139,19 @@ impl Resolver {
         let mut failure = response::servfail(EdeCode::NoReachableAuthority);
         for (position, server) in self.order() {
             match server.query(request, transport).await {
-                Ok(mut found) if response::is_conclusive(&found) => {
+                Ok(mut message) if response::is_conclusive(&message) => {
                     // herald only relays this answer, so neither the recursor's AA bit nor its
                     // transaction signature applies.
-                    found.metadata.authoritative = false;
-                    found.signature = None;
-                    self.limit_ttls(request, &mut found, position > 0);
-                    self.cache.insert(request, &found);
-                    return found;
+                    message.metadata.authoritative = false;
+                    message.signature = None;
+                    self.limit_ttls(request, &mut message, position > 0);
+                    self.cache.insert(request, &message);
+                    return message;
                 }
                 // The recursor's own reason, such as a bad signature, is more informative than
                 // herald's.
-                Ok(found) if !response::extended_errors(&found).is_empty() => {
-                    failure.edns = found.edns;
+                Ok(message) if !response::extended_errors(&message).is_empty() => {
+                    failure.edns = message.edns;
                 }
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
                     self.metrics.timeouts.inc();
@@ -176,19 +176,19 @@ impl Resolver {
     }
 
     /// Caps the TTLs in the message itself, so that the limits also apply to clients' caches.
-    fn limit_ttls(&self, request: &Request, found: &mut Message, is_fallback: bool) {
+    fn limit_ttls(&self, request: &Request, message: &mut Message, is_fallback: bool) {
         let (mut positive, mut negative) = (self.options.max_ttl, self.options.max_negative_ttl);
         if is_fallback {
             positive = positive.min(FALLBACK_MAX_TTL);
             negative = negative.min(FALLBACK_MAX_NEGATIVE_TTL);
         }
-        let is_negative = cache::is_negative(request, found);
+        let is_negative = cache::is_negative(request, message);
         // The SOA in the authority section decides how long a negative answer is cached.
         let authority_limit = if is_negative { negative } else { positive };
         let sections = [
-            (&mut found.answers, positive),
-            (&mut found.authorities, authority_limit),
-            (&mut found.additionals, positive),
+            (&mut message.answers, positive),
+            (&mut message.authorities, authority_limit),
+            (&mut message.additionals, positive),
         ];
         for (records, limit) in sections {
             let limit = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);

@@ -71,16 +71,16 @@ impl Server {
         request: &Request,
         transport: Transport,
     ) -> io::Result<Message> {
-        let sent = clock::now();
+        let sent_at = clock::now();
         let query = exchange::send_query(self.address, request, transport, self.timeout);
         let mut response = pin!(query);
         // Wait for one retransmission interval only, so that probing starts before the query times
         // out.
-        let early = tokio::time::timeout(self.timeout / UDP_ATTEMPTS, &mut response).await;
-        let result = if let Ok(result) = early {
+        let early_result = tokio::time::timeout(self.timeout / UDP_ATTEMPTS, &mut response).await;
+        let result = if let Ok(result) = early_result {
             result
         } else {
-            self.start_probing(sent, &request.question);
+            self.start_probing(sent_at, &request.question);
             response.await
         };
         match &result {
@@ -89,8 +89,8 @@ impl Server {
                 self.record_response();
             }
             Err(error) if is_recursor_failure(error) => {
-                self.record_no_response(sent, error);
-                self.start_probing(sent, &request.question);
+                self.record_no_response(sent_at, error);
+                self.start_probing(sent_at, &request.question);
             }
             // A local error says nothing about the recursor's health.
             Err(_) => {}
@@ -138,7 +138,7 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
     // asked.
     let requests = [Query::query(Name::root(), RecordType::NS), question].map(Request::plain);
     while let Some(server) = server.upgrade() {
-        let next = clock::now() + PROBE_INTERVAL;
+        let next_probe_at = clock::now() + PROBE_INTERVAL;
         let mut probes = Vec::new();
         for request in &requests {
             // With `Transport::Tcp`, `send_query` tries both UDP and TCP. The probe needs that,
@@ -161,7 +161,7 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         }
         // Do not keep the server alive while sleeping, so that a reload can end this task.
         drop(server);
-        tokio::time::sleep_until(next).await;
+        tokio::time::sleep_until(next_probe_at).await;
     }
 }
 

@@ -90,7 +90,7 @@ impl AliasResolver<'_> {
         let (settings, client) = (self.settings, self.received.source.ip());
         let message = Message::from_vec(message).ok()?;
         let question = message.queries.first()?.clone();
-        let (first, source, max_bytes) = if let Action::Alias { max_bytes, .. } = action {
+        let (first_response, source, max_bytes) = if let Action::Alias { max_bytes, .. } = action {
             let source = match response::match_zone(&question.name, settings) {
                 ZoneMatch::Static => Source::StaticZone,
                 _ => Source::Catalog,
@@ -100,18 +100,18 @@ impl AliasResolver<'_> {
             let edns_size = message.edns.as_ref().map(Edns::max_payload);
             let max_bytes = self.received.max_answer_bytes(edns_size, settings);
             let found = self.query_recursors(&message).await;
-            let first = response::for_query(&message, found, client, settings);
-            let mut targets = first.answers.iter().filter_map(alias_target);
+            let first_response = response::for_query(&message, found, client, settings);
+            let mut targets = first_response.answers.iter().filter_map(alias_target);
             let has_local_target = targets.any(|target| self.is_authoritative_for(target));
             // Unless the chain leads back into herald's zones, the recursor's answer is already
             // complete.
             if !(has_local_target && response::follows_aliases(question.query_type)) {
                 // `true` lets a recursor's answer set TC, whatever `enable_truncate` says.
-                return response::encode(first, max_bytes, true, settings);
+                return response::encode(first_response, max_bytes, true, settings);
             }
-            (first, Source::Recursors, max_bytes)
+            (first_response, Source::Recursors, max_bytes)
         };
-        let mut answer = first.clone();
+        let mut answer = first_response.clone();
         // A recursor's AD bit does not cover records merged in from other sources.
         answer.metadata.authentic_data = false;
         let mut chain = Chain {
@@ -119,7 +119,7 @@ impl AliasResolver<'_> {
             end: Query::query(question.name, question.query_type),
             has_catalog: false,
         };
-        let last = self.follow(&mut chain, &mut answer, (source, first), max_bytes);
+        let last = self.follow(&mut chain, &mut answer, (source, first_response), max_bytes);
         let last = tokio::time::timeout(CHAIN_TIMEOUT, last).await;
         let last = last.unwrap_or_else(|_| response::servfail(EdeCode::NoReachableAuthority));
         let may_truncate = settings.enable_truncate || !chain.has_catalog;
@@ -133,14 +133,14 @@ impl AliasResolver<'_> {
         &self,
         chain: &mut Chain,
         answer: &mut Message,
-        (mut source, mut found): (Source, Message),
+        (mut source, mut step_response): (Source, Message),
         max_bytes: u16,
     ) -> Message {
         let empty = || Message::response(0, OpCode::Query);
         loop {
             chain.has_catalog |= source == Source::Catalog;
             let mut has_advanced = false;
-            while let Some(target) = chain.advance(&found) {
+            while let Some(target) = chain.advance(&step_response) {
                 // The chain loops, so return the aliases collected so far and nothing else.
                 if chain.aliases.iter().any(|alias| alias.name == target) {
                     return empty();
@@ -150,23 +150,23 @@ impl AliasResolver<'_> {
                 }
                 // Never trust a recursor about one of herald's own names.
                 if source == Source::Recursors && self.is_authoritative_for(&target) {
-                    found = empty();
+                    step_response = empty();
                 }
                 has_advanced = true;
             }
-            if !has_advanced || chain.ends_in(&found) {
+            if !has_advanced || chain.ends_in(&step_response) {
                 // From a recursor only the SOA is retained, which a negative answer needs.
                 if source == Source::Recursors {
                     let is_soa = |it: &Record| it.record_type() == RecordType::SOA;
-                    found.authorities.retain(is_soa);
-                    found.additionals.clear();
+                    step_response.authorities.retain(is_soa);
+                    step_response.additionals.clear();
                 }
-                return found;
+                return step_response;
             }
-            merge_options(answer, &found);
+            merge_options(answer, &step_response);
             let query = next_query(answer, chain.end.clone(), max_bytes);
             match self.lookup(&query).await {
-                Some(next) => (source, found) = next,
+                Some(next) => (source, step_response) = next,
                 None => return empty(),
             }
         }
@@ -237,9 +237,13 @@ impl AliasResolver<'_> {
 }
 
 impl Chain {
-    /// Appends the CNAME that `found` has for the end of the chain, and returns the new end.
-    fn advance(&mut self, found: &Message) -> Option<Name> {
-        let records = found.answers.iter().filter(|it| it.name == self.end.name);
+    /// Appends the CNAME that `step_response` has for the end of the chain, and returns the new
+    /// end.
+    fn advance(&mut self, step_response: &Message) -> Option<Name> {
+        let records = step_response
+            .answers
+            .iter()
+            .filter(|it| it.name == self.end.name);
         let target = records.clone().find_map(alias_target)?.clone();
         // Any other record with this name can only be the CNAME's signature, so it is copied too.
         self.aliases.extend(records.cloned());
@@ -247,12 +251,12 @@ impl Chain {
         Some(target)
     }
 
-    /// Returns whether `found` is final for the end of the chain: an answer, a negative answer or
-    /// an error.
-    fn ends_in(&self, found: &Message) -> bool {
-        found.response_code != ResponseCode::NoError
-            || has_type(&found.authorities, RecordType::SOA)
-            || found.answers.iter().any(|it| self.is_wanted(it))
+    /// Returns whether `step_response` is final for the end of the chain: an answer, a negative
+    /// answer or an error.
+    fn ends_in(&self, step_response: &Message) -> bool {
+        step_response.response_code != ResponseCode::NoError
+            || has_type(&step_response.authorities, RecordType::SOA)
+            || step_response.answers.iter().any(|it| self.is_wanted(it))
     }
 
     /// Returns whether `record` answers the question at the end of the chain.
@@ -288,10 +292,10 @@ fn next_query(answer: &Message, question: Query, max_bytes: u16) -> Message {
     query.metadata.recursion_desired = answer.recursion_desired;
     query.metadata.checking_disabled = answer.checking_disabled;
     query.add_query(question);
-    if let Some(offered) = &answer.edns {
+    if let Some(answer_edns) = &answer.edns {
         let edns = query.edns.insert(Edns::new()).set_max_payload(max_bytes);
         // A prepared query may sort by the distance from this subnet.
-        if let Some(subnet) = offered.option(EdnsCode::Subnet) {
+        if let Some(subnet) = answer_edns.option(EdnsCode::Subnet) {
             edns.options_mut().insert(subnet.clone());
         }
     }

@@ -267,11 +267,11 @@ impl DnsMetrics {
         let sum = |pick: fn(&MetricsRow) -> &RowCounter| {
             self.workers.iter().map(pick).map(RowCounter::get).sum()
         };
-        let fast: u64 = self.workers.iter().map(MetricsRow::answered).sum();
+        let answered_by_workers: u64 = self.workers.iter().map(MetricsRow::answered).sum();
         let refused: u64 = sum(|row| &row.send_errors);
         DatagramTotals {
             received: sum(|row| &row.received),
-            answered: fast + self.slow.answered(),
+            answered: answered_by_workers + self.slow.answered(),
             shed: sum(|row| &row.shed),
             dropped: sum(|row| &row.dropped),
             refused: refused + self.slow.send_errors.get(),

@@ -154,7 +154,7 @@ impl SlowPath {
         tasks: &Tasks,
     ) -> Self {
         // The channel is large enough for a job from every permit of both semaphores.
-        let (jobs, received) = mpsc::channel(2 * limits.max_queries.max(1));
+        let (jobs, job_receiver) = mpsc::channel(2 * limits.max_queries.max(1));
         let pool = Arc::new(Pool {
             sources,
             memory,
@@ -165,7 +165,7 @@ impl SlowPath {
             stopping: tasks.stopping(),
             metrics: Arc::clone(metrics),
         });
-        tasks.spawn(dispatch(received, Arc::clone(&pool), tasks.clone()));
+        tasks.spawn(dispatch(job_receiver, Arc::clone(&pool), tasks.clone()));
         Self { jobs, pool }
     }
 
@@ -307,11 +307,11 @@ impl Pool {
         let upstream_deadline = job.started + self.deadline * 9 / 10;
         // Wait without a concurrency permit, so that static zones are answered in the meantime.
         sources.freshness.wait_until_loaded(upstream_deadline).await;
-        let mut active = Some(self.acquire_concurrency().await?);
+        let mut concurrency_permit = Some(self.acquire_concurrency().await?);
         let attempt = |results: &UpstreamResults| {
             let answer = self.memory.answer(&job.message, &job.received, results);
             // Release the permit: a query that waits for the upstream must not hold up others.
-            active = None;
+            concurrency_permit = None;
             answer
         };
         let upstream = &sources.upstream;
@@ -350,13 +350,13 @@ fn servfail(job: &Job, code: EdeCode) -> Vec<u8> {
 /// error, and returns the new length.
 fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCode) -> usize {
     let query = buffer.get(..length).unwrap_or_default();
-    let question = question_end(query);
+    let question_end_offset = question_end(query);
     let edns = match action {
         Action::Alias { has_edns, .. } => has_edns,
-        _ => question.is_some_and(|end| has_opt(query, end)),
+        _ => question_end_offset.is_some_and(|end| has_opt(query, end)),
     };
     // Without a valid question, only the 12-byte header is sent.
-    let end = question.unwrap_or(12);
+    let end = question_end_offset.unwrap_or(12);
     let [_, _, flags, rcode, counts @ ..] = buffer else {
         return 0;
     };
@@ -377,7 +377,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCod
     let opt: [u8; 17] = [
         0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
     ];
-    let questions = u8::from(question.is_some());
+    let questions = u8::from(question_end_offset.is_some());
     // The question, answer, authority and additional counts, two bytes each.
     let header = [0, questions, 0, 0, 0, 0, 0, u8::from(edns)];
     for (byte, value) in counts.iter_mut().zip(header) {

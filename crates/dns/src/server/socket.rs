@@ -95,14 +95,14 @@ pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>,
 
 fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
     let mut port = config.port;
-    let mut all = Vec::with_capacity(config.addresses.len());
+    let mut all_sockets = Vec::with_capacity(config.addresses.len());
     for ip in &config.addresses {
         let bound = bind_one(SocketAddr::new(*ip, port), config, workers)?;
         // All addresses share the port that the first one got.
         port = bound.address.port();
-        all.push(bound);
+        all_sockets.push(bound);
     }
-    Ok(all)
+    Ok(all_sockets)
 }
 
 fn bind_one(
@@ -110,7 +110,7 @@ fn bind_one(
     config: &Config,
     workers: usize,
 ) -> Result<BoundSockets, BindError> {
-    let failed = |transport, address| {
+    let bind_error = |transport, address| {
         move |source| BindError {
             address,
             transport,
@@ -123,16 +123,16 @@ fn bind_one(
         // Hand a new listener to the service manager, so that the next agent can inherit it.
         None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
     };
-    let listener = listener.map_err(failed("tcp", address))?;
+    let listener = listener.map_err(bind_error("tcp", address))?;
     // With port 0, this is where the port for the UDP sockets becomes known.
-    let address = listener.local_addr().map_err(failed("tcp", address))?;
+    let address = listener.local_addr().map_err(bind_error("tcp", address))?;
     let inherited = config.sockets.take_udp(address);
     let udp_sockets = if inherited.is_empty() {
         share_port(address, only_v6, config, workers)
     } else {
         adopt_all(inherited, address, config, workers)
     };
-    let udp_sockets = udp_sockets.map_err(failed("udp", address))?;
+    let udp_sockets = udp_sockets.map_err(bind_error("udp", address))?;
     Ok(BoundSockets {
         address,
         listener,

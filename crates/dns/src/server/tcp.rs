@@ -191,13 +191,13 @@ impl<H: Handler> Connection<H> {
             // A partial message must be completed by `message_deadline`. An idle connection holds
             // no buffer.
             while !self.incoming.is_empty() {
-                let before = self.incoming.len();
+                let buffered_before = self.incoming.len();
                 // Only a real query extends the idle timeout, so other messages cannot hold the
                 // connection open.
                 if self.answer_buffered().await? {
                     deadline = clock::now() + limits.idle_timeout;
                 }
-                if self.incoming.len() < before {
+                if self.incoming.len() < buffered_before {
                     // The remainder belongs to a later message, which gets its own deadline.
                     message_deadline = clock::now() + limits.message_timeout;
                 }
@@ -237,7 +237,7 @@ impl<H: Handler> Connection<H> {
     /// Answers every complete message in the buffer and retains the rest. Returns whether any was
     /// answered.
     async fn answer_buffered(&mut self) -> Result<bool, CloseReason> {
-        let mut answered = false;
+        let mut has_answered = false;
         let mut offset = 0;
         let outcome = loop {
             let rest = self.incoming.get(offset..).unwrap_or_default();
@@ -251,7 +251,7 @@ impl<H: Handler> Connection<H> {
             // Skip the two bytes of the length prefix.
             let range = offset + 2..offset + 2 + length;
             offset = range.end;
-            answered |= self.answer(range).await?;
+            has_answered |= self.answer(range).await?;
             // Flush early, so that a client that pipelines without reading cannot grow the buffer.
             if self.outgoing.len() >= FLUSH_BYTES {
                 self.flush().await?;
@@ -260,7 +260,7 @@ impl<H: Handler> Connection<H> {
         // Send the answers so far, even if a bad message closes the connection.
         self.incoming.drain(..offset);
         self.flush().await?;
-        outcome.map(|()| answered)
+        outcome.map(|()| has_answered)
     }
 
     /// Answers the query at `range` of `incoming`. Returns whether it has or will get an answer.
@@ -275,7 +275,7 @@ impl<H: Handler> Connection<H> {
             transport: Transport::Tcp,
             source: self.peer,
         };
-        let next = server.handlers.with_handler(query, |handler, buffer| {
+        let next_step = server.handlers.with_handler(query, |handler, buffer| {
             let action = handler.handle(&received, buffer);
             let summary = handler.summary();
             row.record_query(summary, RowCounter::add_shared);
@@ -308,7 +308,7 @@ impl<H: Handler> Connection<H> {
             push(&mut self.outgoing, answer, row, start);
             NextStep::Answered
         });
-        match next {
+        match next_step {
             NextStep::Nothing => return Ok(false),
             NextStep::Transfer(query) => self.transfer(&query, &received, start).await?,
             NextStep::Answered => {}

@@ -52,11 +52,11 @@ pub(super) fn for_each(
     let unclosed = |line| ZoneFileError::at(line, "\"(\" is not closed");
     let mut entry = Entry::default();
     // The line of the open parenthesis, if any. The entry continues until it is closed.
-    let mut open = None;
+    let mut open_paren_line = None;
     for (bytes, line) in file.split(|byte| *byte == b'\n').zip(1..) {
         let mut rest = decode_line(bytes, line)?;
         // Inside parentheses a line continues the current entry instead of starting one.
-        if open.is_none() {
+        if open_paren_line.is_none() {
             entry.line = line;
             entry.is_indented = rest.starts_with(char::is_whitespace);
             entry.words.clear();
@@ -64,21 +64,21 @@ pub(super) fn for_each(
         while let Some(word) =
             next_word(&mut rest).map_err(|reason| ZoneFileError::at(line, reason))?
         {
-            match (word, open) {
-                ("(", None) => open = Some(line),
+            match (word, open_paren_line) {
+                ("(", None) => open_paren_line = Some(line),
                 // Parentheses do not nest, so the earlier one is the likely error.
                 ("(", Some(earlier)) => return Err(unclosed(earlier)),
-                (")", Some(_)) => open = None,
+                (")", Some(_)) => open_paren_line = None,
                 (")", None) => return Err(ZoneFileError::at(line, "\")\" closes nothing")),
                 _ => entry.words.push(word),
             }
         }
         // Blank lines and comment lines have no words and are skipped.
-        if open.is_none() && !entry.words.is_empty() {
+        if open_paren_line.is_none() && !entry.words.is_empty() {
             visit(&entry).map_err(|reason| ZoneFileError::at(entry.line, reason))?;
         }
     }
-    open.map_or(Ok(()), |line| Err(unclosed(line)))
+    open_paren_line.map_or(Ok(()), |line| Err(unclosed(line)))
 }
 
 fn decode_line(bytes: &[u8], line: usize) -> Result<&str, ZoneFileError> {

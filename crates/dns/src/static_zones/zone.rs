@@ -66,30 +66,32 @@ impl Zone {
 
     /// Looks up a name at or below the apex. The result has the RCODE, AA and the three sections.
     pub(super) fn lookup(&self, name: &Name, query_type: RecordType) -> Message {
-        let mut found = Message::response(0, OpCode::Query);
-        found.metadata.authoritative = true;
+        let mut response = Message::response(0, OpCode::Query);
+        response.metadata.authoritative = true;
         match self.find(name, query_type) {
-            Match::Missing => found.metadata.response_code = ResponseCode::NXDomain,
-            Match::Node(node) if query_type == RecordType::ANY => found.answers = node.to_vec(),
+            Match::Missing => response.metadata.response_code = ResponseCode::NXDomain,
+            Match::Node(node) if query_type == RecordType::ANY => response.answers = node.to_vec(),
             // A CNAME answers every type (RFC 1034 §3.6.2).
-            Match::Node(node) if has_type(node, RecordType::CNAME) => found.answers = node.to_vec(),
-            Match::Node(node) => found.answers = record_set(node, query_type),
+            Match::Node(node) if has_type(node, RecordType::CNAME) => {
+                response.answers = node.to_vec();
+            }
+            Match::Node(node) => response.answers = record_set(node, query_type),
             Match::Delegation(node) => {
-                found.metadata.authoritative = false;
-                found.authorities = record_set(node, RecordType::NS);
+                response.metadata.authoritative = false;
+                response.authorities = record_set(node, RecordType::NS);
             }
         }
         // RFC 4592 §3.3.1: wildcard records take the query name.
-        for record in &mut found.answers {
+        for record in &mut response.answers {
             record.name = name.clone();
         }
-        shuffle_addresses(&mut found.answers);
+        shuffle_addresses(&mut response.answers);
         // A referral also has no answers, but it is not negative and gets no SOA.
-        if found.answers.is_empty() && found.authoritative {
-            found.authorities.extend(self.negative_soa());
+        if response.answers.is_empty() && response.authoritative {
+            response.authorities.extend(self.negative_soa());
         }
-        found.additionals = self.target_addresses(&found);
-        found
+        response.additionals = self.target_addresses(&response);
+        response
     }
 
     #[cfg(test)]
@@ -122,10 +124,10 @@ impl Zone {
         Match::Node(self.node(name))
     }
 
-    /// Collects this zone's addresses for the targets of the NS, MX and SRV records in `found`.
-    fn target_addresses(&self, found: &Message) -> Vec<Record> {
+    /// Collects this zone's addresses for the targets of the NS, MX and SRV records in `response`.
+    fn target_addresses(&self, response: &Message) -> Vec<Record> {
         let mut addresses: Vec<Record> = Vec::new();
-        for record in found.answers.iter().chain(&found.authorities) {
+        for record in response.answers.iter().chain(&response.authorities) {
             let target = match &record.data {
                 RData::NS(server) => &server.0,
                 RData::MX(mail) => &mail.exchange,

@@ -767,9 +767,9 @@ mod rfc8914 {
             srv(false)
         );
         assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
-        let mut other = new_query("n1.node.consul", "A").encode();
-        other[2] |= 0x20; // Not a QUERY.
-        fixture.send_raw(&other, Transport::Udp).unwrap();
+        let mut non_query = new_query("n1.node.consul", "A").encode();
+        non_query[2] |= 0x20; // Not a QUERY.
+        fixture.send_raw(&non_query, Transport::Udp).unwrap();
         assert_eq!(fixture.responder.summary(), QuerySummary::default());
     }
 
@@ -928,8 +928,8 @@ mod several_tags {
             let answers = fixture
                 .send(&new_query(&format!("{name}.service.consul"), "A"))
                 .answers();
-            let last = |text: &String| text.rsplit(' ').next().unwrap().to_owned();
-            answers.iter().map(last).collect()
+            let address_of = |text: &String| text.rsplit(' ').next().unwrap().to_owned();
+            answers.iter().map(address_of).collect()
         };
         assert_eq!(addresses(&mut fixture, "a.web"), ["10.0.0.1", "10.0.0.2"]);
         assert_eq!(addresses(&mut fixture, "a.B.web"), ["10.0.0.1"]);

@@ -468,8 +468,8 @@ pub(crate) fn add_tagged_address(service: &mut Service, label: &str, address: &s
         address: Address::from_text(address),
         port: service.port,
     };
-    let all = service.tagged_addresses.get_or_insert_default();
-    all.insert(label.into(), tagged);
+    let addresses = service.tagged_addresses.get_or_insert_default();
+    addresses.insert(label.into(), tagged);
 }
 
 /// Builds metadata from key-value pairs.

@@ -49,9 +49,9 @@ fn responses_and_short_packets_are_dropped() {
 #[test]
 fn any_number_of_questions_but_one_is_malformed() {
     let mut fixture = single_node();
-    let mut none = query();
-    none[5] = 0;
-    assert_eq!(outcome(&mut fixture, &none), FORMERR);
+    let mut no_question = query();
+    no_question[5] = 0;
+    assert_eq!(outcome(&mut fixture, &no_question), FORMERR);
     for edns in [None, Some(1232)] {
         for count in [0, 2] {
             // A header with all counts 0. Each question is for type A and class IN.

@@ -278,11 +278,11 @@ fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
         }
         // Each tag alone, and each pair of tags.
         let forms = service_tags.iter().chain(service_tags).flat_map(|tag| {
-            let all: Vec<String> = service_tags
+            let pairs: Vec<String> = service_tags
                 .iter()
                 .map(|other| format!("{tag}.{other}"))
                 .collect();
-            all.into_iter().chain([tag.clone()])
+            pairs.into_iter().chain([tag.clone()])
         });
         let prefixes: Vec<String> = forms.map(|tag| format!("{tag}.{name}")).collect();
         let rfc2782 = service_tags.iter().map(|tag| format!("_{name}._{tag}"));

@@ -110,7 +110,7 @@ fn records_that_do_not_fit_are_dropped_in_order() {
         .bytes
         .len();
     // The numbers of SRV, A and TXT records at the previous size.
-    let mut before = (usize::MAX, usize::MAX, usize::MAX);
+    let mut previous_counts = (usize::MAX, usize::MAX, usize::MAX);
     for size in (512..=u16::try_from(complete).unwrap()).rev() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
         let additionals = answer.additionals();
@@ -127,11 +127,14 @@ fn records_that_do_not_fit_are_dropped_in_order() {
         if counts.0 < 20 {
             assert_eq!(addresses, 0, "{size}");
         }
-        assert!(counts.0 <= before.0 && counts.2 <= before.2, "{size}");
-        before = counts;
+        assert!(
+            counts.0 <= previous_counts.0 && counts.2 <= previous_counts.2,
+            "{size}"
+        );
+        previous_counts = counts;
     }
     // Ten SRV records still fit in 512 bytes.
-    assert_eq!(before.0, 10);
+    assert_eq!(previous_counts.0, 10);
 }
 
 #[test]
@@ -199,13 +202,13 @@ fn answer_fills_but_never_exceeds_the_size_limit() {
                 assert!(answer.message.edns.is_some());
                 if size > 512 && count < 80 {
                     // Upper bound on the size of one more record, in bytes.
-                    let next = match (qtype, compress) {
+                    let record_bytes = match (qtype, compress) {
                         ("SRV", false) => 64,
                         ("SRV", true) => 45,
                         (_, false) => 34,
                         (_, true) => 16,
                     };
-                    assert!(bytes + next > limit, "{qtype} {size}: {bytes}");
+                    assert!(bytes + record_bytes > limit, "{qtype} {size}: {bytes}");
                 }
                 assert!(!(answer.is_truncated() && has_txt(&answer)));
             }

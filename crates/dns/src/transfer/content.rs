@@ -72,10 +72,10 @@ impl Content<'_> {
         // The zone keeps a journal of recent changes. `revision` holds those since `serial`.
         let (revision, origin) = (self.zone.since(serial)?, self.origin);
         let mut difference = Difference::default();
-        for (name, before) in revision.nodes() {
-            let now = self.catalog.node(name).map(|it| &**it.view());
+        for (name, old_node) in revision.nodes() {
+            let new_node = self.catalog.node(name).map(|it| &**it.view());
             let [old, new] =
-                [before, now].map(|it| it.map(|it| origin.node(it)).unwrap_or_default());
+                [old_node, new_node].map(|it| it.map(|it| origin.node(it)).unwrap_or_default());
             difference.add(old.into_iter().sorted(), new.into_iter().sorted());
         }
         // How many of the changed services targeted each address before, and how many do now.
@@ -93,11 +93,17 @@ impl Content<'_> {
             }
             difference.add(old.records, new.records);
         }
-        for (ip, (before, now)) in references {
+        for (ip, (old_count, new_count)) in references {
             // An unchanged service that targets the address keeps it in the zone.
-            let by_others = summary.targets.get(&ip).is_some_and(|all| *all > now);
+            let has_other_user = summary
+                .targets
+                .get(&ip)
+                .is_some_and(|total| *total > new_count);
             // Whether the address was in the zone before, and whether it is now.
-            match (by_others || before > 0, by_others || now > 0) {
+            match (
+                has_other_user || old_count > 0,
+                has_other_user || new_count > 0,
+            ) {
                 (true, false) => difference.removed.extend(origin.address(ip)),
                 (false, true) => difference.added.extend(origin.address(ip)),
                 _ => {}
@@ -146,10 +152,10 @@ impl Summary {
             all.chain(self.services.keys()).cloned().collect()
         };
         for name in changed {
-            let (built, before) = (content.service(&name), self.remove(&name));
+            let (built, old_summary) = (content.service(&name), self.remove(&name));
             // Warn only when a service first exceeds the limit on records of one type, not on every
             // transfer.
-            if built.omitted > 0 && before.omitted == 0 {
+            if built.omitted > 0 && old_summary.omitted == 0 {
                 tracing::warn!(
                     "zone transfers omit {} instances of {name}: a name has at most {} records of \
                      one type (dns_config.transfer.max_records_per_type)",

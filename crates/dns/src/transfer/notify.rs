@@ -47,11 +47,11 @@ impl Primary {
                 let settings = settings.load_full();
                 let secondaries = settings.transfer.notify.iter().copied();
                 let notify = |to| primary.notify_loop(source_address(&local, to), to, &settings);
-                let all = join_all(secondaries.map(notify));
+                let loops = join_all(secondaries.map(notify));
                 // A reload drops all loops and restarts them. The first branch is disabled if there
-                // are no secondaries, because `all` would finish immediately and end the task.
+                // are no secondaries, because `loops` would finish immediately and end the task.
                 tokio::select! {
-                    _ = all, if !settings.transfer.notify.is_empty() => return,
+                    _ = loops, if !settings.transfer.notify.is_empty() => return,
                     open = reloaded.changed() => if open.is_err() { return },
                 }
             }
@@ -64,7 +64,7 @@ impl Primary {
         // change of the zone's version.
         let (reader, scope) = (&self.0.reader, Versions::prefix_scope("").into());
         // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
-        let mut retry: Option<Duration> = None;
+        let mut retry_delay: Option<Duration> = None;
         loop {
             // Watch before reading the serial, or a change in between would be missed.
             let mut watcher = reader.watch(&scope);
@@ -73,7 +73,7 @@ impl Primary {
                 watcher.changed().await;
                 continue;
             };
-            let sent = clock::now();
+            let sent_at = clock::now();
             let answer = timeout(RESPONSE_TIMEOUT, exchange(from, to, &soa, settings)).await;
             let (outcome, failure) = match answer {
                 Ok(Ok(ResponseCode::NoError)) => ("accepted", None),
@@ -83,7 +83,7 @@ impl Primary {
             };
             self.0.metrics.notifies.with([outcome]).inc();
             // Log only transitions, so that a dead secondary does not flood the log.
-            match (&failure, retry) {
+            match (&failure, retry_delay) {
                 (Some(reason), None) => {
                     tracing::warn!("cannot notify the secondary {to}: {reason}");
                 }
@@ -91,13 +91,14 @@ impl Primary {
                 _ => {}
             }
             // Back off exponentially while the secondary keeps failing.
-            retry = failure
-                .map(|_| retry.map_or(RESPONSE_TIMEOUT, |wait| MAX_NOTIFY_INTERVAL.min(wait * 2)));
+            retry_delay = failure.map(|_| {
+                retry_delay.map_or(RESPONSE_TIMEOUT, |wait| MAX_NOTIFY_INTERVAL.min(wait * 2))
+            });
             // Changes during the delay still wake the watcher, and are coalesced into the next
             // NOTIFY.
-            sleep_until(sent + settings.transfer.notify_interval).await;
+            sleep_until(sent_at + settings.transfer.notify_interval).await;
             // Wait for a change, but notify again after the timeout even without one.
-            let deadline = sent + retry.unwrap_or(MAX_NOTIFY_INTERVAL);
+            let deadline = sent_at + retry_delay.unwrap_or(MAX_NOTIFY_INTERVAL);
             drop(timeout_at(deadline, watcher.changed()).await);
         }
     }

@@ -127,8 +127,8 @@ impl Origin {
             let (plain, srv_only) = self.names(&name, tag.as_deref());
             // A name with a CNAME may have no other records, so in that case only the RFC 2782
             // names get the SRV records.
-            let accompanying = if is_alias { &[][..] } else { &srv };
-            let data = [&addresses, accompanying].concat();
+            let srv_unless_alias = if is_alias { &[][..] } else { &srv };
+            let data = [&addresses, srv_unless_alias].concat();
             built.records.extend(self.records(plain, &data, ttl));
             built.records.extend(self.records(srv_only, &srv, ttl));
             if tag.is_none() {
@@ -182,7 +182,7 @@ impl Origin {
         own_names: &[Option<Vec<u8>>; 2],
     ) -> Endpoint<'a> {
         let own_names = || own_names.iter().flatten();
-        let is_own = |host: &[u8]| own_names().any(|it| it.eq_ignore_ascii_case(host));
+        let is_service_name = |host: &[u8]| own_names().any(|it| it.eq_ignore_ascii_case(host));
         let node = &view.node;
         let node_name = || {
             let name = format!("{}.node.{}", node.name, self.datacenter);
@@ -203,7 +203,7 @@ impl Origin {
                     .and_then(|ip| self.full_name(&self.address_name(ip)))
             }
             // An instance whose host name is the service's own name resolves to its node.
-            Target::Host(host) if is_own(host) => {
+            Target::Host(host) if is_service_name(host) => {
                 endpoint.ips = [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)];
                 endpoint.host = node.host.as_deref();
                 let alias = node.alias().map(<[u8]>::to_ascii_lowercase);
@@ -220,9 +220,9 @@ impl Origin {
     /// Selects the SRV records of a group of instances, and adds the addresses that they target to
     /// `targets`. Also returns how many records the record limit omitted.
     fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> (Vec<Data>, usize) {
-        let all = reachable_first(group, |it| Some((it.srv.clone()?, it.target_address)));
-        let (chosen, omitted) = self.limit(all, |(rdata, _)| rdata);
-        targets.extend(chosen.iter().filter_map(|(_, named)| *named));
+        let candidates = reachable_first(group, |it| Some((it.srv.clone()?, it.target_address)));
+        let (chosen, omitted) = self.limit(candidates, |(rdata, _)| rdata);
+        targets.extend(chosen.iter().filter_map(|(_, target)| *target));
         let data = chosen.into_iter().map(|(rdata, _)| (rtype::SRV, rdata));
         (data.collect(), omitted)
     }

@@ -73,24 +73,25 @@ impl Signer {
 
     /// Encodes the TSIG record to append to `message`.
     pub(super) fn sign(&mut self, message: &[u8]) -> Option<Vec<u8>> {
-        let (name, before) = (self.previous.name.clone(), &self.previous.data);
-        let mut tsig = before.clone().set_mac(Vec::new());
+        let (name, previous_tsig) = (self.previous.name.clone(), &self.previous.data);
+        let mut tsig = previous_tsig.clone().set_mac(Vec::new());
         (tsig.time, tsig.fudge, tsig.other) = (now(), FUDGE, Vec::new());
         if tsig.error == Some(TsigError::BadTime) {
             // RFC 8945 §5.2.3: sign the client's time, and report the server's.
-            (tsig.time, tsig.other) = (before.time, encode_time(now()).to_vec());
+            (tsig.time, tsig.other) = (previous_tsig.time, encode_time(now()).to_vec());
         }
         if let Some(key) = &self.key {
-            let signed = if self.is_first {
-                key.encode_response_tbs(&before.mac, message, &tsig).ok()?
+            let to_sign = if self.is_first {
+                key.encode_response_tbs(&previous_tsig.mac, message, &tsig)
+                    .ok()?
             } else {
                 // RFC 8945 §5.3.1: later messages sign the previous MAC, their own bytes and the
                 // timers.
-                let length = u16::try_from(before.mac.len()).ok()?.to_be_bytes();
+                let length = u16::try_from(previous_tsig.mac.len()).ok()?.to_be_bytes();
                 let (time, fudge) = (encode_time(tsig.time), FUDGE.to_be_bytes());
-                [&length[..], &before.mac, message, &time, &fudge].concat()
+                [&length[..], &previous_tsig.mac, message, &time, &fudge].concat()
             };
-            tsig.mac = key.sign(&signed).ok()?;
+            tsig.mac = key.sign(&to_sign).ok()?;
         }
         // The MAC of the next message covers the MAC of this message.
         (self.previous, self.is_first) = (make_tsig_record(name, tsig), false);

@@ -227,12 +227,12 @@ impl UpstreamResults {
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
         // If this name is missing, the next name to try is its spelling with `_` in place of `-`.
         // Prefetch that spelling, which saves a second round trip.
-        let other = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
+        let prefetch = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
         // The prefetch runs only as long as the main lookup, and never decides the result.
         let presence = tokio::select! {
             biased;
             presence = fetch(key.clone()) => presence,
-            never = other.then(|_| future::pending()) => never,
+            never = prefetch.then(|_| future::pending()) => never,
         };
         let mut results = self.for_datacenter(&datacenter).clone();
         match presence {

@@ -84,8 +84,8 @@ impl Message<'_> {
     /// is used only if its letter case matches, so that a client's random capitalization (DNS 0x20)
     /// does not spread to generated names.
     pub(crate) fn reuse_question(&mut self, name: &Name, zone_start: usize) {
-        let at = |label: usize| HEADER_BYTES + name.start(label);
-        let zone_at = at(zone_start);
+        let label_offset = |label: usize| HEADER_BYTES + name.start(label);
+        let zone_at = label_offset(zone_start);
         if !self.settings.compress
             || !(name.was_lowercase() || self.matches_at(zone_at, &self.zone.wire))
         {
@@ -95,7 +95,7 @@ impl Message<'_> {
         let datacenter = &self.settings.datacenter_label;
         // The label before the zone may be the datacenter; if so, generated names can point to it
         // too.
-        let datacenter_at = zone_start.checked_sub(1).map(at);
+        let datacenter_at = zone_start.checked_sub(1).map(label_offset);
         self.suffixes.datacenter = datacenter_at
             .filter(|at| self.matches_at(*at, datacenter))
             .and_then(|at| u16::try_from(at).ok());

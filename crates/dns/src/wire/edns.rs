@@ -91,18 +91,19 @@ impl Subnet {
     fn parse(option: &[u8]) -> Option<Self> {
         let (&[family0, family1, prefix, _scope], address) = option.split_first_chunk()?;
         // The family is 1 for IPv4 and 2 for IPv6. Family 0 is accepted only with an empty prefix.
-        let bits = match u16::from_be_bytes([family0, family1]) {
+        let max_prefix = match u16::from_be_bytes([family0, family1]) {
             0 => 0,
             1 => 32,
             2 => 128,
             _ => return None,
         };
-        let fits = prefix <= bits && address.len() == usize::from(prefix.div_ceil(8));
-        let beyond = match (prefix % 8, address.last()) {
+        let has_valid_length =
+            prefix <= max_prefix && address.len() == usize::from(prefix.div_ceil(8));
+        let excess_bits = match (prefix % 8, address.last()) {
             (0, _) | (_, None) => 0,
             (used, Some(last)) => last & (0xff >> used),
         };
-        if !fits || beyond != 0 {
+        if !has_valid_length || excess_bits != 0 {
             return None;
         }
         let mut data = [0; MAX_SUBNET_BYTES];

@@ -215,12 +215,12 @@ impl Message<'_> {
         errors: &[Option<(EdeCode, Option<EdeText>)>],
     ) -> usize {
         // The low four bits of the RCODE go into the header, and the rest into the OPT record.
-        let (low, high) = (response.rcode as u8 & 0x0f, response.rcode as u8 >> 4);
+        let (rcode_low, rcode_high) = (response.rcode as u8 & 0x0f, response.rcode as u8 >> 4);
         let [answers, authority, mut additional] = self.counts;
         if let Some(edns) = edns {
             // Release the space that was reserved for the OPT record.
             self.end = self.buffer.len().min(self.end + edns.encoded_len());
-            if self.write_opt(edns, high, errors).is_ok() {
+            if self.write_opt(edns, rcode_high, errors).is_ok() {
                 additional += 1;
             }
         }
@@ -233,7 +233,7 @@ impl Message<'_> {
                 | (flags & 0x79)
                 | flag(response.authoritative, 0x04)
                 | flag(response.truncated, 0x02);
-            let flags_low = flag(recursion_available, 0x80) | (flags_low & 0x10) | low;
+            let flags_low = flag(recursion_available, 0x80) | (flags_low & 0x10) | rcode_low;
             let [[q0, q1], [an0, an1], [ns0, ns1], [ar0, ar1]] =
                 [self.question_count, answers, authority, additional].map(u16::to_be_bytes);
             *header = [
@@ -308,8 +308,8 @@ fn record_header(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
 /// Encodes an A record without its owner name.
 fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
     let mut record = [0; 14];
-    let (start, rdata) = record.split_at_mut(10);
-    start.copy_from_slice(&record_header(rtype::A, ttl, 4));
+    let (header, rdata) = record.split_at_mut(10);
+    header.copy_from_slice(&record_header(rtype::A, ttl, 4));
     rdata.copy_from_slice(&ip.octets());
     record
 }
@@ -317,8 +317,8 @@ fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
 /// Encodes an AAAA record without its owner name.
 fn address_v6(ttl: u32, ip: Ipv6Addr) -> [u8; 26] {
     let mut record = [0; 26];
-    let (start, rdata) = record.split_at_mut(10);
-    start.copy_from_slice(&record_header(rtype::AAAA, ttl, 16));
+    let (header, rdata) = record.split_at_mut(10);
+    header.copy_from_slice(&record_header(rtype::AAAA, ttl, 16));
     rdata.copy_from_slice(&ip.octets());
     record
 }

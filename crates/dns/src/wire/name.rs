@@ -144,19 +144,19 @@ impl Name {
         if !self.wire(labels.start, labels.end).contains(&b'-') {
             return None;
         }
-        let mut other = self.clone();
+        let mut underscored = self.clone();
         let mut changed = false;
         for label in labels {
             // Skip the length byte, whose value may equal that of a hyphen.
             let letters = self.start(label) + 1..self.start(label + 1);
-            for byte in other.bytes.get_mut(letters)? {
+            for byte in underscored.bytes.get_mut(letters)? {
                 if *byte == b'-' {
                     *byte = b'_';
                     changed = true;
                 }
             }
         }
-        changed.then_some(other)
+        changed.then_some(underscored)
     }
 
     /// Returns the length in bytes, including the root.

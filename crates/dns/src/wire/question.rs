@@ -125,21 +125,21 @@ impl Header {
 /// Reads the question. A missing type or class is filled in as type 0 and class IN, as Consul does.
 /// A compressed name is rejected, since nothing precedes it to point to.
 fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> {
-    let size = name.parse(buffer.get(HEADER_BYTES..length)?)?;
-    let tail = HEADER_BYTES + size;
-    let end = tail + QUESTION_TAIL_BYTES;
+    let name_length = name.parse(buffer.get(HEADER_BYTES..length)?)?;
+    let name_end = HEADER_BYTES + name_length;
+    let end = name_end + QUESTION_TAIL_BYTES;
     let [in0, in1] = CLASS_IN.to_be_bytes();
-    match *buffer.get(tail..length.min(end))? {
+    match *buffer.get(name_end..length.min(end))? {
         [_, _, _, _] => {}
         [type0, type1] => buffer
-            .get_mut(tail..end)?
+            .get_mut(name_end..end)?
             .copy_from_slice(&[type0, type1, in0, in1]),
         [] => buffer
-            .get_mut(tail..end)?
+            .get_mut(name_end..end)?
             .copy_from_slice(&[0, 0, in0, in1]),
         _ => return None,
     }
-    let [type0, type1, class0, class1] = *buffer.get(tail..end)?.first_chunk()?;
+    let [type0, type1, class0, class1] = *buffer.get(name_end..end)?.first_chunk()?;
     Some(Query {
         qtype: u16::from_be_bytes([type0, type1]),
         class: u16::from_be_bytes([class0, class1]),
@@ -151,11 +151,11 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
 fn salvage_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Option<Edns>) {
     let [questions, ..] = header.counts;
     let mut records = RecordReader::new(buffer, length, HEADER_BYTES, edns);
-    let skipped = (0..questions).all(|_| {
+    let questions_skipped = (0..questions).all(|_| {
         let name = records.skip_name();
         name.is_some() && records.take(QUESTION_TAIL_BYTES).is_some()
     });
-    if skipped {
+    if questions_skipped {
         // An OPT record read before an error is still used.
         let _ = records.walk(header);
     }

@@ -38,12 +38,12 @@ pub(crate) fn for_query(
     // RFC 6840 §5.8: report the data as authentic only to a client that has set DO or AD.
     header.authentic_data &= query.authentic_data || is_dnssec_ok(query);
     found.queries.clone_from(&query.queries);
-    found.edns = query.edns.as_ref().map(|offered| {
+    found.edns = query.edns.as_ref().map(|query_edns| {
         let mut edns = Edns::new();
         edns.set_max_payload(settings.edns_size);
         edns.set_dnssec_ok(is_dnssec_ok(query));
         let options = edns.options_mut();
-        if let Some(EdnsOption::Subnet(mut subnet)) = offered.option(EdnsCode::Subnet).cloned() {
+        if let Some(EdnsOption::Subnet(mut subnet)) = query_edns.option(EdnsCode::Subnet).cloned() {
             // RFC 7871 §7.2.1: the answer is the same for all clients.
             subnet.set_scope_prefix(0);
             options.insert(EdnsOption::Subnet(subnet));
@@ -153,14 +153,14 @@ pub(crate) fn encode(
     // answer records from the end.
     if bytes.is_none() {
         message.authorities.clear();
-        let all = mem::take(&mut message.answers);
+        let all_answers = mem::take(&mut message.answers);
         // Binary search for the number of answer records that fit.
-        let counts: Vec<_> = (1..=all.len()).collect();
-        let fitting = counts.partition_point(|count| {
-            message.answers = all.iter().take(*count).cloned().collect();
+        let counts: Vec<_> = (1..=all_answers.len()).collect();
+        let fitting_count = counts.partition_point(|count| {
+            message.answers = all_answers.iter().take(*count).cloned().collect();
             emit(&message).is_some()
         });
-        message.answers = all.into_iter().take(fitting).collect();
+        message.answers = all_answers.into_iter().take(fitting_count).collect();
         // An answer with only CNAME records would look like a negative answer, so it always gets
         // TC.
         is_truncated |= may_truncate || message.answers.iter().all(|it| alias_target(it).is_some());

@@ -21,14 +21,16 @@ impl Network {
         self.check_each_view(|_, state, running| (state == SwimState::Alive) == running)?;
         // The check above overlooks a running member that is missing from another member's table.
         for member in self.members.iter().filter(|member| member.running) {
-            let known = member
+            let seen_alive = member
                 .swim
                 .nodes()
                 .filter(|(_, state)| *state == SwimState::Alive)
                 .count();
-            if known != running {
+            if seen_alive != running {
                 let name = &member.swim.own().name;
-                return Err(format!("{name} sees {known} of {running} members as alive"));
+                return Err(format!(
+                    "{name} sees {seen_alive} of {running} members as alive"
+                ));
             }
         }
         Ok(())

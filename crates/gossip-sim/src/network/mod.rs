@@ -164,8 +164,10 @@ impl Network {
             let member = network.create_member(index);
             network.members.push(member);
             network.schedule_tick(index);
-            let first = network.random_time(RECONNECT_INTERVAL);
-            network.events.schedule(first, SimEvent::Reconnect(index));
+            let first_reconnect = network.random_time(RECONNECT_INTERVAL);
+            network
+                .events
+                .schedule(first_reconnect, SimEvent::Reconnect(index));
         }
         network
     }
@@ -277,14 +279,19 @@ impl Network {
     }
 
     fn create_member(&mut self, index: usize) -> Member {
-        let own = Node {
+        let own_node = Node {
             name: name_of(index),
             address: address_of(index),
             meta: vec![0xff; self.meta_bytes].into(),
             versions: Versions::OWN,
         };
         Member {
-            swim: Swim::new(self.config.clone(), own, self.random.random(), self.now),
+            swim: Swim::new(
+                self.config.clone(),
+                own_node,
+                self.random.random(),
+                self.now,
+            ),
             delegate: SimDelegate::default(),
             running: true,
             joining: None,
@@ -372,16 +379,16 @@ impl Network {
         self.events
             .schedule(self.now + RECONNECT_INTERVAL, SimEvent::Reconnect(index));
         let delegate = &self.members[index].delegate;
-        let failed = delegate.failed.len();
-        if failed == 0 || !self.is_awake(index) {
+        let failed_count = delegate.failed.len();
+        if failed_count == 0 || !self.is_awake(index) {
             return;
         }
         let known = self.members[index].swim.nodes();
         let alive = known
             .filter(|(_, state)| *state == SwimState::Alive)
             .count();
-        if self.random.random_range(0..alive.max(1)) < failed {
-            let position = self.random.random_range(0..failed);
+        if self.random.random_range(0..alive.max(1)) < failed_count {
+            let position = self.random.random_range(0..failed_count);
             let target = self.members[index].delegate.failed.values().nth(position);
             if let Some(to) = target.map(|&address| index_of(address)) {
                 self.exchange(index, to, true);

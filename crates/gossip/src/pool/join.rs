@@ -106,8 +106,8 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
         let is_failed =
             |member: &Member| *member.name == *name && member.status == MemberStatus::Failed;
         // An earlier join may have brought this WAN member back already.
-        let is_wanted = shared.scope == Scope::Lan || shared.members.load().iter().any(is_failed);
-        if name == shared.name || !is_wanted {
+        let should_join = shared.scope == Scope::Lan || shared.members.load().iter().any(is_failed);
+        if name == shared.name || !should_join {
             continue;
         }
         let pool = shared.scope.as_str();
@@ -169,9 +169,9 @@ pub async fn retry_join(
 /// Returns the delay before the next attempt. A busy target closes the stream, and the delay is
 /// then shorter. Jitter spreads out the agents that such a target rejected at the same time.
 fn retry_delay(interval: Duration, failed: &[(JoinTarget, JoinFailure)]) -> Duration {
-    let closed =
+    let is_closed =
         |(_, failure): &(JoinTarget, JoinFailure)| matches!(failure, JoinFailure::Closed(_));
-    if !failed.iter().any(closed) {
+    if !failed.iter().any(is_closed) {
         return interval;
     }
     let jitter_ms = u64::from(rand::rng().random::<u8>()) * 2;

@@ -98,18 +98,18 @@ async fn perform(
             _ => NO_KEYRING,
         });
     };
-    let next = match operation {
+    let updated = match operation {
         KeyOperation::List => return list_response(&current),
         KeyOperation::Install(bytes) => with_key(bytes, |key| current.install(key)),
         KeyOperation::Use(bytes) => with_key(bytes, |key| current.use_key(&key)),
         KeyOperation::Remove(bytes) => with_key(bytes, |key| current.remove(&key)),
     };
-    let next = match next {
-        Ok(next) => Arc::new(next),
+    let updated = match updated {
+        Ok(updated) => Arc::new(updated),
         Err(message) => return failure_response(message),
     };
     if let Some(file) = file.cloned() {
-        let to_save = Arc::clone(&next);
+        let to_save = Arc::clone(&updated);
         // Saving syncs to disk, so it runs on a blocking thread.
         let saved = tokio::task::spawn_blocking(move || to_save.save(&file)).await;
         let saved = saved.map_err(|_| "the agent is stopping".to_owned());
@@ -117,7 +117,7 @@ async fn perform(
             return failure_response(format!("cannot write the keyring file: {message}"));
         }
     }
-    keyring.store(Some(next));
+    keyring.store(Some(updated));
     KeyResponse {
         success: true,
         ..KeyResponse::default()

@@ -50,8 +50,8 @@ pub(super) async fn unresponsive_blockers(
     let blockers: Vec<_> = {
         let tags = decode_tags(nodes);
         let candidates = candidates(nodes, &tags, shared.address.port());
-        let blockers = shared.admission.merge_blockers(&candidates);
-        let blockers = blockers.iter().filter_map(|index| candidates.get(*index));
+        let indexes = shared.admission.merge_blockers(&candidates);
+        let blockers = indexes.iter().filter_map(|index| candidates.get(*index));
         let blockers = blockers.map(|it| (it.name.to_owned(), it.address));
         blockers.take(MAX_PINGS).collect()
     };

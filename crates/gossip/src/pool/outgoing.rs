@@ -42,7 +42,7 @@ pub(super) async fn ping(
         node,
         source: None,
     });
-    let pinged = timeout(limit, async {
+    let exchange = timeout(limit, async {
         let stream = match dial(to, limit).await {
             // A refused connection shows that the host is up but the agent is gone. A server that
             // is checking whether the member has failed (the fast prober) can then decide early.
@@ -59,7 +59,7 @@ pub(super) async fn ping(
         };
         (ack.sequence == sequence).then_some(Input::StreamAck { sequence })
     });
-    pinged.await.ok()?
+    exchange.await.ok()?
 }
 
 /// Connects to `to`, sends `content` and reads the response, all within the stream timeout.

@@ -10,9 +10,9 @@ impl FormerMembers {
     /// Adds a name. If there are already `limit` names, evicts an arbitrary one.
     pub(super) fn insert(&mut self, name: &str, limit: usize) {
         if self.0.len() >= limit
-            && let Some(other) = self.0.iter().next().cloned()
+            && let Some(evicted) = self.0.iter().next().cloned()
         {
-            self.0.remove(&other);
+            self.0.remove(&evicted);
         }
         self.0.insert(name.to_ascii_lowercase());
     }

@@ -303,11 +303,11 @@ impl SerfLayer {
         }
         if matches!(self.leave, LeaveState::Propagating(until) if until <= now) {
             self.leave = LeaveState::Done;
-            let own = self.name.clone();
+            let own_name = self.name.clone();
             // `on_died`, which records that other members have left, ignores this node. So record
             // this node's leave here.
-            if self.members.mark_dead(&own, now).is_some() {
-                self.notify(MemberChange::Left, &own, actions);
+            if self.members.mark_dead(&own_name, now).is_some() {
+                self.notify(MemberChange::Left, &own_name, actions);
             }
             actions.notices.push(Notice::LeftPool);
         }

@@ -210,11 +210,11 @@ impl Members {
     /// member.
     fn modify<R>(&mut self, name: &str, change: impl FnOnce(&mut MemberRecord) -> R) -> Option<R> {
         let record = self.records.get_mut(name)?;
-        let previous = record.status;
+        let old_status = record.status;
         let result = change(record);
         // `status_time` is not part of the public `Member`, so only a new status counts as a
         // change.
-        self.version += u64::from(record.status != previous);
+        self.version += u64::from(record.status != old_status);
         Some(result)
     }
 
@@ -258,9 +258,9 @@ impl Members {
     /// same ID, if there is one.
     pub(super) fn register_id(&mut self, name: &Name) -> Option<Name> {
         let id = self.get(name)?.id()?.to_owned();
-        let previous = self.ids.insert(id, name.clone())?;
-        let is_alive = self.get(&previous)?.status == MemberStatus::Alive;
-        (is_alive && previous != *name).then_some(previous)
+        let previous_holder = self.ids.insert(id, name.clone())?;
+        let is_alive = self.get(&previous_holder)?.status == MemberStatus::Alive;
+        (is_alive && previous_holder != *name).then_some(previous_holder)
     }
 
     /// Updates a known member's address, tags and versions. Returns whether anything changed.
@@ -282,9 +282,9 @@ impl Members {
             record.meta = node.meta.clone();
         }
         if !same_address {
-            let previous = std::mem::replace(&mut record.address, node.address);
+            let old_address = std::mem::replace(&mut record.address, node.address);
             *self.addresses.entry(node.address).or_default() += 1;
-            self.release_address(previous);
+            self.release_address(old_address);
         }
         true
     }

@@ -68,13 +68,13 @@ impl SerfLayer {
 
     /// Handles a change of a node's tags or address.
     pub(super) fn on_updated(&mut self, node: &Node, actions: &mut Actions) {
-        let before = self.members.get(&node.name).map(|record| record.address);
+        let old_address = self.members.get(&node.name).map(|record| record.address);
         if !self.members.update(node) {
             return;
         }
         self.notify(MemberChange::Updated, &node.name, actions);
         // The snapshot file records only addresses, and only those of peers.
-        if before != Some(node.address) && node.name != self.name {
+        if old_address != Some(node.address) && node.name != self.name {
             let record = SnapshotRecord::Alive(node.name.clone(), node.address);
             self.persist(record, actions);
         }
@@ -140,34 +140,35 @@ impl SerfLayer {
         let is_first_join = join && self.needs_join_intent();
         // The peer's clocks hold the time of its next message, so subtract one to get the last time
         // used.
-        for (clock, next) in [
+        for (clock, next_time) in [
             (&mut self.clock, state.time),
             (&mut self.event_clock, state.event_time),
             (&mut self.query_clock, state.query_time),
         ] {
-            let time = next.saturating_sub(1);
+            let time = next_time.saturating_sub(1);
             if is_first_join {
                 clock.join(time);
             } else {
                 clock.witness(time);
             }
         }
-        let times: std::collections::BTreeMap<_, _> = state.statuses.iter().copied().collect();
-        let left: std::collections::BTreeSet<_> = state.left.iter().copied().collect();
-        if let Some(time) = times.get(&*self.name).filter(|_| is_first_join) {
+        let status_times: std::collections::BTreeMap<_, _> =
+            state.statuses.iter().copied().collect();
+        let left_names: std::collections::BTreeSet<_> = state.left.iter().copied().collect();
+        if let Some(time) = status_times.get(&*self.name).filter(|_| is_first_join) {
             self.witness_own_leave(*time);
         }
-        for name in &left {
-            let time = times.get(name).copied().unwrap_or(0);
+        for name in &left_names {
+            let time = status_times.get(name).copied().unwrap_or(0);
             self.merge_left(now, name, time, actions);
         }
-        self.renew_join(state.time, times.get(&*self.name).copied());
-        for (name, time) in times {
+        self.renew_join(state.time, status_times.get(&*self.name).copied());
+        for (name, time) in status_times {
             // The peer may list members that this node never saw or has already reaped.
             if is_valid_name(name) && self.members.get(name).is_none() {
                 self.former.insert(name, MAX_FORMER_MEMBERS);
             }
-            if !left.contains(name) && is_valid_name(name) {
+            if !left_names.contains(name) && is_valid_name(name) {
                 let join = message::Join { time, node: name };
                 self.on_join_intent(now, join);
             }
@@ -223,11 +224,11 @@ impl SerfLayer {
     fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
         // A peer does not list a member that it considers to be leaving. The peer's clock is then
         // the only upper bound on the time of that leave.
-        let latest = listed.unwrap_or(clock.saturating_sub(1));
+        let latest_leave = listed.unwrap_or(clock.saturating_sub(1));
         let own = self.members.get(&self.name);
-        let outdated = own.is_some_and(|own| own.status_time < latest);
-        if outdated && self.join_announced && self.leave == LeaveState::NotLeaving {
-            self.witness_own_leave(latest);
+        let is_join_outdated = own.is_some_and(|own| own.status_time < latest_leave);
+        if is_join_outdated && self.join_announced && self.leave == LeaveState::NotLeaving {
+            self.witness_own_leave(latest_leave);
             self.broadcast_join();
         }
     }
@@ -292,20 +293,21 @@ impl SerfLayer {
     /// Removes members that failed or left longer ago than the timeout for their status.
     pub(super) fn reap(&mut self, now: Time, actions: &mut Actions) {
         self.intents.expire(now);
-        let limit = self.config.reconnect_timeout;
-        let tombstone = self.config.tombstone_timeout;
+        let max_timeout = self.config.reconnect_timeout;
+        let tombstone_timeout = self.config.tombstone_timeout;
         let due: Vec<Name> = (self.members.iter())
             .filter(|record| {
-                let gone = now.saturating_sub(record.gone_at);
+                let gone_for = now.saturating_sub(record.gone_at);
                 match record.status {
                     // A node's `rc_tm` tag requests its own reconnect timeout. That can shorten the
                     // configured timeout, but not extend it.
                     MemberStatus::Failed => {
                         let requested = meta::reconnect_timeout(&record.tags);
-                        let timeout = requested.map_or(limit, |timeout| timeout.min(limit));
-                        gone.saturating_add(record.failed_before) > timeout
+                        let timeout =
+                            requested.map_or(max_timeout, |timeout| timeout.min(max_timeout));
+                        gone_for.saturating_add(record.failed_before) > timeout
                     }
-                    MemberStatus::Left => gone > tombstone && record.name != self.name,
+                    MemberStatus::Left => gone_for > tombstone_timeout && record.name != self.name,
                     _ => false,
                 }
             })

@@ -136,15 +136,15 @@ impl SerfLayer {
             query::default_timeout(self.gossip_interval, alive)
         });
         let timeout = timeout.min(MAX_TIMEOUT);
-        let own = self.name.clone();
-        let Some(address) = self.members.get(&own).map(|record| record.address) else {
-            return Err(SerfError::UnknownMember(own.as_ref().to_owned()));
+        let own_name = self.name.clone();
+        let Some(address) = self.members.get(&own_name).map(|record| record.address) else {
+            return Err(SerfError::UnknownMember(own_name.as_ref().to_owned()));
         };
         let wire_query = message::Query {
             time: self.query_clock.time(),
             id: self.random.random(),
             address,
-            source: &own,
+            source: &own_name,
             filters: filter.as_deref().into_iter().collect(),
             flags: u32::from(query.acknowledge) * FLAG_ACKNOWLEDGE,
             relay_factor: query.relay_factor,
@@ -275,8 +275,8 @@ impl SerfLayer {
         }
         // Without an address, the query came from this node, so the response skips the network.
         let Some(to) = origin.address else {
-            let own = self.name.clone();
-            return self.deliver(now, query, &own, payload, actions);
+            let own_name = self.name.clone();
+            return self.deliver(now, query, &own_name, payload, actions);
         };
         // Respond only to members, or a forged query could flood any address.
         if !self.members.has_address(to) {
@@ -310,12 +310,12 @@ impl SerfLayer {
             inner: bytes,
         });
         let packet = relay.to_packet();
-        let own = self.name.clone();
+        let own_name = self.name.clone();
         let relays = self.sample_members(factor, |record| {
             let [_, max_version, ..] = record.versions.0;
             record.status == MemberStatus::Alive
                 && max_version >= RELAY_VERSION
-                && record.name != own
+                && record.name != own_name
         });
         for (_, relay) in relays {
             actions.send(relay, false, |out| out.extend_from_slice(&packet));

@@ -51,12 +51,12 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
     let mut total = Duration::ZERO;
     // Each iteration parses one number and its unit, such as `30m`.
     while !rest.is_empty() {
-        let digits =
+        let number_end =
             rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
-        let (number, after) = rest.split_at_checked(digits)?;
-        let end = after.find(|character: char| character.is_ascii_digit() || character == '.');
-        let (unit, next) = after.split_at_checked(end.unwrap_or(after.len()))?;
-        let unit = match unit {
+        let (number, from_unit) = rest.split_at_checked(number_end)?;
+        let end = from_unit.find(|character: char| character.is_ascii_digit() || character == '.');
+        let (unit, after_unit) = from_unit.split_at_checked(end.unwrap_or(from_unit.len()))?;
+        let unit_seconds = match unit {
             "h" => 3_600.0,
             "m" => 60.0,
             "s" => 1.0,
@@ -65,9 +65,9 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
             "ns" => 1e-9,
             _ => return None,
         };
-        let part = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit).ok()?;
+        let part = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit_seconds).ok()?;
         total = total.checked_add(part)?;
-        rest = next;
+        rest = after_unit;
     }
     // A zero timeout means that none was requested.
     (!total.is_zero()).then_some(total)

@@ -221,8 +221,8 @@ impl Serf {
     fn advance_leave(&mut self, now: Time, actions: &mut Actions) {
         if self.layer.is_intent_broadcast_done(now) {
             self.layer.start_departure(now);
-            let left = self.handle_swim(now, swim::Input::Leave, actions);
-            left.expect("only a push/pull can be rejected");
+            let result = self.handle_swim(now, swim::Input::Leave, actions);
+            result.expect("only a push/pull can be rejected");
         }
         self.layer.advance_departure(now, actions);
     }

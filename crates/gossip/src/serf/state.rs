@@ -60,7 +60,7 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
     for _ in 0..reader.array()? {
         // Consul agents send all 512 slots of their event buffer. Most are nil, which decodes as an
         // empty map.
-        let first = events.len();
+        let slot_start = events.len();
         let mut time = 0;
         for _ in 0..reader.map()? {
             match reader.bytes()? {
@@ -79,7 +79,7 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
         }
         // The map's keys come in any order, so the slot's time is known only after the whole map
         // has been read.
-        for event in events.iter_mut().skip(first) {
+        for event in events.iter_mut().skip(slot_start) {
             event.0 = time;
         }
     }

@@ -91,16 +91,16 @@ impl BroadcastQueue {
             budget.try_push(&broadcast.message);
             packed.push((priority, broadcast));
         }
-        for ((sent, length, age), broadcast) in packed {
-            let sent = sent.saturating_add(1);
-            if sent >= retransmit_limit {
+        for ((transmits, length, age), broadcast) in packed {
+            let transmits = transmits.saturating_add(1);
+            if transmits >= retransmit_limit {
                 if let Some(key) = &broadcast.key {
                     self.by_key.remove(key);
                 }
                 on_finished(broadcast.key.as_ref());
                 continue;
             }
-            let priority = (sent, length, age);
+            let priority = (transmits, length, age);
             if let Some(indexed) = (broadcast.key.as_ref()).and_then(|k| self.by_key.get_mut(k)) {
                 *indexed = priority;
             }

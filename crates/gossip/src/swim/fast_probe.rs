@@ -217,11 +217,11 @@ impl Swim {
         running.retain_mut(|round| self.advance_round(step, round));
         self.ping_watched(step);
 
-        let next = step.now + self.beat_interval();
+        let next_beat = step.now + self.beat_interval();
         let prober = &mut self.fast_prober;
         let is_idle = running.is_empty() && prober.queued.is_empty() && prober.watched.is_empty();
         // An idle prober has no timer. New work sets it again.
-        prober.next_beat = (!is_idle).then_some(next);
+        prober.next_beat = (!is_idle).then_some(next_beat);
         prober.running = running;
         prober.beats = prober.beats.wrapping_add(1);
     }
@@ -235,8 +235,8 @@ impl Swim {
             return;
         }
         let prober = &mut self.fast_prober;
-        let mut all = prober.running.iter_mut().chain(&mut prober.queued);
-        if let Some(round) = all.find(|it| *it.target.name == *name) {
+        let mut rounds = prober.running.iter_mut().chain(&mut prober.queued);
+        if let Some(round) = rounds.find(|it| *it.target.name == *name) {
             // Record the closed connection in the existing round, so that a refused TCP ping is
             // enough to report the node unreachable.
             round.disconnected |= disconnected;
@@ -320,12 +320,12 @@ impl Swim {
     /// Replaces the watched nodes. Those that remain keep their position and sequence number.
     fn set_watched(&mut self, now: Time, names: Vec<Name>) {
         let prober = &mut self.fast_prober;
-        let mut unwatched: HashSet<Name> = names.iter().cloned().collect();
-        // This keeps the nodes that are still wanted, and leaves only the new names in `unwatched`.
+        let mut new_names: HashSet<Name> = names.iter().cloned().collect();
+        // This keeps the nodes that are still wanted, and leaves only the new names in `new_names`.
         prober
             .watched
-            .retain(|target| unwatched.remove(&target.name));
-        for name in names.into_iter().filter(|name| unwatched.contains(name)) {
+            .retain(|target| new_names.remove(&target.name));
+        for name in names.into_iter().filter(|name| new_names.contains(name)) {
             let sequence = self.probes.next_sequence();
             // Newly watched nodes go first, so that they are pinged on the next beat.
             prober.watched.push_front(Target { name, sequence });

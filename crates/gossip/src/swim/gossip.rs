@@ -134,11 +134,11 @@ impl Swim {
             &mut self.buffers.piggyback,
             &mut self.buffers.lengths,
         );
-        let own = &self.members.own().node.name;
+        let own_name = &self.members.own().node.name;
         let mut own_finished = false;
         // SWIM's own messages get the space first, and the layer above gets the rest.
         self.queue.fill(&mut budget, max_transmits, |key| {
-            own_finished |= key == Some(own);
+            own_finished |= key == Some(own_name);
         });
         step.delegate.piggyback(&mut budget, max_transmits);
         // While this node is leaving, the broadcast under its name announces the leave. The leave

@@ -217,19 +217,19 @@ impl NodeTable {
         let Some(record) = self.get_mut(slot) else {
             return;
         };
-        let before = (record.changed_at, slot);
+        let old_key = (record.changed_at, slot);
         if record.state != state {
             record.state = state;
             record.changed_at = now;
         }
-        let after = (record.changed_at, slot);
+        let new_key = (record.changed_at, slot);
         // The local node is never a gossip target and is never evicted.
         if slot == LOCAL_SLOT {
             return;
         }
-        self.gone.remove(&before);
+        self.gone.remove(&old_key);
         if matches!(state, SwimState::Dead | SwimState::Left) {
-            self.gone.insert(after);
+            self.gone.insert(new_key);
         }
         // A dead node stays a gossip target, so that it can refute its death. A node that has left
         // has nothing to refute.
@@ -253,12 +253,12 @@ impl NodeTable {
     /// as a new confirmation, or `None` if the node in `slot` is not suspect.
     pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Option<bool> {
         let suspicion = self.get_mut(slot)?.suspicion.as_deref_mut()?;
-        let before = suspicion.deadline();
+        let old_deadline = suspicion.deadline();
         let is_counted = suspicion.confirm(from);
-        let after = suspicion.deadline();
+        let new_deadline = suspicion.deadline();
         // A confirmation moves the deadline, which is the sort key.
-        self.suspicions.remove(&(before, slot));
-        self.suspicions.insert((after, slot));
+        self.suspicions.remove(&(old_deadline, slot));
+        self.suspicions.insert((new_deadline, slot));
         Some(is_counted)
     }
 
@@ -397,10 +397,10 @@ impl NodeTable {
 
     fn swap_targets(&mut self, first: usize, second: usize) {
         self.targets.swap(first, second);
-        for target in [first, second] {
-            let slot = self.targets[target];
+        for index in [first, second] {
+            let slot = self.targets[index];
             if let Some(record) = self.get_mut(slot) {
-                record.target_index = Some(target);
+                record.target_index = Some(index);
             }
         }
     }

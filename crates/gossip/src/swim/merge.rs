@@ -83,10 +83,10 @@ impl Swim {
     ) -> Result<(), SwimError> {
         self.validate_push_pull(remote, step.delegate)?;
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
-        let own = self.own().name.clone();
+        let own_name = self.own().name.clone();
         // If the peer lists this node's name as live at another address, another node holds the
         // name.
-        if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
+        if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own_name) {
             let state = SwimState::from_repr(node.state);
             let is_live = matches!(state, Some(SwimState::Alive | SwimState::Suspect));
             self.displaced =
@@ -104,7 +104,7 @@ impl Swim {
                 Some(SwimState::Left) => self.on_dead(step, &accusation(node.name)),
                 // A node that the peer considers dead may be alive, so give it time to refute.
                 Some(SwimState::Suspect | SwimState::Dead) => {
-                    self.on_suspect(step, &accusation(&own));
+                    self.on_suspect(step, &accusation(&own_name));
                 }
                 None => {}
             }

@@ -302,7 +302,7 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (name, live) = (record.node.name.clone(), record.is_live());
+        let (name, is_live) = (record.node.name.clone(), record.is_live());
         let is_fresh =
             |claim: &Claim| step.now.saturating_sub(claim.last_claimed) <= FRESH_CLAIM_AGE;
         let newest = (self.name_claims.all.iter())
@@ -316,7 +316,7 @@ impl Swim {
             .map(|(key, _)| key.clone());
         // A suspect holder gets one more ping. A dead one loses the name immediately.
         match newest {
-            Some(key) if live => self.ping_holder(step, slot, &key),
+            Some(key) if is_live => self.ping_holder(step, slot, &key),
             Some(key) => self.grant_claim(step, &key),
             None => {}
         }
@@ -380,11 +380,11 @@ impl Swim {
         }
         // Stale gossip about the old holder must not count against the new one. Send the new holder
         // a suspicion at the old incarnation, so that it refutes with a higher one.
-        let own = self.own().name.clone();
+        let own_name = self.own().name.clone();
         let suspect = Message::Suspect(Accusation {
             incarnation: old_incarnation,
             node: &node.name,
-            from: &own,
+            from: &own_name,
         });
         self.send(step, Recipient::member(node.address), &suspect);
     }

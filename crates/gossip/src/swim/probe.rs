@@ -183,10 +183,10 @@ impl Swim {
         let interval = self.config.probe_interval * (self.health_score + 1);
         self.probes.next = step.now + interval;
         let dead_for = self.config.gossip_to_the_dead;
-        let next = self
+        let next_slot = self
             .members
             .next_probe_target(&mut self.random, step.now, dead_for);
-        let Some((slot, record)) = next.and_then(|slot| Some((slot, self.members.get(slot)?)))
+        let Some((slot, record)) = next_slot.and_then(|slot| Some((slot, self.members.get(slot)?)))
         else {
             return;
         };
@@ -243,9 +243,9 @@ impl Swim {
         // of every node.
         let prober = self.prober_to_notify(slot, chosen).map(|it| (it, false));
         let peers: Vec<_> = peers.chain(prober).collect();
-        let mut expected = 0;
+        let mut expected_nacks = 0;
         for (address, nack) in peers {
-            expected += u32::from(nack);
+            expected_nacks += u32::from(nack);
             let request = Message::IndirectPing(IndirectPing {
                 sequence,
                 target,
@@ -258,7 +258,7 @@ impl Swim {
         // If this node is itself a fast prober, it checks the target's reachability at once.
         self.request_probe_round(step.now, &name);
         if let Some(probe) = &mut self.probes.running {
-            probe.nacks_expected = expected;
+            probe.nacks_expected = expected_nacks;
         }
     }
 
@@ -278,11 +278,11 @@ impl Swim {
         let Some((_, record)) = self.members.by_name(name) else {
             return;
         };
-        let own = self.own().name.clone();
+        let own_name = self.own().name.clone();
         let accusation = Accusation {
             incarnation: record.incarnation,
             node: name,
-            from: &own,
+            from: &own_name,
         };
         self.on_suspect(step, &accusation);
     }

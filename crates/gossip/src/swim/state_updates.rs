@@ -40,10 +40,10 @@ impl Swim {
         if is_self && self.leaving != LeavePhase::NotLeaving {
             return;
         }
-        let mut moved = false;
+        let mut has_moved = false;
         if let Some((slot, record)) = known {
-            moved = record.node.address != address;
-            if !moved && !is_self && alive.incarnation <= record.incarnation {
+            has_moved = record.node.address != address;
+            if !has_moved && !is_self && alive.incarnation <= record.incarnation {
                 return; // Nothing new. This is the most common case.
             }
             if !self.is_plausible(step.now, slot, "alive", alive.incarnation) {
@@ -56,7 +56,7 @@ impl Swim {
         }
         let known = self.members.by_name(alive.node);
         if is_self {
-            return self.on_alive_about_self(step, &alive, moved);
+            return self.on_alive_about_self(step, &alive, has_moved);
         }
         let node = Node {
             name: known.map_or_else(|| alive.node.into(), |(_, r)| r.node.name.clone()),
@@ -81,7 +81,7 @@ impl Swim {
         // Another address may mean another node with the same name. Incarnations of different nodes
         // are not comparable, so `on_name_claim` decides by pinging the known address.
         if let Some(slot) = known
-            && moved
+            && has_moved
         {
             return self.on_name_claim(step, slot, node, alive.incarnation);
         }
@@ -117,9 +117,11 @@ impl Swim {
         // Peers are gossiping this node's own address under its name, so no other node has taken
         // the name from it.
         self.displaced = false;
-        let same = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
+        let is_unchanged = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
         // At the same incarnation, different meta comes from an earlier run and must be superseded.
-        if alive.incarnation < own.incarnation || (alive.incarnation == own.incarnation && same) {
+        if alive.incarnation < own.incarnation
+            || (alive.incarnation == own.incarnation && is_unchanged)
+        {
             return;
         }
         self.refute(alive.incarnation);
@@ -239,11 +241,11 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (name, own) = (record.node.name.clone(), self.own().name.clone());
+        let (name, own_name) = (record.node.name.clone(), self.own().name.clone());
         let accusation = Accusation {
             incarnation: record.incarnation,
             node: &name,
-            from: &own,
+            from: &own_name,
         };
         self.on_dead(step, &accusation);
     }
@@ -294,8 +296,8 @@ impl Swim {
     fn refute(&mut self, accused: u32) {
         // Lifeguard: being accused suggests that this node is slow to respond.
         self.degrade_health(1);
-        let own = self.members.own().incarnation;
-        self.broadcast_alive(own.max(accused));
+        let own_incarnation = self.members.own().incarnation;
+        self.broadcast_alive(own_incarnation.max(accused));
     }
 
     /// Advances this node's incarnation to one above `after` and broadcasts its state.

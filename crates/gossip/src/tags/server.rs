@@ -69,8 +69,8 @@ impl Build {
                 });
             }
             // Skip the whole number, so that a match cannot start in the middle of it.
-            let after = rest.find(|character: char| !character.is_ascii_digit())?;
-            rest = rest.get(after..)?;
+            let number_end = rest.find(|character: char| !character.is_ascii_digit())?;
+            rest = rest.get(number_end..)?;
         }
     }
 }

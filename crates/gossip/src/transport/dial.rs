@@ -71,7 +71,7 @@ fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
     if target.parse::<IpAddr>().is_ok() {
         return Ok((target, port));
     }
-    let (host, rest) = if let Some(bracketed) = target.strip_prefix('[') {
+    let (host, port_suffix) = if let Some(bracketed) = target.strip_prefix('[') {
         let bracketed = bracketed.split_once(']');
         bracketed.ok_or_else(|| format!("address {target}: missing ']' in address"))?
     } else {
@@ -81,8 +81,8 @@ fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
     if host.is_empty() {
         return Err(format!("address {target}: missing host"));
     }
-    match rest.strip_prefix(':').map(str::parse::<u16>) {
-        None if rest.is_empty() => Ok((host, port)),
+    match port_suffix.strip_prefix(':').map(str::parse::<u16>) {
+        None if port_suffix.is_empty() => Ok((host, port)),
         Some(Ok(port @ 1..)) => Ok((host, port)),
         _ => Err(format!("address {target}: invalid port")),
     }

@@ -69,13 +69,13 @@ impl StreamCodec {
         };
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
-            let bytes = stream.read(&mut buffer).await?;
+            let read_bytes = stream.read(&mut buffer).await?;
             // The assembler detects the end of a message, so an EOF always comes too early.
-            if bytes == 0 {
+            if read_bytes == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
-            share.add(bytes)?;
-            let chunk = buffer.get(..bytes).unwrap_or_default();
+            share.add(read_bytes)?;
+            let chunk = buffer.get(..read_bytes).unwrap_or_default();
             if let Some(content) = assembler.push(chunk)? {
                 // Charge the decoded size too: a few compressed bytes can expand to many.
                 share.add(content.len())?;
@@ -124,10 +124,10 @@ struct BudgetShare {
 impl BudgetShare {
     /// Charges `bytes` to this stream and to the pool. Fails if the pool is then over its budget.
     fn add(&mut self, bytes: usize) -> Result<(), StreamError> {
-        let before = self.pool_total.fetch_add(bytes, Ordering::Relaxed);
+        let previous_total = self.pool_total.fetch_add(bytes, Ordering::Relaxed);
         // Record the bytes even if they exceed the limit, so that `drop` subtracts them again.
         self.bytes += bytes;
-        if before.saturating_add(bytes) > MAX_BUFFERED_BYTES {
+        if previous_total.saturating_add(bytes) > MAX_BUFFERED_BYTES {
             return Err(StreamError::MemoryLimit);
         }
         Ok(())

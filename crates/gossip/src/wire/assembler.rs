@@ -148,7 +148,7 @@ impl Assembler {
     /// Advances through the stages until more input is needed.
     fn advance(&mut self) -> Result<(), DropReason> {
         loop {
-            let next = match &mut self.stage {
+            let next_stage = match &mut self.stage {
                 Stage::Label => self.strip_label()?,
                 Stage::DetectEncryption => self.detect_encryption()?,
                 &mut Stage::Encrypted { bytes } => self.decrypt(bytes)?,
@@ -163,7 +163,7 @@ impl Assembler {
                 Stage::Message(end_scanner) => end_scanner.advance(&self.buffer)?,
                 Stage::Complete { .. } | Stage::Dropped(_) => return Ok(()),
             };
-            match next {
+            match next_stage {
                 Some(stage) => self.stage = stage,
                 // Decrypted or decompressed data cannot grow, so waiting for more would only hang.
                 None if self.is_final => return Err(Self::truncated()),
@@ -175,21 +175,21 @@ impl Assembler {
     /// Removes the label header. Like the other steps, returns the next stage, or `None` if more
     /// input is needed.
     fn strip_label(&mut self) -> Result<Option<Stage>, DropReason> {
-        let mut head = Vec::new();
-        append_label(&self.settings.label, &mut head);
-        if head.is_empty() {
+        let mut label_header = Vec::new();
+        append_label(&self.settings.label, &mut label_header);
+        if label_header.is_empty() {
             return match self.buffer.first() {
                 Some(&kind::LABEL) => Err(DropReason::Label),
                 Some(_) => Ok(Some(Stage::DetectEncryption)),
                 None => Ok(None),
             };
         }
-        if let Some(rest) = self.buffer.strip_prefix(head.as_slice()) {
+        if let Some(rest) = self.buffer.strip_prefix(label_header.as_slice()) {
             self.buffer = rest.to_vec();
             return Ok(Some(Stage::DetectEncryption));
         }
         // The bytes so far match the label, so wait for the rest.
-        if head.starts_with(&self.buffer) {
+        if label_header.starts_with(&self.buffer) {
             return Ok(None);
         }
         Err(DropReason::Label)
@@ -248,8 +248,9 @@ impl Assembler {
         let body = self.buffer.get(1..=bytes).unwrap_or_default();
         let compressed = read_compressed(body)?;
         let mut buffer = Vec::new();
-        let bytes = Decompressor::new().decompress(compressed, &mut buffer, MAX_CONTENT_BYTES)?;
-        buffer.truncate(bytes);
+        let inflated_bytes =
+            Decompressor::new().decompress(compressed, &mut buffer, MAX_CONTENT_BYTES)?;
+        buffer.truncate(inflated_bytes);
         self.buffer = buffer;
         self.is_final = true;
         stage_for_content(&self.buffer, false)?.ok_or(Self::truncated())
@@ -299,10 +300,11 @@ impl EndScanner {
                 nodes,
                 user_bytes,
             } => {
-                let bodies = content.get(*head_bytes..).unwrap_or_default();
-                let ends = nodes.advance(bodies)?;
+                let after_header = content.get(*head_bytes..).unwrap_or_default();
+                let nodes_length = nodes.advance(after_header)?;
                 // The user state is raw bytes, so its end is known only from the header.
-                ends.map(|bytes| *head_bytes + bytes + *user_bytes)
+                nodes_length
+                    .map(|bytes| *head_bytes + bytes + *user_bytes)
                     .filter(|bytes| *bytes <= content.len())
                     .map(|bytes| Stage::Complete { bytes })
             }

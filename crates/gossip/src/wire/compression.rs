@@ -62,9 +62,9 @@ impl Compressor {
         out.extend_from_slice(&[0; 2]);
         let start = out.len();
         out.resize(start + space, 0);
-        let bytes = self.compress(payload, out.get_mut(start..)?)?;
-        let length = u16::try_from(bytes).ok()?;
-        out.truncate(start + bytes);
+        let compressed_bytes = self.compress(payload, out.get_mut(start..)?)?;
+        let length = u16::try_from(compressed_bytes).ok()?;
+        out.truncate(start + compressed_bytes);
         out.get_mut(length_at..start)?
             .copy_from_slice(&length.to_be_bytes());
         Some(())
@@ -147,15 +147,15 @@ impl Decompressor {
             if filled > max_bytes {
                 return Err(MessageError("compressed data inflates beyond the limit"));
             }
-            let full = filled == buffer.len();
+            let is_full = filled == buffer.len();
             match status {
                 LzwStatus::Done => return Ok(filled),
                 // Growing to one byte past the limit is enough to detect that it is exceeded.
-                _ if full => {
-                    let grown = buffer.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
-                    let grown = grown.min(max_bytes.saturating_add(1));
-                    buffer.reserve_exact(grown - buffer.len());
-                    buffer.resize(grown, 0);
+                _ if is_full => {
+                    let new_length = buffer.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
+                    let new_length = new_length.min(max_bytes.saturating_add(1));
+                    buffer.reserve_exact(new_length - buffer.len());
+                    buffer.resize(new_length, 0);
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
                 // No progress despite free space means that the input ended before its end code.

@@ -55,9 +55,9 @@ pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
 /// depending on the release of Go's msgpack encoder. Returns `None` if the field is empty.
 pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
     const LENGTH: MessageError = MessageError("versions must have 6 bytes");
-    let first = reader.remaining().first().copied().unwrap_or_default();
+    let marker = reader.remaining().first().copied().unwrap_or_default();
     // These are the msgpack array markers.
-    if !matches!(first, 0x90..=0x9f | 0xdc | 0xdd) {
+    if !matches!(marker, 0x90..=0x9f | 0xdc | 0xdd) {
         return match reader.bytes()? {
             [] => Ok(None),
             bytes => Ok(Some(Versions(bytes.try_into().map_err(|_| LENGTH)?))),

@@ -230,8 +230,8 @@ fn open_compound(
 ) -> Result<(), DropReason> {
     const SHORT_TABLE: DropReason = DropReason::Malformed("lengths of a compound are truncated");
     const SHORT_PART: DropReason = DropReason::Malformed("parts of a compound are truncated");
-    let (parts, body) = body.split_first().ok_or(SHORT_TABLE)?;
-    let table_bytes = 2 * usize::from(*parts);
+    let (part_count, body) = body.split_first().ok_or(SHORT_TABLE)?;
+    let table_bytes = 2 * usize::from(*part_count);
     let (lengths, mut bodies) = body.split_at_checked(table_bytes).ok_or(SHORT_TABLE)?;
     let (lengths, _) = lengths.as_chunks();
     let mut outcome = Ok(());

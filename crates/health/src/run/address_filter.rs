@@ -95,8 +95,8 @@ impl AddressFilter {
 /// Returns whether `ip` is blocked by default. `is_local` says whether an address belongs to this
 /// host.
 fn is_blocked(ip: IpAddr, is_local: impl Fn(IpAddr) -> bool) -> bool {
-    let within = |network: &Network| network.contains(ip);
-    METADATA.iter().any(within) || (LINK_LOCAL.iter().any(within) && !is_local(ip))
+    let contains_ip = |network: &Network| network.contains(ip);
+    METADATA.iter().any(contains_ip) || (LINK_LOCAL.iter().any(contains_ip) && !is_local(ip))
 }
 
 /// Returns whether a local interface currently has the address, or `false` if the lookup fails.

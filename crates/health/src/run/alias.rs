@@ -63,13 +63,13 @@ pub(super) async fn run(
 /// output is truncated to `max_bytes`, because aliases that form a cycle quote each other's output,
 /// which would otherwise grow forever.
 fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
-    let failing = checks
+    let worst_failing = checks
         .iter()
         // `max_by_key` returns the last maximum, so reverse to get the first.
         .rev()
         .filter(|check| check.status > Status::Passing)
         .max_by_key(|check| check.status);
-    match failing {
+    match worst_failing {
         Some(check) => {
             let (name, output) = (&check.name, &check.output);
             let message = format!("Aliased check {name:?} failing: {output}");

@@ -59,7 +59,7 @@ impl Dialer {
         if let Ok(ip) = target.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, target.port)]);
         }
-        let failed = |problem: String| format!("dial tcp: lookup {}: {problem}", target.host);
+        let lookup_error = |problem: String| format!("dial tcp: lookup {}: {problem}", target.host);
         let permit = Arc::clone(&self.lookups).acquire_owned().await;
         let (host, port) = (target.host.clone(), target.port);
         let lookup = move || {
@@ -69,12 +69,14 @@ impl Dialer {
             resolved.map(|resolved| resolved.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
         let resolved = tokio::task::spawn_blocking(lookup).await;
-        match resolved.map_err(|error| failed(error.to_string()))? {
+        match resolved.map_err(|error| lookup_error(error.to_string()))? {
             Ok(resolved) if !resolved.is_empty() => Ok(resolved),
             // An OS error is a local failure and does not mean that the name is unknown, so report
             // the error itself.
-            Err(error) if error.raw_os_error().is_some() => Err(failed(format_io_error(&error))),
-            _ => Err(failed("no such host".to_owned())),
+            Err(error) if error.raw_os_error().is_some() => {
+                Err(lookup_error(format_io_error(&error)))
+            }
+            _ => Err(lookup_error("no such host".to_owned())),
         }
     }
 
@@ -90,14 +92,16 @@ impl Dialer {
         let addresses = deadline.within_or_else(lookup, on_timeout).await?;
         let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
-            let remaining = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
+            let addresses_left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
             // Share the time, or one address that drops packets would use up the whole timeout.
-            let share = deadline.at.saturating_duration_since(clock::now()) / remaining;
-            let error = match tokio::time::timeout(share, TcpStream::connect(address)).await {
-                Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),
-                Err(_) => format!("dial tcp {address}: i/o timeout"),
-            };
+            let attempt_timeout =
+                deadline.at.saturating_duration_since(clock::now()) / addresses_left;
+            let error =
+                match tokio::time::timeout(attempt_timeout, TcpStream::connect(address)).await {
+                    Ok(Ok(stream)) => return Ok(stream),
+                    Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),
+                    Err(_) => format!("dial tcp {address}: i/o timeout"),
+                };
             first_error.get_or_insert(error);
         }
         Err(first_error.unwrap_or_else(|| on_timeout(deadline.timeout)))

@@ -24,26 +24,28 @@ const MAX_JSON_BYTES: usize = 256 * 1024;
 const MAX_ERROR_BYTES: usize = 1_024;
 
 pub(super) async fn run(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
-    let result = exec(run, container, args);
-    run.deadline.within_or_else(result, timeout_message).await
+    let execution = exec(run, container, args);
+    run.deadline
+        .within_or_else(execution, timeout_message)
+        .await
 }
 
 async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
     let socket = &run.runner.docker_socket;
-    let create = format!("/containers/{}/exec", encode(container));
+    let create_path = format!("/containers/{}/exec", encode(container));
     let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": args});
-    let created = read_json(send_request(socket, &create, Some(body)).await?).await?;
+    let created = read_json(send_request(socket, &create_path, Some(body)).await?).await?;
     let id = created.get("Id").and_then(Value::as_str);
     let id = encode(id.ok_or("the container engine returned no exec ID")?);
 
     // Without a TTY the engine multiplexes stdout and stderr, which `OutputDecoder` expects.
     let body = json!({"Detach": false, "Tty": false});
-    let mut started = send_request(socket, &format!("/exec/{id}/start"), Some(body)).await?;
+    let mut output_stream = send_request(socket, &format!("/exec/{id}/start"), Some(body)).await?;
     let mut output = OutputDecoder::new(run.max_output_bytes);
-    while let Some(bytes) = started.next().await? {
+    while let Some(bytes) = output_stream.next().await? {
         output.push(&bytes);
     }
-    drop(started);
+    drop(output_stream);
 
     // The exit code is available only after the output stream has ended.
     let state = read_json(send_request(socket, &format!("/exec/{id}/json"), None).await?).await?;

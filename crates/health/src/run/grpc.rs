@@ -30,22 +30,22 @@ pub(super) async fn run(
 ) -> RunResult {
     // Without a service name, the request queries the health of the whole server.
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
-    let failed = |error| format!("gRPC check {target}: {error}");
-    let parsed = parse_target(address).map_err(failed)?;
-    let opened = http2::open(run, &parsed, tls_options).await;
-    let (sender, connection) = opened.map_err(failed)?;
+    let check_error = |error| format!("gRPC check {target}: {error}");
+    let endpoint = parse_target(address).map_err(check_error)?;
+    let opened = http2::open(run, &endpoint, tls_options).await;
+    let (sender, connection) = opened.map_err(check_error)?;
     let scheme = tls_options.map_or("http", |_| "https");
-    let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
+    let call = call(sender, format!("{scheme}://{endpoint}{PATH}"), service);
     // An h2 request makes progress only while its connection is polled too, so `drive` polls both.
     let response = run.await_response(drive(call, connection)).await;
-    let status = match response.map_err(failed)? {
+    let status = match response.map_err(check_error)? {
         SERVING => return Ok(passing(format!("gRPC check {target}: success"))),
         0 => "UNKNOWN",
         2 => "NOT_SERVING",
         3 => "SERVICE_UNKNOWN",
         other => &format!("in the unknown state {other}"),
     };
-    Err(failed(format!("the service is {status}")))
+    Err(check_error(format!("the service is {status}")))
 }
 
 /// Calls the health service and returns the serving status.
@@ -92,17 +92,17 @@ async fn read_response(response: ResponseFuture) -> Result<u64, String> {
 
 /// Fails if `headers` contain a `grpc-status` other than OK.
 fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
-    let text = |name| {
+    let header_text = |name| {
         let value = headers.get(name).map(hyper::header::HeaderValue::as_bytes);
         String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
     };
-    match text("grpc-status").as_str() {
+    match header_text("grpc-status").as_str() {
         "" | OK => Ok(()),
         // A server responds with NOT_FOUND for a service that it does not know.
         "5" => Err("unknown service".to_owned()),
         // A server without the health service responds with UNIMPLEMENTED.
         "12" => Err("the server does not offer the health protocol".to_owned()),
-        code => Err(format!("code {code}: {}", text("grpc-message"))),
+        code => Err(format!("code {code}: {}", header_text("grpc-message"))),
     }
 }
 
@@ -118,12 +118,12 @@ fn encode_request(service: &str) -> Result<Bytes, String> {
     if length > 0 {
         // Field 1, length-delimited, followed by the length as a varint.
         message.push(0x0a);
-        let mut rest = length;
-        while rest > 0x7f {
-            message.push(u8::try_from(rest & 0x7f).unwrap_or_default() | 0x80);
-            rest >>= 7;
+        let mut unwritten_bits = length;
+        while unwritten_bits > 0x7f {
+            message.push(u8::try_from(unwritten_bits & 0x7f).unwrap_or_default() | 0x80);
+            unwritten_bits >>= 7;
         }
-        message.push(u8::try_from(rest).unwrap_or_default());
+        message.push(u8::try_from(unwritten_bits).unwrap_or_default());
         message.extend_from_slice(service.as_bytes());
     }
     let total = u32::try_from(message.len()).unwrap_or_default();

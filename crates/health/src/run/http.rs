@@ -50,13 +50,14 @@ struct CheckRequest {
 
 /// Sends the check's request, follows redirects, and evaluates the final response.
 pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
-    let invalid = |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
-    let mut request = CheckRequest::new(check).map_err(invalid)?;
+    let invalid_check =
+        |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
+    let mut request = CheckRequest::new(check).map_err(invalid_check)?;
     // All redirects share the run's one deadline.
     for _ in 0..=MAX_REDIRECTS {
         let label = RequestLabel(request.method.clone(), redact_url(request.url.as_str()));
-        let failed = |problem: String| format!("{label}: {problem}");
-        let response = send(run, check, &request).await.map_err(failed)?;
+        let with_label = |problem: String| format!("{label}: {problem}");
+        let response = send(run, check, &request).await.map_err(with_label)?;
         let is_redirect = !check.disable_redirects
             && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
         // A redirect that is not followed, or has no `Location`, is evaluated like any other
@@ -66,7 +67,7 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
         };
         let location = String::from_utf8_lossy(location.as_bytes());
         let redirected = request.redirect(response.status(), &location);
-        request = redirected.map_err(failed)?;
+        request = redirected.map_err(with_label)?;
     }
     let label = RequestLabel(request.method, redact_url(request.url.as_str()));
     Err(format!("{label}: stopped after {MAX_REDIRECTS} redirects"))
@@ -78,8 +79,8 @@ async fn send(
     check: &HttpCheck,
     request: &CheckRequest,
 ) -> Result<Response<Body>, String> {
-    let name = &check.tls_server_name;
-    let tls_options = TlsOptions::new(check.tls_skip_verify, name, Alpn::Http1);
+    let server_name = &check.tls_server_name;
+    let tls_options = TlsOptions::new(check.tls_skip_verify, server_name, Alpn::Http1);
     let tls_options = (request.url.scheme() == "https").then_some(tls_options);
     let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
     let target = request.target()?;

@@ -30,8 +30,9 @@ pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
 pub(super) async fn os_service(run: RunContext<'_>, name: &str) -> RunResult {
     // `--` stops a name that starts with `-` from being parsed as an option.
     let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
-    let failed = |error| format!("cannot query the service manager for service {name:?}: {error}");
-    let exited = execute(run, &args).await.map_err(failed)?;
+    let query_error =
+        |error| format!("cannot query the service manager for service {name:?}: {error}");
+    let exited = execute(run, &args).await.map_err(query_error)?;
     let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
     let state = output.trim();
     if !status.success() {

@@ -9,8 +9,8 @@ pub(super) async fn run(
     target: &str,
     tls_options: Option<TlsOptions<'_>>,
 ) -> RunResult {
-    let parsed = parse_target(target)?;
-    let on_timeout = |limit| format!("tls: no handshake with {parsed} within {limit:?}");
-    run.connect(&parsed, tls_options, on_timeout).await?;
+    let endpoint = parse_target(target)?;
+    let on_timeout = |limit| format!("tls: no handshake with {endpoint} within {limit:?}");
+    run.connect(&endpoint, tls_options, on_timeout).await?;
     Ok(passing(format!("TCP connect {target}: Success")))
 }

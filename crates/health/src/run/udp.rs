@@ -19,13 +19,13 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
     // The shared dialer words its errors for TCP.
     let reword = |error: String| error.replace("dial tcp", "dial udp");
-    let parsed = parse_target(target).map_err(reword)?;
-    let on_timeout = |_| format!("dial udp {parsed}: i/o timeout");
-    let lookup = run.runner.dialer.resolve_allowed(&parsed);
+    let endpoint = parse_target(target).map_err(reword)?;
+    let on_timeout = |_| format!("dial udp {endpoint}: i/o timeout");
+    let lookup = run.runner.dialer.resolve_allowed(&endpoint);
     let resolved = run.deadline.within_or_else(lookup, on_timeout).await;
     let addresses = resolved.map_err(reword)?;
-    let unknown = || format!("dial udp {target}: no such host");
-    let address = *addresses.first().ok_or_else(unknown)?;
+    let no_such_host = || format!("dial udp {target}: no such host");
+    let address = *addresses.first().ok_or_else(no_such_host)?;
     let probed = probe(address, run.deadline).await;
     probed.map_err(|error| format!("udp {address}: {}", format_io_error(&error)))?;
     Ok(passing(format!("UDP connect {target}: Success")))

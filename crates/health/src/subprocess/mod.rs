@@ -113,8 +113,8 @@ impl Subprocess {
             let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
             format!("fork/exec {name}: {reason}")
         };
-        let (read, write) = io::pipe().map_err(to_error)?;
-        let pipe = Receiver::from_owned_fd(read.into()).map_err(to_error)?;
+        let (read_end, write_end) = io::pipe().map_err(to_error)?;
+        let pipe = Receiver::from_owned_fd(read_end.into()).map_err(to_error)?;
         // Subscribe before spawning, or a child that is stopped immediately would be missed.
         let sigchld = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
         let mut command = Command::from(ProcessGroup::command(args).map_err(to_error)?);
@@ -124,8 +124,8 @@ impl Subprocess {
         let child = command
             .envs(variables.iter().copied())
             .stdin(Stdio::piped())
-            .stderr(write.try_clone().map_err(to_error)?)
-            .stdout(write)
+            .stderr(write_end.try_clone().map_err(to_error)?)
+            .stdout(write_end)
             .kill_on_drop(true)
             .spawn()
             .map_err(to_error)?;
@@ -151,7 +151,7 @@ impl Subprocess {
         max_bytes: usize,
     ) -> Result<(ExitStatus, String), String> {
         let stdin = self.child.stdin.take();
-        let feed = async {
+        let write_input = async {
             if let Some(mut stdin) = stdin {
                 // It is not an error if the process does not read its input.
                 drop(stdin.write_all(input).await);
@@ -168,7 +168,7 @@ impl Subprocess {
         };
         // Write and read concurrently: a child that fills its output pipe stops reading its input.
         // `drive` polls both futures, and returns the result of `collect_output`.
-        drive(collect_output, feed).await
+        drive(collect_output, write_input).await
     }
 
     /// Closes stdin and waits for the next event. Cancel-safe.

@@ -82,10 +82,10 @@ impl Signals {
     /// Spawns `command` with SIGTTOU unblocked. [`Signals::listen`] blocks it, and a child inherits
     /// the mask.
     pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
-        let blocked = SigSet::from(SIGTTOU);
-        blocked.thread_unblock()?;
+        let sigttou = SigSet::from(SIGTTOU);
+        sigttou.thread_unblock()?;
         let child = command.spawn();
-        blocked.thread_block()?;
+        sigttou.thread_block()?;
         child
     }
 }

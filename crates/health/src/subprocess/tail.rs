@@ -36,13 +36,16 @@ impl TailBuffer {
         // Drop a partial UTF-8 character at the start.
         let is_continuation = |byte: &u8| !is_complete && byte & 0b1100_0000 == 0b1000_0000;
         let head = self.buffer.iter().take(3);
-        let start = head.take_while(|byte| is_continuation(byte)).count();
-        let end = truncate_lossy(self.buffer.get(start..).unwrap_or_default(), self.max_bytes);
+        let partial_char_bytes = head.take_while(|byte| is_continuation(byte)).count();
+        let text = truncate_lossy(
+            self.buffer.get(partial_char_bytes..).unwrap_or_default(),
+            self.max_bytes,
+        );
         if is_complete {
-            return end;
+            return text;
         }
         let (captured, total) = (self.buffer.len(), self.total);
-        format!("Captured {captured} of {total} bytes\n...\n{end}")
+        format!("Captured {captured} of {total} bytes\n...\n{text}")
     }
 
     fn trim(&mut self) {

@@ -125,8 +125,8 @@ async fn live_owner(call: &Call, deregistration: &Deregistration) -> Option<Node
         Deregistration::Check(_, id) => entry.check(id).is_some(),
     };
     // External nodes have no `serfHealth` check, and no agent that could restore the entry.
-    let alive = entry.check(&SERF_HEALTH.parse().ok()?)?.check.status == Status::Passing;
-    (exists && alive).then(|| entry.node.name.clone())
+    let is_agent_alive = entry.check(&SERF_HEALTH.parse().ok()?)?.check.status == Status::Passing;
+    (exists && is_agent_alive).then(|| entry.node.name.clone())
 }
 
 /// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists all nodes.

@@ -127,12 +127,15 @@ async fn overview(get: Get) -> ApiResult<Response> {
         .await;
     let members = members();
     let voters = app.api.voters(context, &members).await?;
-    let failed = members.iter().filter(|member| {
+    let failed_members = members.iter().filter(|member| {
         // The WAN pool also contains the servers of other datacenters.
         let tag = member.tags.get("dc");
         tag.is_some_and(|tag| tag == datacenter.as_str()) && member.status == MemberStatus::Failed
     });
-    respond(&overview.with_voters(voters, failed.count() as u64), meta)
+    respond(
+        &overview.with_voters(voters, failed_members.count() as u64),
+        meta,
+    )
 }
 
 /// `GET /v1/internal/ui/overview/services`: Lists each service with the number of its instances

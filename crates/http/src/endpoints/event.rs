@@ -119,11 +119,11 @@ async fn list(call: Call) -> ApiResult<Response> {
             .iter()
             .filter(|event| name_filter.is_none_or(|name| event.name == name));
         let matching: Vec<&Arc<Event>> = matching.collect();
-        let last = matching.last();
-        let index = Index(last.map_or(EMPTY_LIST_INDEX, |event| event.index()));
+        let last_event = matching.last();
+        let index = Index(last_event.map_or(EMPTY_LIST_INDEX, |event| event.index()));
         // The index is not monotonic, so only equality means that nothing is new.
         if context.index == Some(index) && !timed_out {
-            let next = async {
+            let change = async {
                 if recent.changed().await.is_err() {
                     // The sender is gone, so only the timeout or shutdown can end the wait.
                     std::future::pending::<()>().await;
@@ -133,7 +133,7 @@ async fn list(call: Call) -> ApiResult<Response> {
                 () = app.stopping.cancelled() => {
                     return Err(ApiError::stopping().with_connection_close());
                 }
-                next = tokio::time::timeout_at(deadline, next) => timed_out = next.is_err(),
+                next = tokio::time::timeout_at(deadline, change) => timed_out = next.is_err(),
             }
             // Read the events again even after a timeout, so that the response has the current
             // list.

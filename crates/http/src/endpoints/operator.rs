@@ -125,12 +125,12 @@ impl PeerSelector {
             Self::Address(text) => ("address", text),
         };
         let mut servers = servers.iter();
-        let found = servers.find(|server| match self {
+        let selected = servers.find(|server| match self {
             // UUIDs are case-insensitive.
             Self::Id(id) => server.id.to_string().eq_ignore_ascii_case(id),
             Self::Address(address) => server.address.to_string() == *address,
         });
-        found.map(|server| server.id).ok_or_else(|| {
+        selected.map(|server| server.id).ok_or_else(|| {
             let text = quote_truncated(text);
             ApiError::internal(format!(
                 "{what} {text} was not found in the Raft configuration"

@@ -23,10 +23,10 @@ use crate::routes::Routes;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
-    let all = routing::get(list).post(create);
+    let collection = routing::get(list).post(create);
     let by_id = routing::get(show).put(update).delete(delete);
     routes
-        .methods("/v1/query", all, "OPTIONS,GET,POST")
+        .methods("/v1/query", collection, "OPTIONS,GET,POST")
         .methods("/v1/query/{tail}", by_id, "OPTIONS,GET,PUT,DELETE")
         .read("/v1/query/{tail}/execute", execute)
         .read("/v1/query/{tail}/explain", explain)
@@ -142,8 +142,8 @@ async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
     let consistency = get.reported_consistency();
     // `local_dc` is `Some` only if WAN addresses are translated. It is cloned because the closure
     // that encodes the result may run on another thread and cannot borrow `app`.
-    let translates = app.api.translates_wan_addresses();
-    let local_dc = translates.then(|| app.api.datacenter().clone());
+    let translates_wan = app.api.translates_wan_addresses();
+    let local_dc = translates_wan.then(|| app.api.datacenter().clone());
     let outcome = app.api.execute_query(
         context,
         &request,

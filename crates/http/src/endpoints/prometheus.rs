@@ -77,7 +77,7 @@ impl<'a> TargetGroup<'a> {
         };
         // With commas at both ends, the pattern `.*,tag,.*` matches a tag in any position.
         let tags = format!(",{},", service.tags.unwrap_or_default().join(","));
-        let fixed = [
+        let fixed_labels = [
             ("address", node.address),
             ("dc", node.datacenter),
             ("health", health.into()),
@@ -90,7 +90,7 @@ impl<'a> TargetGroup<'a> {
         ];
         // Keys such as `a-b` and `a_b` map to the same label, which may appear only once in the
         // JSON.
-        let mut labels = BTreeMap::from(fixed.map(|(name, value)| (label(name, ""), value)));
+        let mut labels = BTreeMap::from(fixed_labels.map(|(name, value)| (label(name, ""), value)));
         for (prefix, pairs) in [
             ("metadata_", node.meta),
             ("service_metadata_", service.meta),

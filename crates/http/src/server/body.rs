@@ -94,17 +94,17 @@ pub(crate) async fn read(request: Request, app: &App) -> ApiResult<Vec<u8>> {
 
 /// Discards what a handler left unread of the body, so that the next request on the connection can
 /// be read. Returns whether the end was reached within the limits.
-pub(crate) async fn discard(mut rest: impl HttpBody<Data = Bytes> + Unpin) -> bool {
-    if rest.is_end_stream() {
+pub(crate) async fn discard(mut unread_body: impl HttpBody<Data = Bytes> + Unpin) -> bool {
+    if unread_body.is_end_stream() {
         return true;
     }
     // Closing the connection is cheaper than reading a large remainder.
-    if rest.size_hint().lower() > MAX_DISCARD_BYTES as u64 {
+    if unread_body.size_hint().lower() > MAX_DISCARD_BYTES as u64 {
         return false;
     }
     let read = async {
         let mut bytes = 0;
-        while let Some(frame) = rest.frame().await {
+        while let Some(frame) = unread_body.frame().await {
             let Ok(frame) = frame else { return false };
             bytes += frame.data_ref().map_or(0, Bytes::len);
             if bytes > MAX_DISCARD_BYTES {
@@ -162,10 +162,10 @@ fn reserve(
     bytes: usize,
 ) -> Option<()> {
     let bytes = u32::try_from(bytes).ok()?;
-    let more = Arc::clone(&budget.0).try_acquire_many_owned(bytes).ok()?;
+    let added_permit = Arc::clone(&budget.0).try_acquire_many_owned(bytes).ok()?;
     match permit {
-        Some(permit) => permit.merge(more),
-        None => *permit = Some(more),
+        Some(permit) => permit.merge(added_permit),
+        None => *permit = Some(added_permit),
     }
     Some(())
 }

@@ -302,13 +302,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         if self.half_closed.is_some() {
             return self.check_half_closed(context);
         }
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(context, buffer) {
             Poll::Pending => self.check_read(context),
             // EOF after a complete request may be a half-close, so hold it back.
             Poll::Ready(Ok(()))
                 if self.phase.get() == SERVING
-                    && buffer.filled().len() == before
+                    && buffer.filled().len() == filled_before
                     && buffer.remaining() > 0 =>
             {
                 self.half_closed = Some(sleep(HALF_CLOSE_TIMEOUT));
@@ -358,14 +358,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
 /// input would make the kernel reset the connection, so input is discarded for a bounded time and
 /// size.
 pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let rest = async {
+    let drain_input = async {
         // Send FIN first, so that the client sees the end of the response and closes its side.
         stream.shutdown().await?;
         let mut rest = stream.take(MAX_LINGER_BYTES);
         tokio::io::copy(&mut rest, &mut tokio::io::sink()).await
     };
     // There is no way to know whether the client read the response, so ignore the result.
-    drop(tokio::time::timeout(LINGER_TIMEOUT, rest).await);
+    drop(tokio::time::timeout(LINGER_TIMEOUT, drain_input).await);
 }
 
 #[cfg(test)]

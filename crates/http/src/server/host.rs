@@ -118,10 +118,10 @@ impl HostPolicy {
     fn may_write(&self, origin: &HeaderValue, host: Option<&Authority>) -> bool {
         let origin = Uri::try_from(origin.as_bytes()).ok();
         let origin = origin.as_ref().filter(|origin| origin.scheme().is_some());
-        let Some(page) = origin.and_then(Uri::authority) else {
+        let Some(page_authority) = origin.and_then(Uri::authority) else {
             return false; // "null": an opaque origin.
         };
-        host == Some(page) || self.allowed.contains(&normalize(page.host()))
+        host == Some(page_authority) || self.allowed.contains(&normalize(page_authority.host()))
     }
 }
 

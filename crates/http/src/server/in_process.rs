@@ -22,13 +22,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Serves `router` until the tasks stop, and returns a client for it.
 pub(crate) fn serve(router: Router, tasks: &Tasks) -> HttpClient {
     let (pipes, mut incoming) = mpsc::channel(BACKLOG);
-    let connections = tasks.clone();
+    let connection_tasks = tasks.clone();
     tasks.spawn(async move {
         while let Some(pipe) = incoming.recv().await {
             let service = TowerToHyperService::new(router.clone());
             let served = http1::Builder::new().serve_connection(TokioIo::new(pipe), service);
             // An error needs no handling here, because the client sees it too.
-            connections.spawn(async { drop(served.await) });
+            connection_tasks.spawn(async { drop(served.await) });
         }
     });
     HttpClient::in_process(pipes, REQUEST_TIMEOUT)

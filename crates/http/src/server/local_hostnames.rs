@@ -72,18 +72,18 @@ impl LocalHostnames {
 /// Returns the names that a hosts file maps to this machine's addresses.
 fn local_names(hosts_file: &str) -> impl Iterator<Item = String> {
     // The most recent address, and whether it is local.
-    let mut last = None;
+    let mut last_checked = None;
     hosts_file.lines().flat_map(move |line| {
         let entry = line.split('#').next().unwrap_or_default();
         let mut words = entry.split_whitespace();
         let ip = words.next().and_then(|ip| ip.parse::<IpAddr>().ok());
         // Long hosts files mostly repeat one address, so reuse the previous result.
-        let is_local = match (ip, last) {
+        let is_local = match (ip, last_checked) {
             (None, _) => false,
             (Some(ip), Some((cached, is_local))) if ip == cached => is_local,
             (Some(ip), _) => {
                 let is_local = is_local_address(ip);
-                last = Some((ip, is_local));
+                last_checked = Some((ip, is_local));
                 is_local
             }
         };

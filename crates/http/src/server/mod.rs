@@ -64,7 +64,7 @@ pub(crate) async fn listen(
 ) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
-        let error = |source| StartError::Listen { address, source };
+        let listen_error = |source| StartError::Listen { address, source };
         // A socket inherited from systemd has kept its accept queue while the agent restarted, so
         // no connection is refused.
         let listener = match sockets.take_tcp(address) {
@@ -76,9 +76,9 @@ pub(crate) async fn listen(
                 .await
                 .inspect(|listener| sockets.store(listener)),
         };
-        let listener = listener.map_err(error)?;
+        let listener = listener.map_err(listen_error)?;
         // The bound address differs from `address` if `address` has port 0.
-        let bound = listener.local_addr().map_err(error)?;
+        let bound = listener.local_addr().map_err(listen_error)?;
         listeners.push((bound, listener));
     }
     Ok(listeners)
@@ -254,8 +254,8 @@ async fn serve_connection(server: &Server, stream: TcpStream, client: SocketAddr
         () = server.stopping.cancelled() => {
             // The agent is stopping: give the request in flight a grace period.
             Pin::new(&mut connection).graceful_shutdown();
-            let remaining = poll_fn(|context| connection.poll_without_shutdown(context));
-            match tokio::time::timeout(server.config.drain_timeout, remaining).await {
+            let in_flight = poll_fn(|context| connection.poll_without_shutdown(context));
+            match tokio::time::timeout(server.config.drain_timeout, in_flight).await {
                 Ok(result) => result,
                 Err(_) => return,
             }
@@ -286,7 +286,7 @@ async fn handle_request(
 ) -> Response<Body> {
     let timer = metrics::RequestTimer::start(request.method(), request.uri());
     // Take a second handle to the body now, because the router consumes the request.
-    let (remaining, is_read) = (request.body().share(), request.method().is_safe());
+    let (unread_body, is_read) = (request.body().share(), request.method().is_safe());
     let mut response = if let Err(error) = server.host_policy.check(&request, local) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
@@ -310,7 +310,7 @@ async fn handle_request(
     server.metrics.record_response(timer, status);
     let is_closing = response.headers().contains_key(CONNECTION);
     // The connection can be reused only if the rest of the request body is consumed.
-    if !is_closing && !body::discard(remaining).await {
+    if !is_closing && !body::discard(unread_body).await {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }

@@ -11,7 +11,7 @@ pub(crate) const KV_PREFIX: &str = "/v1/kv/";
 /// is already clean.
 pub(crate) fn clean(path: &str) -> Cow<'_, str> {
     let inner = path.strip_prefix('/').unwrap_or(path);
-    let (segments, trailing) = match inner.strip_suffix('/') {
+    let (segments, has_trailing_slash) = match inner.strip_suffix('/') {
         Some(segments) => (segments, true),
         None => (inner, false),
     };
@@ -35,7 +35,7 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
         cleaned.push('/');
         cleaned.push_str(segment);
     }
-    if cleaned.is_empty() || trailing {
+    if cleaned.is_empty() || has_trailing_slash {
         cleaned.push('/');
     }
     Cow::Owned(cleaned)

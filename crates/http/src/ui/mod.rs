@@ -57,18 +57,18 @@ const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 /// Adds the route for `/`, and the console's routes if it is `enabled`.
 pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let path = config.path.as_str();
-    let bare = path.trim_end_matches('/');
+    let without_slash = path.trim_end_matches('/');
     if !enabled {
         // Route the paths anyway, so that a visitor learns how to enable the console.
         let disabled = async || ApiError::not_found(DISABLED_MESSAGE);
         return routes
             .read("/", async || "herald agent")
-            .read(bare, disabled)
+            .read(without_slash, disabled)
             .read_prefix(path, disabled);
     }
     let redirect = |target: String| async move |method: Method| moved_permanently(&method, &target);
     // Redirect targets are relative, so `/a/ui` redirects to `ui/`.
-    let last = bare.rsplit('/').next().unwrap_or_default();
+    let last_segment = without_slash.rsplit('/').next().unwrap_or_default();
     let console = Arc::new(Console {
         config: config.clone(),
         files: OnceLock::new(),
@@ -76,7 +76,7 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let serve = async move |State(app), headers, uri| console.serve(&app, &headers, uri).await;
     routes
         .read("/", redirect(path.trim_start_matches('/').to_owned()))
-        .read(bare, redirect(format!("{last}/")))
+        .read(without_slash, redirect(format!("{last_segment}/")))
         .read(&format!("{path}plain"), plain::page)
         .read_prefix(path, serve)
 }
@@ -109,8 +109,8 @@ impl Console {
             return unsupported::fallback(uri).await.into_response();
         };
         // Redirect to the console's root, with the route as the URL fragment.
-        let up = "../".repeat(name.matches('/').count());
-        moved_permanently(&Method::GET, &format!("./{up}#/{route}"))
+        let path_to_root = "../".repeat(name.matches('/').count());
+        moved_permanently(&Method::GET, &format!("./{path_to_root}#/{route}"))
     }
 
     fn load(&self, datacenter: &str) -> Vec<Asset> {

@@ -108,8 +108,8 @@ impl Page {
                 // The service has more instances than the budget has left. Show its health as
                 // unknown, to bound the cost of one page.
                 None => ["?"; 3].map(str::to_owned),
-                Some(rest) => {
-                    budget = rest;
+                Some(budget_left) => {
+                    budget = budget_left;
                     self.health(entry).map(|count| count.to_string())
                 }
             };

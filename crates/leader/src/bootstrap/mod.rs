@@ -79,14 +79,14 @@ fn decide(
     if status.is_initialized() {
         return Decision::AlreadyMember;
     }
-    let alone = BTreeMap::from([(local.id, local.peer.clone())]);
+    let only_this_server = BTreeMap::from([(local.id, local.peer.clone())]);
     let others = candidates(local, members);
     if local.bootstrap {
         // This may be a rebuilt host. Bootstrapping before the join would create a second cluster.
         if others.is_empty() && local.has_join_addresses && discovering {
             return Decision::Wait("the servers at the join addresses".to_owned());
         }
-        return check_peers(&others, responses).unwrap_or(Decision::Bootstrap(alone));
+        return check_peers(&others, responses).unwrap_or(Decision::Bootstrap(only_this_server));
     }
     if local.bootstrap_expect == 0 {
         return Decision::Wait("a cluster leader to add this server".to_owned());
@@ -110,7 +110,7 @@ fn decide(
         return Decision::Wait(format!("{} to bootstrap the cluster", first.peer.name));
     }
     let others = others.into_iter().map(|other| (other.id, other.peer));
-    Decision::Bootstrap(alone.into_iter().chain(others).collect())
+    Decision::Bootstrap(only_this_server.into_iter().chain(others).collect())
 }
 
 /// Describes a conflict between the servers' bootstrap settings, if there is one.
@@ -196,7 +196,7 @@ impl<M: MemberSource> Driver<M> {
         let mut status = self.raft.subscribe_status();
         // The servers of the last `Bootstrap` decision, and the time since which that set has been
         // unchanged.
-        let mut seen = None;
+        let mut settling_servers = None;
         loop {
             // Mark both watch channels as seen first, so that a change during the evaluation
             // triggers another evaluation.
@@ -205,7 +205,8 @@ impl<M: MemberSource> Driver<M> {
             let delay = match self.evaluate().await {
                 Decision::AlreadyMember => return,
                 Decision::Bootstrap(servers) => {
-                    let remaining = remaining_settle_time(&mut seen, &servers, clock::now());
+                    let remaining =
+                        remaining_settle_time(&mut settling_servers, &servers, clock::now());
                     if remaining.is_none() {
                         self.bootstrap(servers).await;
                     }
@@ -213,12 +214,12 @@ impl<M: MemberSource> Driver<M> {
                 }
                 Decision::Misconfigured(conflict) => {
                     // Any decision other than `Bootstrap` restarts the settle time.
-                    seen = None;
+                    settling_servers = None;
                     self.log_once(conflict, |text| tracing::error!("cannot bootstrap: {text}"));
                     POLL_INTERVAL
                 }
                 Decision::Wait(text) => {
-                    seen = None;
+                    settling_servers = None;
                     self.log_once(text, |text| {
                         tracing::info!("no cluster yet, waiting for {text}");
                     });

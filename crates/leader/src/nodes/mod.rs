@@ -127,9 +127,9 @@ impl<M: MemberSource> Duty for Reconciler<M> {
             // another round.
             changes.borrow_and_update();
             let (min_delay, max_delay) = match self.reconcile(clock::now() >= reap_from).await {
-                Ok(removed) => {
+                Ok(removed_a_node) => {
                     backoff = MIN_BACKOFF;
-                    let max_delay = match (self.isolation.is_active(), removed) {
+                    let max_delay = match (self.isolation.is_active(), removed_a_node) {
                         _ if !self.unconfirmed.is_empty() => VERIFY_INTERVAL,
                         (true, _) => ISOLATED_INTERVAL,
                         (_, true) => RECHECK_AFTER_REMOVAL,
@@ -146,11 +146,11 @@ impl<M: MemberSource> Duty for Reconciler<M> {
                     (MIN_BACKOFF, delay)
                 }
             };
-            let until = clock::now() + max_delay;
+            let next_round_at = clock::now() + max_delay;
             // Always wait the minimum, so that a burst of changes is handled in one round.
             tokio::time::sleep(min_delay).await;
             tokio::select! {
-                () = tokio::time::sleep_until(until) => {}
+                () = tokio::time::sleep_until(next_round_at) => {}
                 () = changed(&mut changes) => {}
             }
         }
@@ -205,9 +205,9 @@ impl<M: MemberSource> Reconciler<M> {
         let just_isolated = self.isolation.observe(is_silent);
         // Drop the failed members from the list, so that their nodes stay as they are.
         if self.isolation.is_active() {
-            let others = members.iter();
-            let others = others.filter(|member| member.status != MemberStatus::Failed);
-            members = others.cloned().collect();
+            let not_failed = members.iter();
+            let not_failed = not_failed.filter(|member| member.status != MemberStatus::Failed);
+            members = not_failed.cloned().collect();
         }
         if just_isolated {
             tracing::warn!(
@@ -242,7 +242,7 @@ impl<M: MemberSource> Reconciler<M> {
     /// rejection for one node cannot block the others.
     async fn propose(&self, operations: &[Operation]) -> Result<(), RoundError> {
         let mut rejected = 0;
-        let mut last = None;
+        let mut last_reason = None;
         for batch in batches(operations) {
             if self.write(batch).await?.is_none() {
                 continue;
@@ -250,11 +250,11 @@ impl<M: MemberSource> Reconciler<M> {
             for node_operations in batch.chunk_by(same_node) {
                 if let Some(reason) = self.write(node_operations).await? {
                     rejected += node_operations.len();
-                    last = Some(reason);
+                    last_reason = Some(reason);
                 }
             }
         }
-        last.map_or(Ok(()), |reason| {
+        last_reason.map_or(Ok(()), |reason| {
             Err(RoundError::Rejected {
                 rejected,
                 total: operations.len(),
@@ -297,28 +297,28 @@ fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
 
 /// Replaces `known` with `current`, and returns the names that are new.
 fn replace_and_diff(known: &mut Vec<String>, current: Vec<String>) -> Vec<String> {
-    let before: BTreeSet<String> = std::mem::replace(known, current).into_iter().collect();
-    let new = known.iter().filter(|name| !before.contains(*name));
+    let previous: BTreeSet<String> = std::mem::replace(known, current).into_iter().collect();
+    let new = known.iter().filter(|name| !previous.contains(*name));
     new.cloned().collect()
 }
 
 /// Splits operations into commands, never separating those of one node.
 fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
     let mut batches = Vec::new();
-    let mut rest = operations;
-    while !rest.is_empty() {
-        let mut length = 0;
-        for node_operations in rest.chunk_by(same_node) {
+    let mut unbatched = operations;
+    while !unbatched.is_empty() {
+        let mut batch_length = 0;
+        for node_operations in unbatched.chunk_by(same_node) {
             // The first node's operations are always taken, even if they alone exceed
             // `MAX_OPERATIONS`, so that the loop advances.
-            if length > 0 && length + node_operations.len() > MAX_OPERATIONS {
+            if batch_length > 0 && batch_length + node_operations.len() > MAX_OPERATIONS {
                 break;
             }
-            length += node_operations.len();
+            batch_length += node_operations.len();
         }
-        let (batch, after) = rest.split_at(length);
+        let (batch, after) = unbatched.split_at(batch_length);
         batches.push(batch);
-        rest = after;
+        unbatched = after;
     }
     batches
 }

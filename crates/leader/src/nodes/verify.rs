@@ -64,11 +64,13 @@ impl Verifier {
     /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.
     pub(super) async fn ping(&mut self, pool: &impl MemberSource, members: &[&Member]) -> bool {
         let now = clock::now();
-        let last = |member: &Member| self.pings.get(&member.name).map(|ping| ping.0);
+        let last_ping = |member: &Member| self.pings.get(&member.name).map(|ping| ping.0);
         let due: Vec<_> = (members.iter().copied())
-            .filter(|member| last(member).is_none_or(|last| last + PING_INTERVAL <= now))
+            .filter(|member| {
+                last_ping(member).is_none_or(|last_ping| last_ping + PING_INTERVAL <= now)
+            })
             // `None` sorts first, so members that were never pinged take priority.
-            .k_smallest_by_key(MAX_PINGS, |member| last(member))
+            .k_smallest_by_key(MAX_PINGS, |member| last_ping(member))
             .collect();
         let mut pings = Vec::new();
         for member in &due {

@@ -69,17 +69,17 @@ pub(super) fn plan(
             continue;
         };
         // Node names ignore case while member names do not, so two members can share one node.
-        let before = presences.get(&name).map_or(0, Presence::rank);
-        if presence.rank() >= before {
+        let existing_rank = presences.get(&name).map_or(0, Presence::rank);
+        if presence.rank() >= existing_rank {
             // Remove the entry first, because `insert` would keep the old spelling of a key that
             // differs only by case.
             presences.remove(&name);
             presences.insert(name, presence);
         }
     }
-    let own = config.node.name.clone();
+    let own_name = config.node.name.clone();
     // An entry for the leader's own name keeps its node from being removed for having no member.
-    presences.entry(own).or_insert(Presence::Untouched);
+    presences.entry(own_name).or_insert(Presence::Untouched);
     let planner = Planner {
         config,
         catalog,
@@ -172,7 +172,7 @@ impl Planner<'_> {
                 _ => {}
             }
         }
-        let unknown = |entry: &&Arc<NodeEntry>| {
+        let is_former_member = |entry: &&Arc<NodeEntry>| {
             let name = &entry.node.name;
             // A node without `serfHealth` is an external one (it has no agent), and is never
             // removed here.
@@ -182,14 +182,14 @@ impl Planner<'_> {
                 && !self.is_renamed(entry)
                 && was_member(name)
         };
-        let unknown = self.catalog.nodes().filter(unknown);
-        operations.extend(unknown.map(|entry| deregister(entry)));
+        let former_members = self.catalog.nodes().filter(is_former_member);
+        operations.extend(former_members.map(|entry| deregister(entry)));
     }
 
     /// Plans the changes for alive members. Renames come first, so that the old name is free for
     /// its new owner.
     fn plan_alive(&self, operations: &mut Vec<Operation>) {
-        let mut in_place = Vec::new();
+        let mut to_update = Vec::new();
         for (name, presence) in &self.presences {
             let Presence::Alive(member, id) = presence else {
                 continue;
@@ -205,10 +205,10 @@ impl Planner<'_> {
                     operations.push(deregister(entry));
                     operations.push(self.add(name, member, id));
                 }
-                Some(entry) => in_place.push((entry, *member, id)),
+                Some(entry) => to_update.push((entry, *member, id)),
             }
         }
-        for (entry, member, id) in in_place {
+        for (entry, member, id) in to_update {
             self.update(entry, member, id, operations);
         }
     }
@@ -236,27 +236,30 @@ impl Planner<'_> {
             operations.extend(self.take_over(entry, member, id));
             return;
         }
-        let desired = service(member);
+        let desired_service = service(member);
         let service_id = SERVERS_SERVICE
             .parse()
             .expect("the constant is a valid service ID");
-        let stored = entry.instance(&service_id).map(|stored| &*stored.service);
+        let stored_service = entry
+            .instance(&service_id)
+            .map(|stored_service| &*stored_service.service);
         // If the member is no longer a server, remove its `consul` service, unless a user
         // registered that service.
-        if desired.is_none() && stored.is_some_and(entries::is_servers_service) {
+        if desired_service.is_none() && stored_service.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), service_id);
             operations.push(Operation::Deregister(service));
         }
-        let service = desired.filter(|desired| stored != Some(desired));
+        let service =
+            desired_service.filter(|desired_service| stored_service != Some(desired_service));
         let node = self.node(name, member, id);
         // Until the node's agent has registered the node itself, use the address from gossip.
-        let moved = is_leader_created(entry)
+        let has_moved = is_leader_created(entry)
             && entry.node.id == node.id
             && entry.node.address != node.address;
-        if moved || service.is_some() || !has_check(entry, &self.alive) {
+        if has_moved || service.is_some() || !has_check(entry, &self.alive) {
             operations.push(Operation::from(Registration {
                 node,
-                skip_node_update: !moved,
+                skip_node_update: !has_moved,
                 service,
                 checks: vec![self.alive.clone()],
             }));
@@ -273,23 +276,23 @@ impl Planner<'_> {
     ) -> impl Iterator<Item = Operation> {
         // The catalog reassigns a name only from a dead node, so mark the old node as failed first.
         // It is known to be dead, because the pool's only member with that name is another machine.
-        let dead = (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed));
-        let taken = Operation::from(Registration {
+        let mark_failed = (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed));
+        let reassign = Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
             skip_node_update: false,
             service: service(member),
             checks: vec![self.alive.clone()],
         });
-        dead.into_iter().chain([taken])
+        mark_failed.into_iter().chain([reassign])
     }
 
     /// Returns whether `entry` is a placeholder: a node that was created without an ID because a
     /// node with another name still had `id`. That other node must now be renamed to this name, and
     /// keeps its services.
     fn is_placeholder(&self, entry: &NodeEntry, id: Option<NodeId>) -> bool {
-        let other = id.and_then(|id| self.catalog.node_by_id(id));
+        let id_holder = id.and_then(|id| self.catalog.node_by_id(id));
         let mut instances = entry.instances();
-        other.is_some()
+        id_holder.is_some()
             && entry.node.id.is_none()
             && instances.all(|instance| entries::is_servers_service(&instance.service))
     }

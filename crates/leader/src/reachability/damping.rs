@@ -46,8 +46,9 @@ impl FlapDamping {
             flaps.marked_at.retain(is_recent);
             !flaps.marked_at.is_empty()
         });
-        let before = std::mem::replace(&mut self.unreachable, unreachable.cloned().collect());
-        for name in self.unreachable.difference(&before) {
+        let previously_marked =
+            std::mem::replace(&mut self.unreachable, unreachable.cloned().collect());
+        for name in self.unreachable.difference(&previously_marked) {
             let flaps = self.flaps.entry(name.clone()).or_default();
             flaps.marked_at.push(now);
             // Once started, the hold-down doubles until a minute passes without a new mark.

@@ -145,8 +145,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// Writes the pool's verdicts to the log, as marks to set or clear.
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Reachability>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
-            let mark = |it: &Reachability| Some((it.node.parse().ok()?, !it.reachable));
-            let marks = batch.iter().filter_map(mark).collect();
+            let to_mark = |it: &Reachability| Some((it.node.parse().ok()?, !it.reachable));
+            let marks = batch.iter().filter_map(to_mark).collect();
             if !self.write_marks(marks).await {
                 // Verdicts that queued up while this server had no leader are stale.
                 verdicts = verdicts.resubscribe();
@@ -249,8 +249,8 @@ async fn next_batch<T: Clone>(receiver: &mut broadcast::Receiver<T>) -> Option<V
         }
     };
     // Take only what is queued now, so that a busy sender cannot prolong the batch.
-    let others = (0..receiver.len()).filter_map(|_| receiver.try_recv().ok());
-    Some(std::iter::once(first).chain(others).collect())
+    let queued = (0..receiver.len()).filter_map(|_| receiver.try_recv().ok());
+    Some(std::iter::once(first).chain(queued).collect())
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ impl RejectionLog {
     fn log(&mut self, rejected: Vec<String>, now: Instant) -> usize {
         self.last_logged
             .retain(|_, logged_at| now < *logged_at + REPEAT_INTERVAL);
-        let before = self.last_logged.len();
+        let logged_before = self.last_logged.len();
         for text in rejected {
             if self.last_logged.contains_key(&text) {
                 continue;
@@ -140,7 +140,7 @@ impl RejectionLog {
                 _ => {}
             }
         }
-        self.last_logged.len() - before
+        self.last_logged.len() - logged_before
     }
 
     /// Counts a rejection, and returns its number within the current minute.

@@ -72,18 +72,18 @@ pub(super) struct Plan {
 }
 
 /// Returns the herald servers of this datacenter, including the local one.
-fn gossip_servers(own: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
+fn gossip_servers(local: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
     // The local server's own configuration overrides whatever gossip says about it.
-    let others = other_servers(own, members);
-    let own = GossipServer {
-        id: own.id,
-        peer: own.peer.clone(),
-        bootstrap: own.bootstrap,
-        expect: own.bootstrap_expect,
+    let others = other_servers(local, members);
+    let this_server = GossipServer {
+        id: local.id,
+        peer: local.peer.clone(),
+        bootstrap: local.bootstrap,
+        expect: local.bootstrap_expect,
         may_vote: true,
         status: MemberStatus::Alive,
     };
-    others.chain([own]).collect()
+    others.chain([this_server]).collect()
 }
 
 /// Compares `servers`, the Raft configuration, with the servers among the gossip `members`, and
@@ -187,13 +187,13 @@ impl Planner<'_> {
                     let Some(identity) = self.identity_at((member.id, *address), plan) else {
                         continue;
                     };
-                    let proven = identity.relation == ClusterRelation::SameCluster
+                    let is_proven = identity.relation == ClusterRelation::SameCluster
                         && identity.peer == member.peer;
                     // A learner that never received any of the log cannot prove its identity, so it
                     // may move without proof.
                     let is_empty_learner =
                         identity.relation == ClusterRelation::NoCluster && !server.voter;
-                    if !(proven || is_empty_learner) {
+                    if !(is_proven || is_empty_learner) {
                         plan.rejected.push(format!(
                             "{name} stays at {old_address}: the server at {address} cannot \
                              prove that it is this server. If its log is lost, remove it with \
@@ -226,9 +226,9 @@ impl Planner<'_> {
             if self.silent_for(server.id) < DEAD_AFTER {
                 plan.recheck_soon = true;
                 let identity = self.identity_at((server.id, server.peer.address), plan);
-                let confirmed =
+                let confirms_leave =
                     |it: &Identity| it.relation == ClusterRelation::SameCluster && it.leaving;
-                if !identity.is_some_and(confirmed) {
+                if !identity.is_some_and(confirms_leave) {
                     continue;
                 }
             }
@@ -266,24 +266,27 @@ impl Planner<'_> {
     /// voters, and two from an odd number. Any other dead voter is kept: it does not raise the
     /// quorum, and it can vote again as soon as it returns.
     fn remove_dead(&self, plan: &mut Plan) -> Decision {
-        let count = self.voters().count();
+        let voter_count = self.voters().count();
         let mut dead: Vec<_> = self.voters().filter(|it| self.is_dead(it)).collect();
-        let dying = |it: &Server| !self.is_dead(it) && self.silent_for(it.id) > Duration::ZERO;
+        let is_dying = |it: &Server| !self.is_dead(it) && self.silent_for(it.id) > Duration::ZERO;
         // A silent voter becomes dead by time alone, without any gossip event.
-        plan.recheck_soon |= self.voters().any(dying);
-        let surplus = if count.is_multiple_of(2) { 1 } else { 2 };
+        plan.recheck_soon |= self.voters().any(is_dying);
+        let removals_needed = if voter_count.is_multiple_of(2) { 1 } else { 2 };
         let autopilot = self.local.autopilot;
         if !autopilot.cleanup_dead_servers
-            || dead.len() < surplus
-            || count < autopilot.min_voters + surplus
+            || dead.len() < removals_needed
+            || voter_count < autopilot.min_voters + removals_needed
         {
             return None;
         }
         // Prefer servers whose machine was replaced, then those silent the longest.
         dead.sort_by_key(|it| (!self.is_replaced(it), Reverse(self.silent_for(it.id))));
-        dead.truncate(surplus);
+        dead.truncate(removals_needed);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
-        let (verb, remaining) = (if surplus == 1 { "is" } else { "are" }, count - surplus);
+        let (verb, remaining) = (
+            if removals_needed == 1 { "is" } else { "are" },
+            voter_count - removals_needed,
+        );
         let text = format!(
             "{names} {verb} dead and removed: {remaining} voters remain, of which {} must be alive",
             remaining / 2 + 1
@@ -333,8 +336,8 @@ impl Planner<'_> {
                 continue;
             }
             // A rebuilt machine has a new ID under the old name. Wait until the old server is dead.
-            let same_named = |it: &&Server| same_name(&it.peer, &member.peer) && !self.is_dead(it);
-            if let Some(old) = self.servers.iter().find(same_named) {
+            let holds_name = |it: &&Server| same_name(&it.peer, &member.peer) && !self.is_dead(it);
+            if let Some(old) = self.servers.iter().find(holds_name) {
                 plan.recheck_soon = true;
                 if self.silent_for(old.id).is_zero() {
                     plan.rejected.push(format!(
@@ -384,11 +387,11 @@ impl Planner<'_> {
             !server.voter && alive.any(|member| member.id == server.id && member.may_vote)
         };
         let learners: Vec<_> = self.servers.iter().filter(may_vote).collect();
-        let alive = self.voters().filter(|server| !self.is_dead(server)).count();
+        let live_voters = self.voters().filter(|server| !self.is_dead(server)).count();
         // An even number of voters tolerates no more failures than the odd number below it, but
         // needs a larger quorum.
-        let wanted = if alive.is_multiple_of(2) { 1 } else { 2 };
-        if learners.len() < wanted {
+        let promotions_needed = if live_voters.is_multiple_of(2) { 1 } else { 2 };
+        if learners.len() < promotions_needed {
             return None;
         }
         // Learners become stable by time alone, without any gossip event.
@@ -399,12 +402,16 @@ impl Planner<'_> {
                 record.caught_up_for >= self.local.autopilot.stabilization_time
             })
         });
-        let stable: Vec<_> = stable.take(wanted).collect();
-        if stable.len() < wanted {
+        let stable: Vec<_> = stable.take(promotions_needed).collect();
+        if stable.len() < promotions_needed {
             return None;
         }
         let names = stable.iter().map(|server| &*server.peer.name).join(" and ");
-        let verb = if wanted == 1 { "has" } else { "have" };
+        let verb = if promotions_needed == 1 {
+            "has"
+        } else {
+            "have"
+        };
         let text = format!("{names} {verb} caught up: promoted to voter");
         let ids = stable.iter().map(|server| server.id);
         Some((MembershipChange::Promote(ids.collect()), text))

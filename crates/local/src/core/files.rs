@@ -106,10 +106,10 @@ impl Core {
         limits: Limits,
     ) -> Result<(), FilesError> {
         // Validate against the new limits, and restore the old ones on failure.
-        let before = std::mem::replace(&mut self.limits, limits);
+        let old_limits = std::mem::replace(&mut self.limits, limits);
         let plan = self.plan(definitions);
-        let plan = plan.inspect_err(|_| self.limits.clone_from(&before))?;
-        if before.max_output_bytes != self.limits.max_output_bytes {
+        let plan = plan.inspect_err(|_| self.limits.clone_from(&old_limits))?;
+        if old_limits.max_output_bytes != self.limits.max_output_bytes {
             self.limit_outputs(now);
         }
         self.apply_plan(now, plan);
@@ -158,25 +158,25 @@ impl Core {
     ) -> Result<(), FilesError> {
         // Collect all requests before assigning, so that a generated ID never takes one that is
         // requested later.
-        let mut ids = CheckIdAllocator::default();
+        let mut allocator = CheckIdAllocator::default();
         for (service, (_, checks)) in &plan.services {
             for id in checks.keys() {
-                ids.request(id, Some(service));
+                allocator.request(id, Some(service));
             }
         }
         for (_, id, check) in &standalone {
-            ids.request(id, check.service_id.as_ref());
+            allocator.request(id, check.service_id.as_ref());
         }
         for (service, (_, checks)) in &mut plan.services {
             let requested = std::mem::take(checks).into_iter();
-            let assigned = requested.map(|(id, check)| ids.assign(self, service, id, check));
+            let assigned = requested.map(|(id, check)| allocator.assign(self, service, id, check));
             let assigned: Result<Checks, _> = assigned.collect();
             let assigned = assigned.map_err(RegisterError::Id);
             *checks = with_location(&format!("service {service}"), assigned)?;
         }
         for (location, mut id, mut check) in standalone {
             if let Some(service) = check.service_id.clone() {
-                let assigned = ids.assign(self, &service, id, check);
+                let assigned = allocator.assign(self, &service, id, check);
                 (id, check) = with_location(location, assigned.map_err(RegisterError::Id))?;
             }
             if plan.checks.remove(&id).is_some() {
@@ -254,24 +254,24 @@ impl Core {
     fn check_limits(&self, plan: &Plan) -> Result<(), FilesError> {
         // Count the state after the load: the new files plus the HTTP registrations that survive
         // it.
-        let over_http = self.state.services.keys();
-        let over_http = over_http
+        let http_services = self.state.services.keys();
+        let http_services = http_services
             .filter(|id| self.is_registered_over_http(id) && !plan.services.contains_key(*id));
-        let services = plan.services.len() + over_http.count();
-        let defined: BTreeSet<&CheckId> = plan.all_checks().map(|(id, _)| id).collect();
+        let service_count = plan.services.len() + http_services.count();
+        let defined_ids: BTreeSet<&CheckId> = plan.all_checks().map(|(id, _)| id).collect();
         let retained = self.state.checks().filter(|local| {
             let id = &local.check.id;
             let from_files = self.files.defines_check(id);
-            let is_removed = local.check.service_id.as_ref().is_some_and(|service| {
+            let loses_service = local.check.service_id.as_ref().is_some_and(|service| {
                 !plan.services.contains_key(service) && !self.is_registered_over_http(service)
             });
-            !from_files && !is_removed && !defined.contains(id)
+            !from_files && !loses_service && !defined_ids.contains(id)
         });
-        let checks = defined.len() + retained.count();
+        let check_count = defined_ids.len() + retained.count();
         let limits = &self.limits;
         for (what, count, limit) in [
-            ("services", services, limits.max_services),
-            ("checks", checks, limits.max_checks),
+            ("services", service_count, limits.max_services),
+            ("checks", check_count, limits.max_checks),
         ] {
             if count > limit {
                 return Err(FilesError::TooMany { what, count, limit });
@@ -284,14 +284,14 @@ impl Core {
         for check_move in &plan.moves {
             self.move_check(now, check_move);
         }
-        let defined: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
+        let defined_ids: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
         // `check.id` holds the ID that the check requested, and is set only if the check got a
         // different one. The result that was saved under the requested ID before a restart may
         // belong to another service's check, so discard it. The exception is a result whose own
         // check is in the journal and still waits for its service, provided that no check of the
         // files has that ID.
         for id in plan.all_checks().filter_map(|(_, check)| check.id.as_ref()) {
-            if defined.contains(id) || !self.unsaved.is_waiting(id) {
+            if defined_ids.contains(id) || !self.unsaved.is_waiting(id) {
                 drop(self.unsaved.take_saved_report(id));
             }
         }
@@ -300,27 +300,34 @@ impl Core {
         let standalone_checks: BTreeSet<CheckId> = plan.checks.keys().cloned().collect();
         let files = FileEntries {
             services: services.collect(),
-            nested_checks: defined.difference(&standalone_checks).cloned().collect(),
+            nested_checks: defined_ids
+                .difference(&standalone_checks)
+                .cloned()
+                .collect(),
             standalone_checks,
         };
         // Replace `self.files` before removing or adding anything, because check types and journal
         // records depend on it.
-        let before = std::mem::replace(&mut self.files, files);
+        let old_files = std::mem::replace(&mut self.files, files);
         // The files now own these entries, so the journal must drop any HTTP registration of them.
         for id in plan.services.keys() {
             self.unsaved.mark_service(id);
         }
-        for id in &defined {
+        for id in &defined_ids {
             self.unsaved.mark_check(id);
         }
-        for id in before.services.keys() {
+        for id in old_files.services.keys() {
             if !plan.services.contains_key(id) {
                 // An error means that it has already been deregistered over HTTP.
                 drop(self.deregister_service(now, id));
             }
         }
-        for id in before.nested_checks.iter().chain(&before.standalone_checks) {
-            if !defined.contains(id) {
+        for id in old_files
+            .nested_checks
+            .iter()
+            .chain(&old_files.standalone_checks)
+        {
+            if !defined_ids.contains(id) {
                 // An error means that it was already removed, with its service or over HTTP.
                 drop(self.deregister_check(now, id));
             }
@@ -328,7 +335,7 @@ impl Core {
         for (id, (service, mut checks)) in plan.services {
             // A standalone check overrides a nested one with the same ID.
             checks.retain(|check, _| !plan.checks.contains_key(check));
-            let is_unchanged = before.services.get(&id) == Some(&service);
+            let is_unchanged = old_files.services.get(&id) == Some(&service);
             self.put_service(now, service, checks, is_unchanged);
         }
         for (id, check) in plan.checks {
@@ -391,12 +398,12 @@ impl Core {
     /// Applies the new output size limit to every check.
     fn limit_outputs(&mut self, now: Instant) {
         let max_bytes = self.limits.max_output_bytes;
-        let limits: Vec<_> = self
+        let limits_by_check: Vec<_> = self
             .state
             .checks()
             .map(|local| (local.check.id.clone(), local.definition.limits(max_bytes)))
             .collect();
-        for (id, limits) in limits {
+        for (id, limits) in limits_by_check {
             if let Some(machine) = self.machines.get_mut(&id) {
                 machine.redefine(now, limits);
             }

@@ -7,15 +7,15 @@ use herald_types::{CheckId, Service, Status, is_dns_label};
 /// Maximum bytes of a check's output in a log line.
 const MAX_LOGGED_OUTPUT_BYTES: usize = 512;
 
-/// Logs that `service` was registered, over HTTP or by a file. `before` is the service that it
+/// Logs that `service` was registered, over HTTP or by a file. `replaced` is the service that it
 /// replaces, if any.
-pub(super) fn service_registered(before: Option<&Service>, service: &Service) {
+pub(super) fn service_registered(replaced: Option<&Service>, service: &Service) {
     let (id, name) = (&service.id, service.name.as_str());
-    if before.is_none() {
+    if replaced.is_none() {
         tracing::info!(service = %id, name, "service registered");
     }
     // Warn once per name, not on every repeated registration.
-    if before.is_some_and(|before| before.name == service.name) || is_dns_label(name) {
+    if replaced.is_some_and(|replaced| replaced.name == service.name) || is_dns_label(name) {
         return;
     }
     let dns_name = name.replace('_', "-");

@@ -132,23 +132,23 @@ impl Core {
         definition::add_tagged_addresses(&mut service);
         let (id, service) = (service.id.clone(), Arc::new(service));
         self.unsaved.mark_service(&id);
-        let before = self.state.services.insert(id.clone(), Arc::clone(&service));
-        log::service_registered(before.as_deref(), &service);
-        for existing in self.state.checks_of(&id) {
-            if self.drain_survives(&existing, before.as_deref(), &service) {
+        let old_service = self.state.services.insert(id.clone(), Arc::clone(&service));
+        log::service_registered(old_service.as_deref(), &service);
+        for existing_id in self.state.checks_of(&id) {
+            if self.drain_survives(&existing_id, old_service.as_deref(), &service) {
                 // The service was registered again, with the same address and port, during the hold
                 // time of its drain. The caller may be a tool that periodically repeats its
                 // registrations, which must not end the drain yet. It may also be the restarted
                 // service, which will not register another time. The two cannot be told apart, so
                 // end the drain when its hold time is over.
-                self.expiring_drains.insert(existing.clone());
-                self.unsaved.mark_check(&existing);
-            } else if is_removed_by_registration(&existing, &checks, replace_checks) {
-                self.remove_check(now, &existing);
+                self.expiring_drains.insert(existing_id.clone());
+                self.unsaved.mark_check(&existing_id);
+            } else if is_removed_by_registration(&existing_id, &checks, replace_checks) {
+                self.remove_check(now, &existing_id);
             }
             // Sync retained checks too: the catalog may have lost the service, and its checks with
             // it.
-            self.mark_check_dirty(existing);
+            self.mark_check_dirty(existing_id);
         }
         for (check_id, check) in checks {
             self.put_check(now, check_id, check, Some(&service));
@@ -327,12 +327,12 @@ impl Core {
         let limit = self.limits.max_checks;
         // A check that takes the ID of another service's check counts as new, because the other
         // check moves to a new ID.
-        let new = checks.iter().filter(|(id, check)| {
+        let new_checks = checks.iter().filter(|(id, check)| {
             let existing = self.state.check(id);
             let owner = existing.map(|existing| &existing.check.service_id);
             owner.is_none_or(|owner| owner.is_some() && *owner != check.service_id)
         });
-        if self.state.checks.len() + new.count() > limit {
+        if self.state.checks.len() + new_checks.count() > limit {
             let what = "checks";
             return Err(RegisterError::TooMany { what, limit });
         }
@@ -355,25 +355,26 @@ impl Core {
         service: Option<&Arc<Service>>,
     ) {
         let limits = definition.limits(self.limits.max_output_bytes);
-        let owner = self.state.check(&id).map(|before| &before.check.service_id);
+        let owner = self.state.check(&id).map(|old| &old.check.service_id);
         if owner.is_some_and(|owner| owner.is_some() && *owner != definition.service_id) {
             // The status of another service's check does not apply to this one.
             self.remove_check(now, &id);
         }
-        let before = self.state.check(&id);
-        let previous_kind = before.map(|before| &before.definition.kind);
+        let old_check = self.state.check(&id);
+        let previous_kind = old_check.map(|old_check| &old_check.definition.kind);
         // A check that runs the same way as before keeps its schedule and its run in flight.
-        let restarts = previous_kind != Some(&definition.kind);
+        let kind_changed = previous_kind != Some(&definition.kind);
         if let Some(kind) = previous_kind {
             self.aliases.remove(&id, kind);
         }
         self.aliases.add(&id, &definition.kind);
         let initial_status = definition.status.unwrap_or(Status::Critical);
-        let mut status = before.map_or(initial_status, |before| before.check.status);
-        let mut output = before.map_or_else(Box::default, |before| before.check.output.clone());
+        let mut status = old_check.map_or(initial_status, |old_check| old_check.check.status);
+        let mut output =
+            old_check.map_or_else(Box::default, |old_check| old_check.check.output.clone());
         if let Some(machine) = self.machines.get_mut(&id) {
             machine.redefine(now, limits);
-            if restarts {
+            if kind_changed {
                 machine.reset_first_result();
             }
         } else {
@@ -386,7 +387,7 @@ impl Core {
             self.machines.insert(id.clone(), machine);
         }
         self.unsaved.mark_check(&id);
-        if restarts {
+        if kind_changed {
             self.schedule(now, &id, &definition.kind);
         }
         let check = Check {
@@ -417,16 +418,16 @@ impl Core {
     fn record_result(&mut self, now: Instant, id: &CheckId, report: CheckResult) {
         let machine = self.machines.get_mut(id);
         let is_first = machine.is_some_and(CheckMachine::mark_first_result);
-        let Some(before) = self.state.check(id).map(|local| &local.check) else {
+        let Some(old_check) = self.state.check(id).map(|local| &local.check) else {
             return;
         };
-        let status_differs = before.status != report.status;
+        let status_differs = old_check.status != report.status;
         // Checks start out critical, so a first failure is not a status change but is still worth
         // logging.
         if status_differs || (is_first && report.status == Status::Critical) {
             log::status_changed(id, &report);
         }
-        if !status_differs && before.output == report.output {
+        if !status_differs && old_check.output == report.output {
             return;
         }
         self.state.put_report(id, report);

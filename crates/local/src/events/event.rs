@@ -173,24 +173,28 @@ impl Event {
         let id = self.id.to_string();
         // The string fields are split into those before and after `p`, the only binary field, so
         // that the keys are written in Consul's order.
-        let before = [
+        let before_payload = [
             ("ID", id.as_str()),
             ("n", &self.name),
             ("nf", &self.node_filter),
         ];
-        let after = [("sf", &*self.service_filter), ("tf", &*self.tag_filter)];
+        let after_payload = [("sf", &*self.service_filter), ("tf", &*self.tag_filter)];
         let is_present = |(_, text): &&(&str, &str)| !text.is_empty();
-        let string_count = before.iter().chain(&after).filter(is_present).count();
+        let string_count = before_payload
+            .iter()
+            .chain(&after_payload)
+            .filter(is_present)
+            .count();
         let mut writer = Writer::new(&mut out);
         // The extra entry is `v`, which is always written.
         writer.map(string_count + usize::from(!self.payload.is_empty()) + 1);
-        for (key, text) in before.iter().filter(is_present) {
+        for (key, text) in before_payload.iter().filter(is_present) {
             writer.key(key).string(text);
         }
         if !self.payload.is_empty() {
             writer.key("p").bytes(&self.payload);
         }
-        for (key, text) in after.iter().filter(is_present) {
+        for (key, text) in after_payload.iter().filter(is_present) {
             writer.key(key).string(text);
         }
         writer.key("v").unsigned(self.version);

@@ -106,13 +106,13 @@ impl Journal {
             dir_synced?;
             (file, text.len())
         };
-        let bytes = u64::try_from(length).unwrap_or(u64::MAX);
+        let file_len = u64::try_from(length).unwrap_or(u64::MAX);
         let journal = Self {
             path,
             kind,
             file,
-            valid_len: bytes,
-            rewrite_at: MIN_REWRITE_BYTES.max(bytes.saturating_mul(2)),
+            valid_len: file_len,
+            rewrite_at: MIN_REWRITE_BYTES.max(file_len.saturating_mul(2)),
             poisoned: false,
         };
         Ok((journal, content.lines))
@@ -245,7 +245,7 @@ fn encode(kind: JournalKind, lines: &[Vec<Record>]) -> Vec<u8> {
 /// Fails if the file was not replaced.
 fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), FileError> {
     let temporary = path.with_extension("new");
-    let failed = |source| FileError::new("write", path, source);
+    let write_error = |source| FileError::new("write", path, source);
     let write = || {
         // A crash may have left the temporary file behind.
         if let Err(error) = std::fs::remove_file(&temporary)
@@ -265,11 +265,11 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
     let (file, directory) = write().map_err(|source| {
         // A failure to remove the file is ignored, because the next attempt removes it too.
         drop(std::fs::remove_file(&temporary));
-        failed(source)
+        write_error(source)
     })?;
     // The rename is only durable once the directory is synced.
     let dir_synced = directory.map_or(Ok(()), |directory| directory.sync_all());
-    Ok((file, dir_synced.map_err(failed)))
+    Ok((file, dir_synced.map_err(write_error)))
 }
 
 /// Returns options for appending. A new file is only accessible to its owner, since registrations

@@ -129,12 +129,12 @@ pub(super) fn read_check(
 
 fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
     // The type name is also the key under which the parser expects the check's target.
-    let kind = check_kind.check_type().as_str();
+    let type_name = check_kind.check_type().as_str();
     match check_kind {
-        CheckKind::Maintenance => out.required(kind, true),
-        CheckKind::Ttl(ttl) => out.required(kind, ttl),
+        CheckKind::Maintenance => out.required(type_name, true),
+        CheckKind::Ttl(ttl) => out.required(type_name, ttl),
         CheckKind::Http(_, http) => {
-            out.required(kind, &http.url);
+            out.required(type_name, &http.url);
             out.optional("header", &http.header);
             out.optional("method", &http.method);
             out.optional("body", &http.body);
@@ -159,7 +159,7 @@ fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
             out.optional("tls", tls);
             out.optional("tls_skip_verify", tls_skip_verify);
             out.optional("tls_server_name", tls_server_name);
-            out.required(kind, target);
+            out.required(type_name, target);
         }
         CheckKind::H2Ping {
             target,
@@ -169,9 +169,11 @@ fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
         } => {
             out.optional("tls", tls);
             out.optional("tls_skip_verify", tls_skip_verify);
-            out.required(kind, target);
+            out.required(type_name, target);
         }
-        CheckKind::Udp(_, target) | CheckKind::OsService(_, target) => out.required(kind, target),
+        CheckKind::Udp(_, target) | CheckKind::OsService(_, target) => {
+            out.required(type_name, target);
+        }
         CheckKind::Script(_, args) => out.required("args", args),
         CheckKind::Docker {
             container,

@@ -176,10 +176,10 @@ impl JournalFiles {
             .map_err(|source| FileError::new("write", &directory, source))?;
         // Lock before opening the journals, because opening may rewrite them.
         let lock = lock(&directory)?;
-        let (registrations, lines) = Journal::open(&directory, REGISTRATIONS)?;
-        let (checks, states) = Journal::open(&directory, CHECKS)?;
+        let (registrations, registration_lines) = Journal::open(&directory, REGISTRATIONS)?;
+        let (checks, state_lines) = Journal::open(&directory, CHECKS)?;
         let (mut content, mut stored_ids) = (JournalContent::default(), StoredIds::default());
-        for record in lines.into_iter().chain(states).flatten() {
+        for record in registration_lines.into_iter().chain(state_lines).flatten() {
             stored_ids.apply(&record);
             content.apply(record);
         }

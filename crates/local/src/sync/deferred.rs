@@ -88,8 +88,8 @@ impl DeferredEntries {
             self.retry_at = Some(clock::now() + schedule::with_jitter(self.backoff));
             self.backoff = (self.backoff * 2).min(config.max_backoff);
         }
-        let first = self.first_error.clone().filter(|_| !self.is_logged)?;
+        let first_error = self.first_error.clone().filter(|_| !self.is_logged)?;
         self.is_logged = true;
-        Some(CapacityEvent::Full(count, first))
+        Some(CapacityEvent::Full(count, first_error))
     }
 }

@@ -84,8 +84,8 @@ impl LastFailure {
     /// Records a failed round. Returns whether to log it: it is the first failure, or has a new
     /// cause.
     fn record_failure(&mut self, error: &MethodError) -> bool {
-        let before = self.0.replace(error.clone());
-        before.as_ref() != Some(error)
+        let previous_error = self.0.replace(error.clone());
+        previous_error.as_ref() != Some(error)
     }
 
     /// Records a successful round. Returns whether to log it, because the previous round failed.
@@ -163,21 +163,21 @@ impl Syncer {
         full_sync_at: Instant,
         deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
-        let full_sync =
+        let is_full_sync =
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
-        let (work, state, generation) = self.collect_work(full_sync).await?;
+        let (work, state, generation) = self.collect_work(is_full_sync).await?;
         match self.send_entries(&work, &state, deferred).await {
             Ok(all_accepted) => {
                 // Release the callers that wait for this generation (the sequence number of their
                 // change), even if some entries were rejected.
                 self.shared.synced.send_replace(generation);
-                if !all_accepted && !full_sync {
+                if !all_accepted && !is_full_sync {
                     // The catalog has probably lost the service that a rejected check belongs to. A
                     // full sync will detect that.
                     self.shared.core().pending().needs_full_sync = true;
                     self.shared.sync_wake.notify_one();
                 }
-                Ok(full_sync)
+                Ok(is_full_sync)
             }
             Err(error) => {
                 let mut core = self.shared.core();
@@ -212,8 +212,8 @@ impl Syncer {
         let mut work = core.pending().take();
         if let Some(catalog) = catalog {
             let entry = catalog.catalog.node(&node.name);
-            let found = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
-            work.merge_unbounded(found);
+            let differences = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
+            work.merge_unbounded(differences);
             work.needs_full_sync = false;
         }
         self.shared.publish(&mut core);
@@ -233,8 +233,8 @@ impl Syncer {
         deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
         let operations = plan::operations(&self.shared.node.load(), state, work);
-        let mut rejected = false;
-        let mut denied = None;
+        let mut any_rejected = false;
+        let mut permission_error = None;
         for chunk in operations.chunks(MAX_OPERATIONS) {
             if self.write(chunk).await?.is_none() {
                 continue;
@@ -253,20 +253,20 @@ impl Syncer {
                         self.write(&[check]).await?;
                     }
                 } else if rejection.is_denied() {
-                    denied = Some(rejection);
+                    permission_error = Some(rejection);
                 } else {
                     tracing::error!("the catalog rejected an entry of this node: {rejection}");
-                    rejected = true;
+                    any_rejected = true;
                 }
             }
         }
         // Log once per round, not per entry.
-        if let Some(denied) = denied {
+        if let Some(permission_error) = permission_error {
             tracing::warn!(
-                "this agent lacks permission to sync some of its entries to the catalog: {denied}"
+                "this agent lacks permission to sync some of its entries to the catalog: {permission_error}"
             );
         }
-        Ok(!rejected)
+        Ok(!any_rejected)
     }
 
     /// Sends one command, which takes effect only if the catalog's node of this name belongs to
@@ -295,9 +295,9 @@ impl Syncer {
 
 fn log_capacity_event(event: Option<CapacityEvent>) {
     match event {
-        Some(CapacityEvent::Full(count, first)) => tracing::error!(
+        Some(CapacityEvent::Full(count, first_error)) => tracing::error!(
             "the catalog is full: {count} entries of this node will be retried until it \
-             has capacity: {first}"
+             has capacity: {first_error}"
         ),
         Some(CapacityEvent::Recovered) => {
             tracing::info!("the catalog has capacity again for this node's entries");

@@ -11,8 +11,11 @@ use crate::state::LocalState;
 
 /// Returns the operations that bring the catalog's copies of the pending entries up to date with
 /// `state`. A service and its checks form one registration, since the service must never be
-/// discoverable without them. Checks of existing services come before new services, because a new
-/// service's check may have taken over the former ID of an existing check.
+/// discoverable without them.
+///
+/// Checks whose service is not pending come before the pending services. One of these checks may
+/// have moved to a new ID because a pending service's check took its old ID. It must be stored
+/// under the new ID before the old one is overwritten.
 ///
 /// Checks are removed last, because a client agent sends the operations one by one. If a critical
 /// check were removed before its service is updated, the instance would briefly appear in DNS
@@ -27,34 +30,37 @@ pub(super) fn operations(
     if pending.node {
         operations.push(register(node, false, None, Vec::new()));
     }
-    let mut checks: BTreeMap<Option<&ServiceId>, Vec<Check>> = BTreeMap::new();
-    let mut removals = Vec::new();
+    let mut checks_by_service: BTreeMap<Option<&ServiceId>, Vec<Check>> = BTreeMap::new();
+    let mut check_removals = Vec::new();
     for id in &pending.checks {
         match state.check(id) {
             Some(local) => {
                 let owner = local.check.service_id.as_ref();
-                checks.entry(owner).or_default().push(local.check.clone());
+                checks_by_service
+                    .entry(owner)
+                    .or_default()
+                    .push(local.check.clone());
             }
-            None => removals.push(Operation::Deregister(Deregistration::Check(
+            None => check_removals.push(Operation::Deregister(Deregistration::Check(
                 node.name.clone(),
                 id.clone(),
             ))),
         }
     }
-    let mut services = Vec::with_capacity(pending.services.len());
+    let mut service_operations = Vec::with_capacity(pending.services.len());
     for id in &pending.services {
-        services.push(match state.service(id) {
+        service_operations.push(match state.service(id) {
             Some(service) => {
-                let service_checks = checks.remove(&Some(id)).unwrap_or_default();
+                let service_checks = checks_by_service.remove(&Some(id)).unwrap_or_default();
                 register(node, true, Some(Service::clone(service)), service_checks)
             }
             None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),
         });
     }
-    let check_lists = checks.into_values();
+    let check_lists = checks_by_service.into_values();
     operations.extend(check_lists.map(|checks| register(node, true, None, checks)));
-    operations.append(&mut services);
-    operations.append(&mut removals);
+    operations.append(&mut service_operations);
+    operations.append(&mut check_removals);
     operations
 }
 
@@ -65,9 +71,9 @@ pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
         Operation::Register(registration)
             if registration.service.is_some() || registration.checks.len() > 1 =>
         {
-            let single =
+            let register_alone =
                 |check: &Check| register(&registration.node, true, None, vec![check.clone()]);
-            registration.checks.iter().map(single).collect()
+            registration.checks.iter().map(register_alone).collect()
         }
         _ => Vec::new(),
     }

@@ -53,12 +53,18 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
     let api = Api::new(api, reader.clone(), proposer.clone());
     api.apply(&RequestContext::default(), before).await.unwrap();
     let node = node("n1");
-    let member = leader::ReconcilerConfig {
+    let reconciler_config = leader::ReconcilerConfig {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: SOON,
     };
-    leader::start(member, members(&node), reader.clone(), &proposer, &tasks);
+    leader::start(
+        reconciler_config,
+        members(&node),
+        reader.clone(),
+        &proposer,
+        &tasks,
+    );
     let config = Config {
         node: node.clone(),
         server: true,

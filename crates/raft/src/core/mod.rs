@@ -135,11 +135,11 @@ impl Core {
         let raft = self.openraft.clone();
         let mut collect = Box::pin(async move {
             let _reservation = reservation;
-            let Ok(mut written) = raft.client_write_many(commands).await else {
+            let Ok(mut responses) = raft.client_write_many(commands).await else {
                 return vec![Err(SubmitError::Stopped); count];
             };
             let mut results = Vec::with_capacity(count);
-            while let Some(result) = written.next().await {
+            while let Some(result) = responses.next().await {
                 results.push(match result {
                     Ok(Ok(written)) => written.response.0.ok_or(SubmitError::Unknown),
                     Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(SubmitError::NotLeader),

@@ -46,7 +46,7 @@ impl VoteGuard {
     /// The disk fails.
     pub(crate) fn open(directory: Option<&Path>, fresh: bool) -> io::Result<Self> {
         let marker = directory.map(|directory| directory.join(MARKER_FILE));
-        let incomplete = match &marker {
+        let is_incomplete = match &marker {
             None => fresh,
             Some(marker) if fresh => {
                 File::create(marker)?.sync_all()?;
@@ -57,7 +57,7 @@ impl VoteGuard {
             }
             Some(marker) => marker.try_exists()?,
         };
-        let state = if incomplete {
+        let state = if is_incomplete {
             State::Incomplete(None)
         } else {
             State::Complete
@@ -108,17 +108,17 @@ impl VoteGuard {
             return false;
         };
         // A new leader's commit index is reliable only once it has committed an entry of its own.
-        let reliable = committed.filter(|committed| committed.leader_id == vote.leader_id);
+        let reliable_commit = committed.filter(|committed| committed.leader_id == vote.leader_id);
         // Keep the first commit index that a leader reported as the target to reach. This server
         // cannot have lost anything that was committed later.
-        *target = target.or(reliable);
+        *target = target.or(reliable_commit);
         // Without a target, it is not yet known how much may be missing.
-        let complete = target.is_some() && local_committed >= *target;
-        if complete {
+        let is_complete = target.is_some() && local_committed >= *target;
+        if is_complete {
             *state = State::Complete;
             self.remove_marker();
         }
-        complete
+        is_complete
     }
 
     /// Removes the marker. On failure, the server merely abstains for longer than necessary after a

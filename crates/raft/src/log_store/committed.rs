@@ -35,8 +35,8 @@ impl CommitFile {
         options.read(true).write(true).create(true).truncate(false);
         let file = options.mode(0o600).open(directory.join(FILE_NAME))?;
         let mut content = [0; MAX_BYTES];
-        let bytes = file.read_at(&mut content, 0)?;
-        let content = content.get(..bytes).unwrap_or_default();
+        let length = file.read_at(&mut content, 0)?;
+        let content = content.get(..length).unwrap_or_default();
         // The file is never synced, so a torn write is expected. It counts as no stored commit
         // index.
         let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();

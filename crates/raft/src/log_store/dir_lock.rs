@@ -25,18 +25,18 @@ impl DirLock {
     /// [`OpenError`].
     pub(crate) fn acquire(directory: &Path) -> Result<Self, OpenError> {
         let (path, directory) = (directory.join(LOG_FILE), directory.to_owned());
-        let io = |source| open_io_error(&path, source);
+        let open_error = |source| open_io_error(&path, source);
         let mut builder = DirBuilder::new();
         // The log holds all replicated state, so only the owner may read it.
         builder.recursive(true).mode(0o700);
-        builder.create(&directory).map_err(io)?;
+        builder.create(&directory).map_err(open_error)?;
         // Lock the directory rather than the log file, which may not exist yet and is reopened
         // after a failed write.
-        let lock = File::open(&directory).map_err(io)?;
+        let lock = File::open(&directory).map_err(open_error)?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, lock }),
             Err(TryLockError::WouldBlock) => Err(OpenError::InUse { path }),
-            Err(TryLockError::Error(error)) => Err(io(error)),
+            Err(TryLockError::Error(error)) => Err(open_error(error)),
         }
     }
 }

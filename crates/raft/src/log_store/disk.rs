@@ -151,11 +151,11 @@ impl Disk {
     /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`DiskView`] of the file exists, and a
     /// full disk while there is no space to repair the file.
     pub(super) fn reopen(&self) -> io::Result<()> {
-        let failed = self.replace_database(None)?;
+        let failed_database = self.replace_database(None)?;
         // Reopening repairs the file. Do that outside the lock, so that readers of older entries do
         // not wait.
         let reopened = catch_panic(|| {
-            drop(failed);
+            drop(failed_database);
             // After a failed sync, the page cache may hold data that is not on the disk.
             let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
             posix_fadvise(File::open(&self.path)?, 0, 0, advice).map_err(io::Error::from)?;
@@ -202,28 +202,30 @@ fn database_builder() -> Builder {
 /// Opens the database and verifies all its pages. A new one is created under a temporary name and
 /// renamed once complete.
 fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
-    let io = |source| open_io_error(path, source);
+    let open_error = |source| open_io_error(path, source);
     let mut builder = database_builder();
-    if path.try_exists().map_err(io)? {
+    if path.try_exists().map_err(open_error)? {
         builder.set_check_integrity_on_open(true);
         return builder.open(path).map_err(|error| classify(path, error));
     }
     // A crash during creation must not leave a file that would look corrupt.
-    let unfinished = directory.join("log.redb.new");
-    match fs::remove_file(&unfinished) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io(error)),
+    let temporary_path = directory.join("log.redb.new");
+    match fs::remove_file(&temporary_path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(open_error(error)),
         _ => {}
     }
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
-    options.open(&unfinished).map_err(io)?;
-    let database = builder.create(&unfinished);
+    options.open(&temporary_path).map_err(open_error)?;
+    let database = builder.create(&temporary_path);
     let database = database.map_err(|error| classify(path, error))?;
-    initialize(&database).map_err(io_error).map_err(io)?;
-    fs::rename(&unfinished, path).map_err(io)?;
+    initialize(&database)
+        .map_err(io_error)
+        .map_err(open_error)?;
+    fs::rename(&temporary_path, path).map_err(open_error)?;
     // The rename is durable only once the directory is synced.
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(io)?;
+    synced.map_err(open_error)?;
     Ok(database)
 }
 
@@ -255,14 +257,14 @@ fn scan(
     // Purged entries may still be in the file, since they are removed gradually.
     let rows = entries.range(window.first..);
     // The id of the entry at the index of `committed`, once the scan reaches it.
-    let mut found = None;
+    let mut id_at_commit_index = None;
     for row in rows.map_err(|error| classify(path, error))? {
         let (index, value) = row.map_err(|error| classify(path, error))?;
         let index = index.value();
         let entry = decode_entry(index, value.value())
             .map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
         if committed.is_some_and(|committed| committed.index == index) {
-            found = Some(entry.log_id);
+            id_at_commit_index = Some(entry.log_id);
         }
         let appended = window.append(entry);
         appended.map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
@@ -271,7 +273,8 @@ fn scan(
         window.set_durable(u64::MAX);
     }
     // The commit file is only a hint, so use it only as far as the log confirms it.
-    let confirmed = committed.and_then(|committed| verify_commit(committed, found, window.last));
+    let confirmed =
+        committed.and_then(|committed| verify_commit(committed, id_at_commit_index, window.last));
     window.metadata.committed = window.metadata.committed.max(confirmed);
     Ok(window)
 }
@@ -313,7 +316,7 @@ fn write_transaction(
     // Immediate durability is the default: one fsync, at the commit.
     let transaction = database.begin_write()?;
     // The table borrows the transaction, so it must be dropped before the commit.
-    let more = {
+    let purged_remain = {
         let mut entries = transaction.open_table(ENTRIES)?;
         for change in changes {
             match change {
@@ -329,21 +332,21 @@ fn write_transaction(
         }
         remove_purged(&mut entries, keep_from, max_removals)?
     };
-    let mut metadata = changes.iter().filter_map(|change| match change {
+    let mut updates = changes.iter().filter_map(|change| match change {
         LogChange::Metadata(update) => Some(update),
         LogChange::Append(_) | LogChange::Truncate(_) => None,
     });
     // Most transactions contain only entries, and each opened table adds to the cost of the commit.
-    if let Some(first) = metadata.next() {
+    if let Some(first) = updates.next() {
         let mut table = transaction.open_table(METADATA)?;
-        for update in std::iter::once(first).chain(metadata) {
+        for update in std::iter::once(first).chain(updates) {
             let (name, body) = update.encode();
             let value = add_checksum(name.as_bytes(), body);
             table.insert(name, value.as_slice())?;
         }
     }
     transaction.commit()?;
-    Ok(more)
+    Ok(purged_remain)
 }
 
 /// Removes a limited number of the entries before `keep_from`, so that a large purge does not delay
@@ -362,7 +365,7 @@ fn remove_purged(
     let purged = purged.map(|row| row.map(|(index, _)| index.value()));
     // The index of the first purged entry that stays for now, if there are more than
     // `max_removals`.
-    let boundary = { purged }.nth(max_removals).transpose()?;
-    entries.retain_in(..boundary.unwrap_or(keep_from), |_, _| false)?;
-    Ok(boundary.is_some())
+    let first_remaining = { purged }.nth(max_removals).transpose()?;
+    entries.retain_in(..first_remaining.unwrap_or(keep_from), |_, _| false)?;
+    Ok(first_remaining.is_some())
 }

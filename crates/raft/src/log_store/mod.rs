@@ -381,8 +381,8 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, position: LogId) -> io::Result<()> {
         self.shared().modify(Waiter::Nobody, |log| {
-            let purged = log.purge(position);
-            purged.then_some(LogChange::Metadata(MetadataUpdate::Purged(position)))
+            let has_purged = log.purge(position);
+            has_purged.then_some(LogChange::Metadata(MetadataUpdate::Purged(position)))
         })
     }
 }

@@ -31,13 +31,13 @@ impl DiskView {
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, redb::Error> {
         let table = self.transaction.open_table(ENTRIES)?;
         let mut entries = Vec::new();
-        let (mut expected, mut bytes) = (range.start, 0);
+        let (mut expected_index, mut bytes) = (range.start, 0);
         for row in table.range(range.clone())? {
             let (index, value) = row?;
             let index = index.value();
             // The log is contiguous, so a skipped index is corruption.
-            if index != expected {
-                return Err(corrupt_entry(expected, "it is missing"));
+            if index != expected_index {
+                return Err(corrupt_entry(expected_index, "it is missing"));
             }
             let entry = decode_entry(index, value.value());
             let entry = entry.map_err(|error| corrupt_entry(index, &error.to_string()))?;
@@ -47,11 +47,11 @@ impl DiskView {
                 return Ok(entries);
             }
             entries.push(entry);
-            expected += 1;
+            expected_index += 1;
         }
         // The loop sees gaps only between rows, not a missing tail.
-        if expected < range.end {
-            return Err(corrupt_entry(expected, "it is missing"));
+        if expected_index < range.end {
+            return Err(corrupt_entry(expected_index, "it is missing"));
         }
         Ok(entries)
     }

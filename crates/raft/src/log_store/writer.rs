@@ -157,13 +157,13 @@ impl Shared {
         max_bytes: usize,
     ) -> io::Result<(Vec<Entry>, Option<OnDiskRange>)> {
         let state = self.state.lock();
-        let found = state.window.find(range, max_bytes);
+        let lookup = state.window.find(range, max_bytes);
         // Open the view under the lock, so that it contains no change accepted later.
         let view = match &self.disk {
-            Some(disk) if !found.on_disk.is_empty() => Some((disk.view()?, found.on_disk)),
+            Some(disk) if !lookup.on_disk.is_empty() => Some((disk.view()?, lookup.on_disk)),
             _ => None,
         };
-        Ok((found.recent, view))
+        Ok((lookup.recent, view))
     }
 
     /// Accepts entries, waiting until the queue has capacity for them.
@@ -271,8 +271,8 @@ impl Shared {
         let mut status = LogStatus::Closed;
         while let Some((queue, keep_from)) = self.next_batch() {
             match self.write_batch(disk, &queue, keep_from) {
-                Ok(more) => {
-                    self.finish_batch(more);
+                Ok(purged_remain) => {
+                    self.finish_batch(purged_remain);
                     queue.notify(&Ok(()));
                 }
                 Err(error) => {
@@ -297,21 +297,21 @@ impl Shared {
     fn write_batch(&self, disk: &Disk, queue: &Queue, keep_from: u64) -> io::Result<bool> {
         // Remove purged entries faster than new ones are appended, so that the file stays bounded.
         let max_removals = MIN_REMOVAL_BATCH.max(queue.entries * 2);
-        let mut waited = false;
+        let mut was_disk_full = false;
         loop {
             let error = match disk.write(&queue.changes, keep_from, max_removals) {
-                Ok(more) => {
-                    if waited {
+                Ok(purged_remain) => {
+                    if was_disk_full {
                         tracing::info!("disk space is available again: the log accepts writes");
                         self.status.send_replace(LogStatus::Open);
                     }
-                    return Ok(more);
+                    return Ok(purged_remain);
                 }
                 Err(error) if is_disk_full(&error) => error,
                 Err(error) => return Err(error),
             };
             // Log once per outage, not on every retry.
-            if !waited {
+            if !was_disk_full {
                 tracing::error!(
                     "{error}: this server stores no more writes until disk space is freed; at least {} \
                      MiB must be free",
@@ -319,7 +319,7 @@ impl Shared {
                 );
                 self.status.send_replace(LogStatus::DiskFull);
             }
-            waited = true;
+            was_disk_full = true;
             self.wait_for_space(disk, required_space(queue), error)?;
         }
     }
@@ -360,8 +360,8 @@ impl Shared {
             if state.should_close(now) || now >= until {
                 return state.should_close(now);
             }
-            let next = state.shutdown_deadline.map_or(until, |at| at.min(until));
-            self.wait(&mut state, Some(next - now));
+            let wake_at = state.shutdown_deadline.map_or(until, |at| at.min(until));
+            self.wait(&mut state, Some(wake_at - now));
         }
     }
 
@@ -375,10 +375,13 @@ impl Shared {
             let dirty_since = state.commit_dirty_since;
             let commit_deadline = dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
             // When closing, write the commit index without waiting for its delay.
-            let due = commit_deadline.is_some_and(|at| should_close || at <= now);
+            let commit_due = commit_deadline.is_some_and(|at| should_close || at <= now);
             // A pending purge does not delay closing: it resumes after the next open.
-            if !state.queue.changes.is_empty() || due || (state.purge_pending && !should_close) {
-                let batch = (state.take_batch(due), state.window.first);
+            if !state.queue.changes.is_empty()
+                || commit_due
+                || (state.purge_pending && !should_close)
+            {
+                let batch = (state.take_batch(commit_due), state.window.first);
                 drop(state);
                 // The queue is empty again, so blocked appends can continue.
                 self.capacity_available.notify_waiters();
@@ -388,8 +391,11 @@ impl Shared {
                 return None;
             }
             let deadlines = [commit_deadline, state.shutdown_deadline];
-            let next = deadlines.into_iter().flatten().min();
-            self.wait(&mut state, next.map(|at| at.saturating_duration_since(now)));
+            let wake_at = deadlines.into_iter().flatten().min();
+            self.wait(
+                &mut state,
+                wake_at.map(|at| at.saturating_duration_since(now)),
+            );
         }
     }
 
@@ -407,8 +413,8 @@ impl Shared {
         let mut state = self.state.lock();
         state.purge_pending |= purged_remain;
         // Everything is durable except what has been queued since this batch was taken.
-        let durable = state.queue.lowest.unwrap_or(u64::MAX);
-        state.window.set_durable(durable);
+        let first_not_durable = state.queue.lowest.unwrap_or(u64::MAX);
+        state.window.set_durable(first_not_durable);
     }
 
     /// Stops accepting changes, closes the file and fails all waiters.
@@ -469,12 +475,12 @@ impl State {
         self.closing || self.shutdown_deadline.is_some_and(|at| at <= now)
     }
 
-    /// Takes the queued changes. If `due` is set, also adds a write of the commit index.
-    fn take_batch(&mut self, due: bool) -> Queue {
+    /// Takes the queued changes. If `commit_due` is set, also adds a write of the commit index.
+    fn take_batch(&mut self, commit_due: bool) -> Queue {
         // `finish_batch` sets this again if purged entries remain.
         self.purge_pending = false;
         let mut queue = std::mem::take(&mut self.queue);
-        if due
+        if commit_due
             && self.commit_dirty_since.take().is_some()
             && let Some(committed) = self.window.metadata.committed
         {

@@ -103,21 +103,22 @@ impl RaftNetworkV2<Types> for Client {
         _: RPCOption,
     ) -> Result<AppendResponse, RpcFailure> {
         let link = self.append.link().await.map_err(unreachable_error)?;
-        let mut last = AppendResponse::Success;
+        let mut last_response = AppendResponse::Success;
         // A request that is too large for one message is sent in several parts.
         for part in split::split(request) {
             let request = Request::Append(part);
             let response = link.call(&request);
-            last = match await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await? {
-                Response::Append(response) => response,
-                other => return Err(unexpected_response(&other)),
-            };
+            last_response =
+                match await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await? {
+                    Response::Append(response) => response,
+                    other => return Err(unexpected_response(&other)),
+                };
             // Each part builds on the previous one, so the rest would be rejected too.
-            if last != AppendResponse::Success {
+            if last_response != AppendResponse::Success {
                 break;
             }
         }
-        Ok(last)
+        Ok(last_response)
     }
 
     fn stream_append<'s, S>(
@@ -305,15 +306,15 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                 self.finished = false;
                 Ok(Ok(sent.last))
             }
-            Response::Append(AppendResponse::PartialSuccess(until)) => {
+            Response::Append(AppendResponse::PartialSuccess(acked_up_to)) => {
                 // The requests that were sent after this one assume that all of its entries were
                 // accepted.
-                self.finished = until != sent.last;
-                if until > sent.last {
+                self.finished = acked_up_to != sent.last;
+                if acked_up_to > sent.last {
                     let message = "the server acknowledged more entries than were sent";
                     return Err(network_error(message));
                 }
-                Ok(Ok(until))
+                Ok(Ok(acked_up_to))
             }
             Response::Append(AppendResponse::Conflict) => match sent.previous {
                 Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),

@@ -108,16 +108,16 @@ impl Connection {
         mut reader: LinkReader,
         mut writer: LinkWriter,
     ) -> io::Result<()> {
-        let snapshots = self.peer.purpose == Purpose::Snapshot;
+        let carries_snapshots = self.peer.purpose == Purpose::Snapshot;
         loop {
             let has_capacity =
                 self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES;
             // A partly received message has its own deadline, so the idle timeout does not apply to
             // it.
-            let idle = self.in_flight.is_empty()
+            let is_idle = self.in_flight.is_empty()
                 && self.pending_chunks == 0
                 && !reader.has_partial_frame();
-            let paused = clock::now();
+            let wait_started = clock::now();
             tokio::select! {
                 frame = reader.next_frame(), if has_capacity => {
                     let Some(frame) = frame? else {
@@ -130,12 +130,12 @@ impl Connection {
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     self.finish_request(done)?;
                 }
-                received = self.snapshot_responses.recv(), if snapshots => {
+                received = self.snapshot_responses.recv(), if carries_snapshots => {
                     let received = received.ok_or(io::ErrorKind::BrokenPipe)?;
                     self.pending_chunks = self.pending_chunks.saturating_sub(1);
                     message::encode_into(&mut self.out, &received)?;
                 }
-                () = sleep_until(self.idle_deadline), if idle => self.on_idle()?,
+                () = sleep_until(self.idle_deadline), if is_idle => self.on_idle()?,
             }
             // Collect everything that is ready, so that the responses share one write.
             while let Some(Some(done)) = self.in_flight.next().now_or_never() {
@@ -144,11 +144,11 @@ impl Connection {
             // Time in which we were not reading must not count against the peer's deadline for
             // finishing a message.
             if !has_capacity {
-                reader.extend_deadline(clock::now().saturating_duration_since(paused));
+                reader.extend_deadline(clock::now().saturating_duration_since(wait_started));
             }
-            let paused = clock::now();
+            let flush_started = clock::now();
             self.flush_responses(&mut writer).await?;
-            reader.extend_deadline(clock::now().saturating_duration_since(paused));
+            reader.extend_deadline(clock::now().saturating_duration_since(flush_started));
         }
     }
 
@@ -216,12 +216,12 @@ impl Connection {
             return validate_commands(commands);
         }
         // `joining` is the sender's cluster id, if this server was in no cluster at the handshake.
-        let Some(theirs) = self.peer.joining else {
+        let Some(sender_cluster) = self.peer.joining else {
             return Ok(Ok(()));
         };
         // This server may have joined a cluster since the handshake.
         match self.service.cluster_id() {
-            Some(ours) if ours == theirs => self.peer.joining = None,
+            Some(ours) if ours == sender_cluster => self.peer.joining = None,
             Some(_) => return Err(invalid_data("this server has joined another cluster")),
             None => {}
         }
@@ -229,7 +229,9 @@ impl Connection {
         // it cannot help to bootstrap two clusters. A pre-vote promises nothing, so it does not
         // bind the server.
         let is_real_vote = matches!(request, Request::Vote { pre_vote, .. } if !pre_vote);
-        if is_real_vote && self.peer.joining.is_some() && !self.peer.voted_cluster.try_bind(theirs)
+        if is_real_vote
+            && self.peer.joining.is_some()
+            && !self.peer.voted_cluster.try_bind(sender_cluster)
         {
             let reason = "this server has just voted in another cluster";
             return Ok(Err(reason.to_owned()));

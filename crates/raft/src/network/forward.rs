@@ -59,7 +59,7 @@ impl PeerClient for Forwarder {
     ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
         let target = self.leader_target(leader, address);
         let link = target.link().await?;
-        let expected = commands.len();
+        let command_count = commands.len();
         let mut pending: Vec<PendingResponse> = Vec::new();
         // Send all batches before waiting for any response, so that together they take one round
         // trip.
@@ -71,7 +71,7 @@ impl PeerClient for Forwarder {
                 Err(error) => return Err(PeerError::Unknown(error.to_string())),
             }
         }
-        let mut outcomes = Vec::with_capacity(expected);
+        let mut outcomes = Vec::with_capacity(command_count);
         for mut response in pending {
             match response.wait().await? {
                 Response::Propose(results) => {
@@ -82,8 +82,8 @@ impl PeerClient for Forwarder {
             }
         }
         // Results are matched to commands by position, so a wrong count makes all of them useless.
-        if outcomes.len() != expected {
-            let message = format!("{} results for {expected} commands", outcomes.len());
+        if outcomes.len() != command_count {
+            let message = format!("{} results for {command_count} commands", outcomes.len());
             return Err(PeerError::Unknown(message));
         }
         Ok(outcomes)
@@ -130,8 +130,8 @@ fn split_batches(commands: Vec<Bytes>) -> Vec<Vec<Proposal>> {
     let mut remaining_bytes = 0;
     for command in commands {
         let bytes = command.len();
-        let full = |batch: &Vec<_>| batch.len() == MAX_COMMANDS;
-        if bytes > remaining_bytes || batches.last().is_none_or(full) {
+        let is_full = |batch: &Vec<_>| batch.len() == MAX_COMMANDS;
+        if bytes > remaining_bytes || batches.last().is_none_or(is_full) {
             batches.push(Vec::new());
             remaining_bytes = MAX_BATCH_BYTES;
         }

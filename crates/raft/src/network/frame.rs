@@ -121,8 +121,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let started = *self.started.get_or_insert_with(clock::now);
         let announced = self.buffer.first_chunk::<PREFIX_BYTES>();
         let announced = announced.map_or(0, |prefix| u32::from_be_bytes(*prefix));
-        let slack = Duration::from_secs(u64::from(announced) / MIN_BYTES_PER_SECOND);
-        Some(started + MESSAGE_TIMEOUT + slack)
+        let transfer_time = Duration::from_secs(u64::from(announced) / MIN_BYTES_PER_SECOND);
+        Some(started + MESSAGE_TIMEOUT + transfer_time)
     }
 
     /// Charges the buffered bytes to the quota.
@@ -131,17 +131,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return Ok(());
         };
         let reserved = self.reservation.as_ref().map_or(0, Reservation::units);
-        let more = (self.buffer.len() / QUOTA_UNIT).saturating_sub(reserved);
-        if more == 0 {
+        let missing_units = (self.buffer.len() / QUOTA_UNIT).saturating_sub(reserved);
+        if missing_units == 0 {
             return Ok(());
         }
         let message = "too many buffered bytes from peers outside the cluster";
-        let full = || io::Error::new(io::ErrorKind::QuotaExceeded, message);
+        let quota_exceeded = || io::Error::new(io::ErrorKind::QuotaExceeded, message);
         // Fail rather than wait, so that non-members cannot block each other while holding memory.
-        let more = quota.try_reserve(more).ok_or_else(full)?;
+        let extra = quota
+            .try_reserve(missing_units)
+            .ok_or_else(quota_exceeded)?;
         match &mut self.reservation {
-            Some(reserved) => reserved.merge(more),
-            None => self.reservation = Some(more),
+            Some(reserved) => reserved.merge(extra),
+            None => self.reservation = Some(extra),
         }
         Ok(())
     }

@@ -45,7 +45,9 @@ impl VotedCluster {
     pub(super) fn try_bind(&self, cluster: u128) -> bool {
         let mut bound = self.0.lock();
         let now = clock::now();
-        if bound.is_some_and(|(to, since)| to != cluster && now < since + VOTE_BINDING_TIME) {
+        if bound
+            .is_some_and(|(bound_to, since)| bound_to != cluster && now < since + VOTE_BINDING_TIME)
+        {
             return false;
         }
         *bound = Some((cluster, now));

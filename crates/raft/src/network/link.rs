@@ -168,7 +168,7 @@ impl Link {
         // `None` means that the connection has closed. A call registered after that would wait
         // forever.
         match &mut *self.shared.pending.lock() {
-            Some(all) => all.insert(number, pending),
+            Some(calls) => calls.insert(number, pending),
             None => return Err(closed()),
         };
         let bytes = frame.len();
@@ -182,7 +182,8 @@ impl Link {
     /// # Errors
     /// [`PeerError`].
     pub(super) async fn call(&self, body: &Request) -> Result<Response, PeerError> {
-        self.send(body).await?.1.wait().await
+        let (_size, mut response) = self.send(body).await?;
+        response.wait().await
     }
 }
 
@@ -248,8 +249,8 @@ impl Shared {
     /// `InvalidData`: the response has an implausibly high Raft term, which this server would
     /// otherwise adopt and persist.
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
-        let mut pending = self.pending.lock();
-        let pending = pending.as_mut().and_then(|it| it.remove(&message.number));
+        let mut calls = self.pending.lock();
+        let pending = calls.as_mut().and_then(|it| it.remove(&message.number));
         // Nothing is pending for a pong, whose arrival has already shown that the server is alive.
         let Some(pending) = pending else {
             return Ok(());
@@ -290,9 +291,9 @@ async fn write_loop(
 ) -> io::Result<()> {
     while let Some(mut bytes) = frames.recv().await {
         while bytes.len() < WRITE_BATCH_BYTES
-            && let Ok(more) = frames.try_recv()
+            && let Ok(next_frame) = frames.try_recv()
         {
-            bytes.extend_from_slice(&more);
+            bytes.extend_from_slice(&next_frame);
         }
         timeout(WRITE_TIMEOUT, write_and_flush(&mut write_half, &bytes)).await??;
     }

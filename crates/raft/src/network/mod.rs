@@ -114,8 +114,8 @@ impl Network {
                 .retain(|_, target| Arc::strong_count(target) > 1);
         }
         let dialler = &self.dialler;
-        let new = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);
-        let target = self.heartbeat_targets.entry(id).or_insert_with(new);
+        let new_target = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);
+        let target = self.heartbeat_targets.entry(id).or_insert_with(new_target);
         // A cached connection may have been created before the Raft log recorded a new address.
         target.set_address(peer.address);
         Arc::clone(target)

@@ -31,8 +31,9 @@ pub(super) async fn send_snapshot(
     vote: Vote,
     snapshot: SnapshotWithMeta,
 ) -> Result<SnapshotResponse, SendError> {
-    let begun = link.send(&Request::SnapshotBegin).await;
-    let mut in_flight = VecDeque::from([begun.map_err(network_error)?.1]);
+    let sent = link.send(&Request::SnapshotBegin).await;
+    let (_size, pending_ack) = sent.map_err(network_error)?;
+    let mut in_flight = VecDeque::from([pending_ack]);
     // The snapshot file may be gone because a newer snapshot has replaced it. openraft retries
     // after this error.
     let read_error = |error| unreachable_error(format!("cannot read the snapshot: {error}"));
@@ -47,7 +48,8 @@ pub(super) async fn send_snapshot(
             break;
         }
         let sent = link.send(&Request::SnapshotChunk(ByteString(chunk))).await;
-        in_flight.push_back(sent.map_err(network_error)?.1);
+        let (_size, pending_ack) = sent.map_err(network_error)?;
+        in_flight.push_back(pending_ack);
         // The receiver's queue is bounded, and it closes a connection that overruns it.
         if in_flight.len() >= MAX_CHUNKS_IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
@@ -56,8 +58,8 @@ pub(super) async fn send_snapshot(
         }
     }
     // Wait for all chunks first, so that a failed one is reported with its own error.
-    for chunk in in_flight {
-        wait_for_ack(chunk).await?;
+    for pending_ack in in_flight {
+        wait_for_ack(pending_ack).await?;
     }
     let end = Request::SnapshotEnd {
         vote,
@@ -72,9 +74,9 @@ pub(super) async fn send_snapshot(
     }
 }
 
-async fn wait_for_ack(mut chunk: PendingResponse) -> Result<(), SendError> {
+async fn wait_for_ack(mut pending_ack: PendingResponse) -> Result<(), SendError> {
     let timed_out = "timed out waiting for a snapshot chunk to be stored";
-    match await_response(chunk.wait(), CHUNK_TIMEOUT, timed_out).await? {
+    match await_response(pending_ack.wait(), CHUNK_TIMEOUT, timed_out).await? {
         Response::SnapshotAck => Ok(()),
         other => Err(unexpected_response(&other).into()),
     }

@@ -103,8 +103,8 @@ impl Server {
         // The permit is taken before reading, so that silent peers cannot hold an unbounded number
         // of tasks.
         let handshake_permit = self.handshakes.try_acquire(peer.ip());
-        let full = |_| Rejection(RejectReason::Crowded, "too many connections".to_owned());
-        let handshake_permit = handshake_permit.map_err(full)?;
+        let too_many = |_| Rejection(RejectReason::Crowded, "too many connections".to_owned());
+        let handshake_permit = handshake_permit.map_err(too_many)?;
         let (reader, mut writer) = tokio::io::split(connection);
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
         let hello = read_hello(&mut reader).await?;
@@ -122,8 +122,8 @@ impl Server {
             send_welcome(&mut writer, &Welcome::Rejected(text.clone())).await?;
         }
         let inbound = admitted?;
-        let accepted = self.build_welcome(inbound.purpose).map_err(disconnected)?;
-        send_welcome(&mut writer, &accepted).await?;
+        let welcome = self.build_welcome(inbound.purpose).map_err(disconnected)?;
+        send_welcome(&mut writer, &welcome).await?;
         // The peer now holds a member or non-member permit instead.
         drop(handshake_permit);
         if inbound.purpose.is_handshake_only() {
@@ -200,16 +200,16 @@ impl Server {
         // Membership is checked by address, not by the claimed id, so that a peer outside the
         // cluster cannot use up the members' permits.
         let is_member = self.service.is_member(address);
-        let limits = if is_member {
+        let limiter = if is_member {
             &self.members
         } else {
             &self.non_members
         };
-        let full = |_| {
+        let too_many = |_| {
             let text = format!("too many connections from {address}");
             Rejection(RejectReason::Crowded, text)
         };
-        let permit = limits.try_acquire(address).map_err(full)?;
+        let permit = limiter.try_acquire(address).map_err(too_many)?;
         Ok(InboundPeer {
             purpose,
             from,

@@ -19,14 +19,14 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
         return vec![request];
     }
     // Creates an empty part that follows the entry `previous`.
-    let part = |previous: Option<LogId>| AppendRequest {
+    let empty_part = |previous: Option<LogId>| AppendRequest {
         vote: request.vote,
         prev_log_id: previous,
         entries: Vec::new(),
         leader_commit: request.leader_commit,
     };
     let mut parts = Vec::new();
-    let (mut current, mut current_bytes) = (part(request.prev_log_id), 0);
+    let (mut current, mut current_bytes) = (empty_part(request.prev_log_id), 0);
     for entry in request.entries {
         let bytes = entry_size(&entry);
         // A part always takes its first entry, however large.
@@ -35,8 +35,8 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
         {
             // Each part names the last entry of the part before it as its previous entry, which the
             // follower's consistency check requires.
-            let next = part(Some(last.log_id));
-            parts.push(std::mem::replace(&mut current, next));
+            let next_part = empty_part(Some(last.log_id));
+            parts.push(std::mem::replace(&mut current, next_part));
             current_bytes = 0;
         }
         current_bytes += bytes;

@@ -103,12 +103,12 @@ impl Dialler {
                 return Err(dial_error(address, text));
             }
         };
-        let ours = *self.cluster.borrow();
-        let proven = ours
+        let our_cluster = *self.cluster.borrow();
+        let is_proven = our_cluster
             .zip(proof.as_ref())
-            .is_some_and(|(ours, proof)| challenge.verify(proof, ours, id, &info));
+            .is_some_and(|(our_cluster, proof)| challenge.verify(proof, our_cluster, id, &info));
         Ok(Identity {
-            relation: match (proven, proof, initialized) {
+            relation: match (is_proven, proof, initialized) {
                 (true, ..) => ClusterRelation::SameCluster,
                 // A server is in no cluster only if it has neither a cluster id nor a log.
                 (false, None, false) => ClusterRelation::NoCluster,
@@ -132,11 +132,11 @@ impl Dialler {
             .map_err(|error| dial_error(address, error))?;
         let (reader, mut writer) = tokio::io::split(connection);
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
-        let ours = *self.cluster.borrow();
+        let our_cluster = *self.cluster.borrow();
         let hello = Hello {
             // An inquiry or identity request, which consists of only the handshake, goes to an
             // unverified peer. That peer must not learn the cluster id, which is a secret.
-            cluster: ours.filter(|_| !purpose.is_handshake_only()),
+            cluster: our_cluster.filter(|_| !purpose.is_handshake_only()),
             from: self.id,
             to,
             purpose,
@@ -287,13 +287,13 @@ impl Target {
     /// is the expected server before it is sent the cluster id.
     async fn connect(&self) -> Result<(HandshakenConnection, bool), PeerError> {
         let dialler = &self.dialler;
-        let in_log = *self.address_in_log.lock();
+        let address_in_log = *self.address_in_log.lock();
         let connect_to = |address| dialler.connect(address, Some(self.id), self.purpose);
         let hinted = dialler.hints.address(self.id);
-        let Some(hinted) = hinted.filter(|hinted| *hinted != in_log) else {
-            return connect_to(in_log).await;
+        let Some(hinted) = hinted.filter(|hinted| *hinted != address_in_log) else {
+            return connect_to(address_in_log).await;
         };
-        let proven = async {
+        let proven_address = async {
             let identity = dialler.identify(self.id, hinted).await.ok()?;
             // The proof covers the server's address, so an attacker cannot relay the real server's
             // proof from another address.
@@ -303,9 +303,9 @@ impl Target {
         };
         // Try both addresses at once, so that a server that has moved is found without waiting for
         // a dial timeout.
-        match select(pin!(connect_to(in_log)), pin!(proven)).await {
+        match select(pin!(connect_to(address_in_log)), pin!(proven_address)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
-            Either::Left((Err(error), proven)) => match proven.await {
+            Either::Left((Err(error), proven_address)) => match proven_address.await {
                 Some(hinted) => connect_to(hinted).await,
                 None => Err(error),
             },

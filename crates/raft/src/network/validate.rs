@@ -140,13 +140,13 @@ impl Validator {
         }
         // Terms never decrease along a log, so index order and leader order must agree.
         if let (Some(last), Some(commit)) = (last, commit) {
-            let ordered = if commit.index > last.index {
+            let is_ordered = if commit.index > last.index {
                 commit.leader_id >= last.leader_id
             } else {
                 commit.leader_id <= last.leader_id
             };
             let reason = "the commit index is inconsistent with the entries";
-            reject_if(!ordered, reason)?;
+            reject_if(!is_ordered, reason)?;
         }
         // The ids are ordered, so checking the last one covers the others.
         for id in last.into_iter().chain(commit) {
@@ -203,19 +203,24 @@ impl Validator {
     /// Checks that a term is plausible. A server that has neither voted nor stored an entry accepts
     /// any term up to `MAX_TERM_OR_INDEX`.
     fn check_term(&self, term: u64) -> io::Result<()> {
-        let ahead = match self.local {
+        let max_ahead = match self.local {
             LogPosition { term: 0, index: 0 } => MAX_TERM_OR_INDEX,
             LogPosition { .. } => MAX_TERMS_AHEAD,
         };
-        check_plausible("term", term, self.local.term, ahead)
+        check_plausible("term", term, self.local.term, max_ahead)
     }
 }
 
-/// Checks that `number`, a term or an index from a peer, is at most `ahead` beyond the local value
-/// `newest`.
-pub(super) fn check_plausible(what: &str, number: u64, newest: u64, ahead: u64) -> io::Result<()> {
-    if number > newest.saturating_add(ahead).min(MAX_TERM_OR_INDEX) {
-        let reason = format!("{what} {number} is implausibly far ahead of {newest}");
+/// Checks that `number`, a term or an index from a peer, is at most `max_ahead` beyond `local`, the
+/// corresponding value on this server.
+pub(super) fn check_plausible(
+    what: &str,
+    number: u64,
+    local: u64,
+    max_ahead: u64,
+) -> io::Result<()> {
+    if number > local.saturating_add(max_ahead).min(MAX_TERM_OR_INDEX) {
+        let reason = format!("{what} {number} is implausibly far ahead of {local}");
         return Err(invalid_data(&reason));
     }
     Ok(())

@@ -132,7 +132,7 @@ impl PeerService for Node {
 
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
         let limit = self.core.write_timeout;
-        let error = |submit_error| match submit_error {
+        let to_propose_error = |submit_error| match submit_error {
             // The follower will wait for another leader.
             SubmitError::NotLeader | SubmitError::Stopped | SubmitError::DiskFull => {
                 ProposeError::NoLeader
@@ -141,12 +141,14 @@ impl PeerService for Node {
         };
         // An oversized entry could never be replicated, so check the size here, although the
         // follower should already have checked it.
-        let size = commands.iter().try_for_each(proposer::validate_size);
-        if let Err(too_large) = size {
+        let size_check = commands.iter().try_for_each(proposer::validate_size);
+        if let Err(too_large) = size_check {
             return vec![Err(too_large); commands.len()];
         }
         let results = self.inbox.submit(commands).await.into_iter();
-        results.map(|result| result.map_err(error)).collect()
+        results
+            .map(|result| result.map_err(to_propose_error))
+            .collect()
     }
 
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
@@ -218,8 +220,8 @@ impl Node {
         let Some(committed) = metrics.local_committed.filter(|_| is_current) else {
             return Ok(());
         };
-        let first = request.prev_log_id.iter();
-        let mut ids = first.chain(request.entries.iter().map(|entry| &entry.log_id));
+        let previous = request.prev_log_id.iter();
+        let mut ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
         if ids.all(|id| is_consistent(id, &committed)) {
             return Ok(());
         }
@@ -245,9 +247,9 @@ impl Node {
             return Err(node_failure("the snapshot contradicts the committed log"));
         }
         let (snapshots, meta, image) = (self.snapshots.clone(), meta.clone(), image.clone());
-        let read = tokio::task::spawn_blocking(move || snapshots.verify(&meta, &image));
-        let read = read.await.map_err(node_failure)?;
-        read.map_err(node_failure)
+        let verified = tokio::task::spawn_blocking(move || snapshots.verify(&meta, &image));
+        let verified = verified.await.map_err(node_failure)?;
+        verified.map_err(node_failure)
     }
 }
 

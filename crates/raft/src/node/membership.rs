@@ -179,11 +179,11 @@ impl Core {
         let status = Arc::clone(&self.status.borrow());
         let voters = status.servers.iter().filter(|server| server.voter);
         // Choose the most up-to-date voter that is responding.
-        let others = voters.filter_map(|server| {
+        let candidates = voters.filter_map(|server| {
             let contact = contacts.get(&server.id).filter(|it| it.responsive)?;
             Some((contact.matched?, server.id))
         });
-        let Some((_, successor)) = others.max() else {
+        let Some((_, successor)) = candidates.max() else {
             return false;
         };
         let requested = self.openraft.trigger().transfer_leader(successor).await;

@@ -27,11 +27,11 @@ use crate::types::Types;
 /// run on openraft's thread and end with it.
 pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
     register_gauges(&core.status, metrics);
-    let log = core.log_status.clone();
+    let log_status = core.log_status.clone();
     metrics.register_gauge_fn(
         "raft_log_full",
         "1 while the Raft log cannot be written because the disk is full, else 0",
-        move || f64::from(u8::from(*log.borrow() == LogStatus::DiskFull)),
+        move || f64::from(u8::from(*log_status.borrow() == LogStatus::DiskFull)),
     );
     let help = "Times that this server has learned of a new leader";
     let leader_changes = metrics.register("raft_leader_changes", help, Counter::default());
@@ -50,9 +50,15 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
 
 /// Transfers leadership to another server while the disk is full.
 async fn step_down_while_disk_full(core: Core) {
-    let mut log = core.log_status.clone();
+    let mut log_status = core.log_status.clone();
     // The loop ends when the log drops its sender.
-    while { log.wait_for(|now| *now == LogStatus::DiskFull).await }.is_ok() {
+    while {
+        log_status
+            .wait_for(|status| *status == LogStatus::DiskFull)
+            .await
+    }
+    .is_ok()
+    {
         core.step_down().await;
         // The transfer may have failed, or this server may be elected again, so keep checking.
         tokio::time::sleep(core.timers.max_silence).await;
@@ -120,12 +126,12 @@ impl Observer {
             // things are published immediately: a new leader, the confirmation of this server's
             // leadership by a quorum, and the first applied entry, which reads wait for. To see the
             // confirmation, an unconfirmed leader refreshes at every change of the metrics.
-            let unconfirmed = self.refresh();
+            let is_unconfirmed = self.refresh();
             let nothing_applied = self.core.status.borrow().applied == Index::ZERO;
             let tick = tokio::time::sleep(self.core.timers.heartbeat);
             let ended = tokio::select! {
                 changed = state_changes.changed() => changed.is_err(),
-                changed = all_metrics.changed(), if unconfirmed => changed.is_err(),
+                changed = all_metrics.changed(), if is_unconfirmed => changed.is_err(),
                 _ = applied.changed(), if nothing_applied => false,
                 () = tick => false,
             };
@@ -172,19 +178,19 @@ impl Observer {
         let servers = Server::from_membership(membership);
         let now = clock::now();
         // openraft has its own instant type, so convert through the elapsed time.
-        let acked = metrics.last_quorum_acked.map(|acked| acked.elapsed());
-        let acked = acked.and_then(|ago| now.checked_sub(ago));
+        let since_quorum_ack = metrics.last_quorum_acked.map(|acked| acked.elapsed());
+        let quorum_acked_at = since_quorum_ack.and_then(|ago| now.checked_sub(ago));
         let is_single = membership.voter_ids().eq([self.core.id]);
         let last_heard = match metrics.state {
             // A single voter is its own majority, and gets no acknowledgements.
             ServerState::Leader if is_single => Some(now),
-            ServerState::Leader => acked,
+            ServerState::Leader => quorum_acked_at,
             _ => *self.core.last_heard.lock(),
         };
-        let within = |limit: Duration| last_heard.is_some_and(|then| now < then + limit);
+        let heard_within = |limit: Duration| last_heard.is_some_and(|then| now < then + limit);
         let (role, leader) = match metrics.state {
             _ if metrics.running_state.is_err() => (Role::Stopped, None),
-            ServerState::Leader if within(self.core.timers.lease) => {
+            ServerState::Leader if heard_within(self.core.timers.lease) => {
                 (Role::Leader, Some(self.core.id))
             }
             // The lease has expired, so another leader may have been elected.
@@ -192,7 +198,7 @@ impl Observer {
             state => {
                 let leader = metrics.current_leader;
                 // openraft remembers a leader until the next term, however long it has been silent.
-                let leader = leader.filter(|_| within(self.core.timers.max_silence));
+                let leader = leader.filter(|_| heard_within(self.core.timers.max_silence));
                 // Before bootstrap, openraft calls every server a learner.
                 let is_learner = state == ServerState::Learner && !servers.is_empty();
                 let role = if is_learner {
@@ -208,8 +214,8 @@ impl Observer {
         let leader_peer = leader.and_then(|leader| membership.get_node(&leader));
         let address = leader_peer.map(|peer| peer.address);
         let index = |id: Option<u64>| Index(id.unwrap_or(0));
-        let local = metrics.local_committed.map(|id| id.index);
-        let cluster = metrics.cluster_committed.map(|id| id.index);
+        let local_commit = metrics.local_committed.map(|id| id.index);
+        let cluster_commit = metrics.cluster_committed.map(|id| id.index);
         Status {
             role,
             term: metrics.current_term,
@@ -222,7 +228,7 @@ impl Observer {
             log_incomplete: !self.core.vote_guard.is_complete(),
             joint_consensus: membership.get_joint_config().len() > 1,
             last_log: index(metrics.last_log_index),
-            committed: index(local.max(cluster)),
+            committed: index(local_commit.max(cluster_commit)),
             applied: *self.core.applied.borrow(),
         }
     }
@@ -238,7 +244,7 @@ impl Observer {
             if status.leader != published.leader {
                 self.log_leader(&status);
             }
-            let same = status.role == published.role
+            let is_unchanged = status.role == published.role
                 && status.term == published.term
                 && status.leader == published.leader
                 && status.leader_address == published.leader_address
@@ -249,7 +255,7 @@ impl Observer {
                 && (status.applied == Index::ZERO) == (published.applied == Index::ZERO);
             // Always store it, so that readers see fresh indexes even without a notification.
             *published = Arc::new(status);
-            !same
+            !is_unchanged
         });
     }
 
@@ -267,9 +273,10 @@ impl Observer {
             return;
         };
         self.leader_changes.inc();
-        let known = status.servers.iter().find(|server| server.id == leader);
+        let leader_entry = status.servers.iter().find(|server| server.id == leader);
         // A new server hears from the leader before it learns the servers' names.
-        let name = known.map_or_else(|| leader.to_string(), |server| server.peer.name.clone());
+        let name =
+            leader_entry.map_or_else(|| leader.to_string(), |server| server.peer.name.clone());
         tracing::info!("server {name} is the leader, term {term}");
     }
 }

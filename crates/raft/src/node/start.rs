@@ -97,12 +97,12 @@ async fn run(
     // Keep only these parts of the node. Holding the node itself would prevent it from ever being
     // dropped.
     let (raft, log) = (node.core.openraft.clone(), node.log.clone());
-    let running = node.shutdown_guard.token().clone();
+    let node_dropped = node.shutdown_guard.token().clone();
     // If the caller is gone, the node is dropped here, which ends the wait below.
     drop(ready.send(opened));
     tokio::select! {
         () = stopping.cancelled() => {}
-        () = running.cancelled() => {}
+        () = node_dropped.cancelled() => {}
     }
     let shutdown = tokio::time::timeout(SHUTDOWN_TIMEOUT, raft.shutdown());
     if shutdown.await.is_err() {
@@ -146,9 +146,9 @@ async fn open(
     // status would list no servers right after the start.
     if let Some(last) = last {
         let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
-        let progress = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
-        let progress = wait.metrics(progress, "the stored log is reported");
-        progress.await.map_err(log_error)?;
+        let reports_log = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
+        let reported = wait.metrics(reports_log, "the stored log is reported");
+        reported.await.map_err(log_error)?;
     }
     let timers = Timers::new(config.multiplier);
     let core = Core {
@@ -170,7 +170,7 @@ async fn open(
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     // Just before it last stopped, this server may have promised a leader not to vote for another
     // candidate until the lease expires.
-    let promised = log.has_vote_or_entries();
+    let may_have_promised = log.has_vote_or_entries();
     let node = Node {
         reads: reads::ReadQueues::start(&core),
         core,
@@ -181,7 +181,7 @@ async fn open(
         snapshots,
         runtime: tokio::runtime::Handle::current(),
         membership_lock: Arc::default(),
-        no_votes_until: promised.then(|| clock::now() + timers.lease),
+        no_votes_until: may_have_promised.then(|| clock::now() + timers.lease),
         shutdown_guard: CancellationToken::new().drop_guard(),
     };
     let node = Arc::new(node);

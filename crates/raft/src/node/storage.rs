@@ -32,12 +32,13 @@ impl Storage {
     /// [`StartError`]: the directory is locked by another process, belongs to another server, or is corrupt.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
         let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
-        let fresh = log.owner().is_none() && !log.has_vote_or_entries();
+        let is_fresh = log.owner().is_none() && !log.has_vote_or_entries();
         // For a fresh log, the vote guard writes a marker file that keeps this server from voting
         // until it has caught up. That must happen before this server is recorded as the log's
         // owner. A log with an owner no longer looks fresh, so in the other order a crash between
         // the two steps would leave the marker unwritten for good.
-        let vote_guard = VoteGuard::open(config.directory.as_deref(), fresh).map_err(log_error)?;
+        let vote_guard =
+            VoteGuard::open(config.directory.as_deref(), is_fresh).map_err(log_error)?;
         claim_ownership(&log, &config).await?;
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
@@ -67,12 +68,13 @@ async fn open_log_and_snapshots(
     // Lock first: opening the snapshots deletes files that a running server may be writing.
     let dir_lock = directory.as_deref().map(DirLock::acquire).transpose();
     let dir_lock = dir_lock.map_err(log_error)?;
-    let reading = tokio::task::spawn_blocking(move || SnapshotStore::open(directory.as_deref()));
+    let reading_snapshots =
+        tokio::task::spawn_blocking(move || SnapshotStore::open(directory.as_deref()));
     let tasks = tasks.clone();
-    let opening = tokio::task::spawn_blocking(move || LogStore::open_locked(dir_lock, &tasks));
-    let log = opening.await.map_err(log_error)?.map_err(log_error)?;
+    let opening_log = tokio::task::spawn_blocking(move || LogStore::open_locked(dir_lock, &tasks));
+    let log = opening_log.await.map_err(log_error)?.map_err(log_error)?;
     tracing::debug!("the log was read in {:?}", start.elapsed());
-    let read = reading.await.map_err(log_error)?;
+    let read = reading_snapshots.await.map_err(log_error)?;
     let (snapshots, loaded) = read.map_err(log_error)?;
     tracing::debug!("the snapshot was read in {:?}", start.elapsed());
     Ok((log, snapshots, loaded))

@@ -50,9 +50,9 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
 /// Reads the header, leaving `input` at the start of the state.
 pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     // The magic number (8 bytes), the format (2) and the length (4).
-    let mut start = [0; 14];
-    input.read_exact(&mut start)?;
-    let mut fields = FieldReader(&start);
+    let mut prefix = [0; 14];
+    input.read_exact(&mut prefix)?;
+    let mut fields = FieldReader(&prefix);
     if fields.take::<8>()? != MAGIC {
         return Err(HeaderError::Corrupt("wrong magic number"));
     }
@@ -73,7 +73,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     }
     let mut checksum = [0; 4];
     input.read_exact(&mut checksum)?;
-    if u32::from_le_bytes(checksum) != crc32c::crc32c_append(crc32c::crc32c(&start), &body) {
+    if u32::from_le_bytes(checksum) != crc32c::crc32c_append(crc32c::crc32c(&prefix), &body) {
         return Err(HeaderError::Corrupt("the checksum does not match"));
     }
     let mut fields = FieldReader(&body);

@@ -45,16 +45,16 @@ impl AppliedBytes {
     /// Records bytes applied up to `index`. Returns whether it is time to check for compaction.
     pub(super) fn add(&mut self, index: Index, bytes: u64) -> bool {
         self.total += bytes;
-        let marked = self.marks.back().map_or(0, |(_, total)| *total);
+        let total_at_last_mark = self.marks.back().map_or(0, |(_, total)| *total);
         // Add a mark only once per `step` bytes, which bounds both the number of marks and the
         // number of compaction checks.
-        if self.total < marked + self.step {
+        if self.total < total_at_last_mark + self.step {
             return false;
         }
         self.marks.push_back((index, self.total));
         // Drop old marks, but keep the newest mark that is followed by at least `threshold` bytes.
-        while let Some((_, second)) = self.marks.get(1)
-            && self.total - second >= self.threshold
+        while let Some((_, total_at_second_mark)) = self.marks.get(1)
+            && self.total - total_at_second_mark >= self.threshold
         {
             self.marks.pop_front();
         }
@@ -74,8 +74,8 @@ impl AppliedBytes {
     /// Returns the index up to which the log can be purged. Enough entries remain after it for a
     /// server that was briefly offline to catch up without a snapshot.
     pub(crate) fn purge_index(&self) -> Option<Index> {
-        let (index, total) = self.marks.front()?;
-        (self.total - total >= self.threshold).then_some(*index)
+        let (index, total_at_mark) = self.marks.front()?;
+        (self.total - total_at_mark >= self.threshold).then_some(*index)
     }
 }
 

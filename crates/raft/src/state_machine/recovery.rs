@@ -74,16 +74,16 @@ async fn read_log(
     position: &mut AppliedPosition,
     chunks: &mpsc::Sender<Chunk>,
 ) -> io::Result<()> {
-    let after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
-    let (mut next, end) = (after(position.applied), after(committed));
-    while next < end {
-        let entries = log.limited_get_log_entries(next, end).await?;
+    let index_after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
+    let (mut next_index, end) = (index_after(position.applied), index_after(committed));
+    while next_index < end {
+        let entries = log.limited_get_log_entries(next_index, end).await?;
         // A gap would silently skip commands, and an empty read would loop forever.
-        if entries.first().map(|entry| entry.log_id.index) != Some(next) {
-            let message = format!("entry {next} of the log is missing");
+        if entries.first().map(|entry| entry.log_id.index) != Some(next_index) {
+            let message = format!("entry {next_index} of the log is missing");
             return Err(io::Error::other(message));
         }
-        next += entries.len() as u64;
+        next_index += entries.len() as u64;
         let chunk = entries.into_iter().map(|entry| position.advance(entry));
         let chunk = chunk.filter_map(Result::transpose);
         let chunk = chunk.collect::<io::Result<Chunk>>()?;

@@ -18,7 +18,7 @@ fn matched(leader: &TestServer, id: ServerId) -> Option<Index> {
 async fn leader_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
-    let before = cluster.leader().await.write().await;
+    let earlier_index = cluster.leader().await.write().await;
     assert!(cluster.leader().await.raft.step_down().await);
     let old = cluster
         .servers
@@ -26,7 +26,7 @@ async fn leader_transfers_leadership() {
         .find(|server| server.id() == old)
         .unwrap();
     assert!(!old.status().is_leader());
-    assert!(old.write().await > before);
+    assert!(old.write().await > earlier_index);
     assert!(
         old.raft.step_down().await,
         "a follower has nothing to step down from"

@@ -38,7 +38,7 @@ async fn restarted_cluster_recovers_its_state() {
         cluster.leader().await.write().await;
     }
     compact(cluster.leader().await).await;
-    let last = cluster.leader().await.write().await;
+    let last_index = cluster.leader().await.write().await;
     // The next command notifies the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
@@ -46,9 +46,9 @@ async fn restarted_cluster_recovers_its_state() {
     let mut cluster = Cluster::without_bootstrap(configs).await;
     for server in &cluster.servers {
         // The state is restored before any leader is elected.
-        assert!(server.reader.applied() >= last);
+        assert!(server.reader.applied() >= last_index);
     }
-    assert!(cluster.leader().await.write().await > last);
+    assert!(cluster.leader().await.write().await > last_index);
     cluster.converge().await;
     cluster.stop().await;
 }
@@ -57,7 +57,7 @@ async fn restarted_cluster_recovers_its_state() {
 async fn lone_restarted_server_serves_stale_reads() {
     let directory = TempDir::new();
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
-    let last = cluster.leader().await.write().await;
+    let last_index = cluster.leader().await.write().await;
     // The next command notifies the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
@@ -72,9 +72,9 @@ async fn lone_restarted_server_serves_stale_reads() {
             .wait_until_fresh(Consistency::Stale)
             .await
             .unwrap()
-            >= last
+            >= last_index
     );
-    assert!(server.reader.applied() >= last);
+    assert!(server.reader.applied() >= last_index);
     assert_eq!(server.propose().await, Err(ProposeError::NoLeader));
     let fresh = server.raft.wait_until_fresh(Consistency::Default).await;
     assert_eq!(fresh, Err(FreshnessError::NoLeader));
@@ -85,12 +85,12 @@ async fn lone_restarted_server_serves_stale_reads() {
 async fn single_server_becomes_leader_soon_after_a_restart() {
     let directory = TempDir::new();
     let cluster = Cluster::from_configs(directory.configs(1)).await;
-    let last = cluster.servers[0].write().await;
+    let last_index = cluster.servers[0].write().await;
     let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
     let start = herald_base::clock::monotonic();
     cluster.leader().await;
     assert!(start.elapsed() < TIMEOUT / 2);
-    assert!(cluster.servers[0].write().await > last);
+    assert!(cluster.servers[0].write().await > last_index);
     cluster.stop().await;
 }
 
@@ -127,8 +127,8 @@ async fn restarted_leader_must_be_elected_again() {
         let terms = cluster.servers.iter().map(|server| server.status().term);
         let term = terms.max().unwrap();
         let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
-        let next = cluster.leader().await.status().term;
-        assert!(next > term, "{count}: {next} after {term}");
+        let new_term = cluster.leader().await.status().term;
+        assert!(new_term > term, "{count}: {new_term} after {term}");
         cluster.stop().await;
     }
 }
@@ -146,7 +146,7 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     let others: Vec<_> = others.into_iter().filter(|id| *id != leader).collect();
     let (behind, wiped) = (others[0], others[1]);
     cluster.network.isolate(behind);
-    let last = cluster.leader().await.write().await;
+    let last_index = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
     let wiped_config = configs.iter().find(|config| config.id == wiped).unwrap();
     std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
@@ -169,9 +169,9 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
         .await
         .unwrap();
     cluster.servers.push(started);
-    let next = cluster.leader().await;
-    assert_eq!(next.id(), leader);
-    assert!(next.write().await > last);
+    let new_leader = cluster.leader().await;
+    assert_eq!(new_leader.id(), leader);
+    assert!(new_leader.write().await > last_index);
     cluster.converge().await;
     // Having caught up, the wiped server votes again.
     let others: Vec<_> = cluster.servers.iter().collect();
@@ -193,7 +193,7 @@ async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
     let mut log = LogStore::open(config.directory.as_deref(), &tasks).unwrap();
     let vote = log.read_vote().await.unwrap().unwrap();
     let mut entries = log.try_get_log_entries(..).await.unwrap();
-    let last = entries.pop().map(|entry| entry.log_id);
+    let last_log_id = entries.pop().map(|entry| entry.log_id);
     log.close();
     drop(log);
     assert!(tasks.stop(TIMEOUT).await);
@@ -201,7 +201,7 @@ async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
         vote,
         prev_log_id: None,
         entries,
-        leader_commit: last,
+        leader_commit: last_log_id,
     }
 }
 
@@ -217,7 +217,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     let mut others = (1..=3).map(ServerId).filter(|id| *id != leader);
     let (behind, wiped) = (others.next().unwrap(), others.next().unwrap());
     cluster.network.isolate(behind);
-    let last = cluster.leader().await.write().await;
+    let last_index = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
     let mut take = |id| {
         let position = configs.iter().position(|config| config.id == id);
@@ -250,9 +250,9 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         .await
         .unwrap();
     cluster.servers.push(started);
-    let next = cluster.leader().await;
-    assert_eq!(next.id(), leader);
-    assert!(next.write().await > last);
+    let new_leader = cluster.leader().await;
+    assert_eq!(new_leader.id(), leader);
+    assert!(new_leader.write().await > last_index);
     cluster.converge().await;
     let restored = &cluster.servers[1];
     eventually("the server has the complete log", async || {
@@ -283,13 +283,13 @@ async fn leader_resends_entries_to_a_follower_that_lost_its_log() {
     std::fs::remove_dir_all(config.directory.as_ref().unwrap()).unwrap();
     let started = TestServer::start(config, &cluster.network).await.unwrap();
     cluster.servers.push(started);
-    let last = cluster.leader().await.write().await;
+    let last_index = cluster.leader().await.write().await;
     cluster.converge().await;
     assert!(
         cluster
             .servers
             .iter()
-            .all(|server| server.reader.applied() >= last)
+            .all(|server| server.reader.applied() >= last_index)
     );
     cluster.stop().await;
 }
@@ -298,7 +298,7 @@ async fn leader_resends_entries_to_a_follower_that_lost_its_log() {
 async fn unreadable_entry_stops_writes_but_not_reads() {
     let mut cluster = Cluster::start(1).await;
     let server = cluster.leader().await;
-    let last = server.write().await;
+    let last_index = server.write().await;
     let openraft = &server.raft.node.core.openraft;
     let has_metric = |text: &str| server.metrics.to_prometheus().contains(text);
     assert!(
@@ -317,7 +317,7 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
     );
     assert_eq!(server.propose().await, Err(ProposeError::NoLeader));
     let stale = server.raft.wait_until_fresh(Consistency::Stale).await;
-    assert_eq!(stale, Ok(last));
-    assert_eq!(server.reader.applied(), last);
+    assert_eq!(stale, Ok(last_index));
+    assert_eq!(server.reader.applied(), last_index);
     cluster.stop().await;
 }

@@ -112,10 +112,10 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
             let scanner = self
                 .scanner
                 .get_or_insert_with(|| Scanner::new(1, max_bytes));
-            if let Some(bytes) = scanner.advance(&self.buffer)? {
+            if let Some(value_len) = scanner.advance(&self.buffer)? {
                 self.scanner = None;
                 // Bytes past the end of the value belong to the next one.
-                let rest = self.buffer.split_off(bytes.min(self.buffer.len()));
+                let rest = self.buffer.split_off(value_len.min(self.buffer.len()));
                 return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
             if !self.fill().await? {
@@ -164,14 +164,14 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
 
     /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
-        let reserved = self.reservation.as_ref().map_or(0, Reservation::units);
+        let reserved_chunks = self.reservation.as_ref().map_or(0, Reservation::units);
         // The first read is not charged to the budget, so that small requests do not wait for large
         // ones.
-        if self.buffer.len() >= (reserved + 1) * CHUNK_BYTES {
+        if self.buffer.len() >= (reserved_chunks + 1) * CHUNK_BYTES {
             let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one());
             let chunk = chunk.await.map_err(|_| FrameError::Memory)?;
             match &mut self.reservation {
-                Some(reserved) => reserved.merge(chunk),
+                Some(reservation) => reservation.merge(chunk),
                 None => self.reservation = Some(chunk),
             }
         }

@@ -230,8 +230,8 @@ async fn values_decode_the_same_for_any_chunk_size() {
         .into_iter()
         .max_by_key(|it| it.response.len());
     let bytes = call.unwrap().response;
-    for piece in [1, 2, 3, 7, 100, 4_095, 4_097] {
-        let (mut writer, reader) = tokio::io::duplex(piece);
+    for chunk_size in [1, 2, 3, 7, 100, 4_095, 4_097] {
+        let (mut writer, reader) = tokio::io::duplex(chunk_size);
         let mut incoming = ValueReader::new(reader, MemoryBudget::new(1 << 20));
         let sent = bytes.repeat(3);
         let write = async {

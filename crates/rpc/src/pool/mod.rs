@@ -377,10 +377,10 @@ impl Inner {
         let timeout = self.config.idle_timeout;
         self.tasks.spawn(async move {
             loop {
-                let Some(until) = mux.upgrade().map(|it| it.idle_deadline(timeout)) else {
+                let Some(idle_deadline) = mux.upgrade().map(|it| it.idle_deadline(timeout)) else {
                     return;
                 };
-                tokio::time::sleep_until(until).await;
+                tokio::time::sleep_until(idle_deadline).await;
                 let (Some(server), Some(mux)) = (server.upgrade(), mux.upgrade()) else {
                     return;
                 };

@@ -110,7 +110,7 @@ impl Mux {
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
         };
         let response = round_trip(reader, &request, body, max_bytes).await;
-        let (header, result) =
+        let (header, response_body) =
             response.map_err(|error| CallError::Broken(to_consul_error(error)))?;
         // Calls on a stream are sequential, so a mismatch means the stream is out of sync.
         if header.sequence != request.sequence {
@@ -119,7 +119,7 @@ impl Mux {
             return Err(CallError::Broken(mismatch));
         }
         if header.error.is_empty() {
-            return Ok(result);
+            return Ok(response_body);
         }
         Err(CallError::Remote(header.error))
     }
@@ -173,8 +173,8 @@ async fn round_trip(
     let header = reader.next_value(max_header_bytes).await?.ok_or_else(eof)?;
     let header = ResponseHeader::read(&header)?;
     // An error response has a body too, so it is always read.
-    let result = reader.next_value(max_bytes).await?.ok_or_else(eof)?;
-    Ok((header, result))
+    let response_body = reader.next_value(max_bytes).await?.ok_or_else(eof)?;
+    Ok((header, response_body))
 }
 
 /// Returns whether an idle stream has neither unexpected data nor EOF pending.

@@ -263,7 +263,7 @@ impl Caller {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallerError> {
         let started = clock::now();
-        let last_attempt = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
+        let retry_cutoff = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
         // A blocking query may run for minutes before the leader is lost, so its wait for a leader
         // starts only at the first `No cluster leader` error.
         let mut waiting_since = (!self.is_blocking).then_some(started);
@@ -272,7 +272,7 @@ impl Caller {
         let mut unreachable = Vec::new();
         let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
         loop {
-            let (body, sent) = (body(), clock::now());
+            let (body, sent_at) = (body(), clock::now());
             // The future is boxed, so that it does not enlarge the future of a non-blocking call.
             let unresponsive = async { Box::pin(self.pool.wait_until_unresponsive(server)).await };
             let error = tokio::select! {
@@ -302,9 +302,9 @@ impl Caller {
                     // A server without a leader would have failed the call sooner. So if a blocking
                     // query ran for this long, there was a leader during it, and the wait for a
                     // leader starts over.
-                    waiting_since.take_if(|_| self.is_blocking && now > sent + 2 * LEADER_WAIT);
+                    waiting_since.take_if(|_| self.is_blocking && now > sent_at + 2 * LEADER_WAIT);
                     let wait_deadline =
-                        last_attempt.min(*waiting_since.get_or_insert(now) + LEADER_WAIT);
+                        retry_cutoff.min(*waiting_since.get_or_insert(now) + LEADER_WAIT);
                     // Try the unreachable servers again. Otherwise a dead leader, which refuses the
                     // connection in every round, could end the wait early.
                     unreachable.clear();

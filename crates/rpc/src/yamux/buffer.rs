@@ -59,8 +59,8 @@ impl ByteQueue {
     /// Removes at most `limit` bytes and passes them to `sink`, in at most two slices. Returns the
     /// number of bytes removed.
     pub(super) fn take(&mut self, limit: usize, mut sink: impl FnMut(&[u8])) -> usize {
-        let taken = limit.min(self.queue.len());
-        let mut remaining = taken;
+        let removed_len = limit.min(self.queue.len());
+        let mut remaining = removed_len;
         // The ring buffer may wrap around, so its contents are two slices.
         let (first, second) = self.queue.as_slices();
         for part in [first, second] {
@@ -68,13 +68,13 @@ impl ByteQueue {
             sink(part);
             remaining -= part.len();
         }
-        self.queue.drain(..taken);
-        self.counter.0.fetch_sub(taken, Ordering::Relaxed);
+        self.queue.drain(..removed_len);
+        self.counter.0.fetch_sub(removed_len, Ordering::Relaxed);
         // `drain` keeps the allocation, which an idle stream must not hold.
         if self.queue.is_empty() {
             self.clear();
         }
-        taken
+        removed_len
     }
 
     /// Discards the bytes and frees the memory.

@@ -67,10 +67,10 @@ impl<C: IoStream> Driver<C> {
 
     /// Runs the mux until it closes, passing streams that the peer opens to `accept`.
     pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> CloseReason {
-        let close_reason = poll_fn(|cx| self.poll(cx, &mut accept)).await;
+        let stop_reason = poll_fn(|cx| self.poll(cx, &mut accept)).await;
         // Fail the streams now, without waiting for the shutdown below.
         self.shared.with(MuxState::close);
-        match close_reason {
+        match stop_reason {
             StopReason::Done => {
                 // With TLS, this sends `close_notify` to show that nothing was truncated.
                 let shutdown = poll_fn(|cx| Pin::new(&mut self.connection).poll_shutdown(cx));
@@ -111,9 +111,9 @@ impl<C: IoStream> Driver<C> {
         cx: &mut Context<'_>,
         accept: &mut impl FnMut(Stream),
     ) -> Result<bool, StopReason> {
-        let written = self.poll_write(cx)?;
-        let read = self.poll_read(cx, accept)?;
-        Ok(written || read)
+        let has_written = self.poll_write(cx)?;
+        let has_read = self.poll_read(cx, accept)?;
+        Ok(has_written || has_read)
     }
 
     fn poll_timers(&mut self, cx: &mut Context<'_>) -> Poll<StopReason> {
@@ -168,16 +168,16 @@ impl<C: IoStream> Driver<C> {
     /// Writes buffered frames until done or blocked. Returns whether any bytes were written.
     fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         let mut progressed = false;
-        while let Some(rest) = self.out.get(self.written..)
-            && !rest.is_empty()
+        while let Some(unwritten) = self.out.get(self.written..)
+            && !unwritten.is_empty()
         {
-            match Pin::new(&mut self.connection).poll_write(cx, rest) {
+            match Pin::new(&mut self.connection).poll_write(cx, unwritten) {
                 // A connection that accepts nothing would make this loop spin.
                 Poll::Ready(Ok(0)) => {
                     return Err(io::Error::from(io::ErrorKind::WriteZero).into());
                 }
-                Poll::Ready(Ok(bytes)) => {
-                    self.written = self.written.saturating_add(bytes);
+                Poll::Ready(Ok(byte_count)) => {
+                    self.written = self.written.saturating_add(byte_count);
                     self.unflushed = true;
                     self.timers.on_write_progress();
                     progressed = true;

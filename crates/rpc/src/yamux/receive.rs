@@ -60,12 +60,12 @@ impl FrameParser {
         opened: &mut Vec<u32>,
     ) -> Result<&'a [u8], Violation> {
         let unfilled = self.header.get_mut(filled..).unwrap_or_default();
-        let taken = unfilled.len().min(bytes.len());
-        let (bytes, rest) = bytes.split_at(taken);
-        unfilled[..taken].copy_from_slice(bytes);
+        let copy_len = unfilled.len().min(bytes.len());
+        let (bytes, rest) = bytes.split_at(copy_len);
+        unfilled[..copy_len].copy_from_slice(bytes);
         // A header may be split across reads.
-        if filled + taken < HEADER_BYTES {
-            self.position = Position::Header(filled + taken);
+        if filled + copy_len < HEADER_BYTES {
+            self.position = Position::Header(filled + copy_len);
             return Ok(rest);
         }
         let body = state.handle(Header::read(self.header)?, opened)?;
@@ -83,8 +83,8 @@ impl FrameParser {
         if let Some(stream) = body.stream {
             state.deliver(stream, bytes);
         }
-        let taken = u32::try_from(bytes.len()).unwrap_or(body.remaining);
-        let remaining = body.remaining.saturating_sub(taken);
+        let consumed_len = u32::try_from(bytes.len()).unwrap_or(body.remaining);
+        let remaining = body.remaining.saturating_sub(consumed_len);
         self.position = if remaining == 0 {
             // FIN takes effect only after the frame's whole payload.
             if let (Some(stream), true) = (body.stream, body.fin) {

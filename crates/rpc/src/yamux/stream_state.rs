@@ -183,8 +183,8 @@ impl StreamState {
             self.abort(Reset::Pending, wakes);
             return Ok(false);
         }
-        let left = self.recv_window.checked_sub(length);
-        self.recv_window = left.ok_or(Violation("data exceeds the receive window"))?;
+        let window_left = self.recv_window.checked_sub(length);
+        self.recv_window = window_left.ok_or(Violation("data exceeds the receive window"))?;
         if !self.has_handle && self.recv_window == 0 {
             // With no reader, the window would never reopen and the peer would block forever.
             self.abort(Reset::Pending, wakes);
@@ -258,10 +258,10 @@ impl StreamState {
         // Check the buffer before FIN and a closed mux, so that buffered data is still delivered.
         if !self.received.is_empty() {
             let limit = buf.remaining();
-            let taken = self.received.take(limit, |part| buf.put_slice(part));
+            let read_len = self.received.take(limit, |part| buf.put_slice(part));
             // At most one window has been received since the last update, so this fits.
-            let taken = u32::try_from(taken).unwrap_or(WINDOW);
-            self.consumed = self.consumed.saturating_add(taken);
+            let read_len = u32::try_from(read_len).unwrap_or(WINDOW);
+            self.consumed = self.consumed.saturating_add(read_len);
             return Poll::Ready(Ok(()));
         }
         if self.peer_finished {
@@ -289,14 +289,14 @@ impl StreamState {
             // This limit is not zero, so that each stream can continue once its own bytes are sent.
             MAX_UNSENT_BYTES_CONGESTED
         };
-        let capacity = max_unsent.saturating_sub(self.unsent.len());
-        if capacity == 0 && !bytes.is_empty() {
+        let free_space = max_unsent.saturating_sub(self.unsent.len());
+        if free_space == 0 && !bytes.is_empty() {
             register_waker(&mut self.writer, cx);
             return Poll::Pending;
         }
-        let taken = bytes.get(..capacity.min(bytes.len())).unwrap_or_default();
-        self.unsent.push(taken);
-        Poll::Ready(Ok(taken.len()))
+        let accepted_bytes = bytes.get(..free_space.min(bytes.len())).unwrap_or_default();
+        self.unsent.push(accepted_bytes);
+        Poll::Ready(Ok(accepted_bytes.len()))
     }
 
     fn check_writable(&self, mux_closed: bool) -> io::Result<()> {
@@ -375,7 +375,7 @@ impl StreamState {
     /// Releases a stream whose handle was dropped.
     pub(super) fn release(&mut self, wakes: &mut WakeList) -> ReleaseAction {
         self.has_handle = false;
-        let finished = self.sending == SendPhase::Finished;
+        let has_sent_fin = self.sending == SendPhase::Finished;
         match self.reset {
             Reset::Pending => return ReleaseAction::Reset,
             Reset::Done => return ReleaseAction::Remove,
@@ -383,10 +383,10 @@ impl StreamState {
         }
         self.wake_all(wakes);
         // The peer never learned of the stream, or both sides have sent FIN: no frame is needed.
-        if self.opening == OpenPhase::SynPending || (finished && self.peer_finished) {
+        if self.opening == OpenPhase::SynPending || (has_sent_fin && self.peer_finished) {
             return ReleaseAction::Remove;
         }
-        if finished && self.recv_window > 0 {
+        if has_sent_fin && self.recv_window > 0 {
             // A reset could make the peer discard our last data before reading it.
             self.received.clear();
             return ReleaseAction::Linger;
@@ -449,8 +449,8 @@ impl StreamState {
 
     fn write_data(&mut self, stream: u32, out: &mut Vec<u8>, wakes: &mut WakeList) {
         let window = usize::try_from(self.send_window).unwrap_or(usize::MAX);
-        let bytes = self.unsent.len().min(window).min(MAX_FRAME_BYTES);
-        let Ok(length @ 1..) = u32::try_from(bytes) else {
+        let payload_len = self.unsent.len().min(window).min(MAX_FRAME_BYTES);
+        let Ok(length @ 1..) = u32::try_from(payload_len) else {
             return;
         };
         // SYN goes with the first data, so that a server never sees an empty stream.
@@ -461,7 +461,8 @@ impl StreamState {
         Header::new(Kind::Data, flags, stream, length).write(out);
         self.opening = OpenPhase::Established;
         self.send_window = self.send_window.saturating_sub(length);
-        self.unsent.take(bytes, |part| out.extend_from_slice(part));
+        self.unsent
+            .take(payload_len, |part| out.extend_from_slice(part));
         wakes.wake(&mut self.writer);
     }
 

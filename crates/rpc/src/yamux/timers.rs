@@ -75,10 +75,10 @@ impl Timers {
         cx: &mut Context<'_>,
         awaiting_pong: impl Fn() -> bool,
     ) -> Poll<TimerEvent> {
-        let next = self.next_deadline();
+        let next_deadline = self.next_deadline();
         // This runs on every poll, so reset the timer only if the deadline has moved.
-        if self.sleep.deadline() != next {
-            self.sleep.as_mut().reset(next);
+        if self.sleep.deadline() != next_deadline {
+            self.sleep.as_mut().reset(next_deadline);
         }
         ready!(self.sleep.as_mut().poll(cx));
         let now = clock::now();

@@ -79,12 +79,12 @@ fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), App
         NodePlan::Keep => {}
         NodePlan::Add => edit.add_node(node),
         NodePlan::Replace => edit.replace_node(node)?,
-        NodePlan::Rename(old) => {
+        NodePlan::Rename(old_name) => {
             // After validation, only a dead node can still hold the new name.
-            if old != name && edit.state.nodes.contains_key(&name) {
+            if old_name != name && edit.state.nodes.contains_key(&name) {
                 edit.remove_node(&name)?;
             }
-            edit.rename_node(&old, node)?;
+            edit.rename_node(&old_name, node)?;
         }
     }
     // The service goes first, because its checks refer to it.
@@ -118,15 +118,15 @@ fn put_service(
 
 /// Returns whether the service and all checks are new to the node, and no check ID is repeated.
 fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check]) -> bool {
-    let Some(host) = state.nodes.get(node) else {
+    let Some(node_entry) = state.nodes.get(node) else {
         return false;
     };
     // Sort, so that duplicate IDs are adjacent.
     let mut ids: Vec<_> = checks.iter().map(|check| &check.id).collect();
     ids.sort_unstable();
-    host.instance(&service.id).is_none()
+    node_entry.instance(&service.id).is_none()
         && ids.windows(2).all(|pair| pair.first() != pair.last())
-        && ids.into_iter().all(|id| host.check(id).is_none())
+        && ids.into_iter().all(|id| node_entry.check(id).is_none())
 }
 
 /// Decides what a registration does to its node.
@@ -177,7 +177,7 @@ fn validate_services(
     plan: &NodePlan,
     registration: &Registration,
 ) -> Result<(), CatalogError> {
-    let host = || match plan {
+    let node_entry = || match plan {
         NodePlan::Keep | NodePlan::Replace => state.nodes.get(&registration.node.name),
         // The instances are still under the old name: validation runs before the rename.
         NodePlan::Rename(old) => state.nodes.get(old),
@@ -187,7 +187,7 @@ fn validate_services(
     let mut service_ids = checks.iter().filter_map(|check| check.service_id.as_ref());
     let all_exist = service_ids.all(|id| {
         let in_registration = service.as_ref().is_some_and(|new| new.id == *id);
-        in_registration || host().is_some_and(|host| host.instance(id).is_some())
+        in_registration || node_entry().is_some_and(|node_entry| node_entry.instance(id).is_some())
     });
     if all_exist {
         return Ok(());

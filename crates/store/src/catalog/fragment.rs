@@ -86,8 +86,11 @@ impl Fragment {
             node.translate_to_wan();
         }
         let row = self.nodes.entry(node.name.clone()).or_default();
-        let known = row.node.as_ref().map(|(_, known)| known.modify);
-        if known.is_none_or(|known| known <= indexes.modify) {
+        let stored_index = row
+            .node
+            .as_ref()
+            .map(|(_, stored_index)| stored_index.modify);
+        if stored_index.is_none_or(|stored_index| stored_index <= indexes.modify) {
             row.node = Some((node, indexes));
         }
         Ok(())
@@ -129,15 +132,15 @@ impl Fragment {
         owner: Option<CheckOwner>,
         indexes: RowIndexes,
     ) -> Result<(), FragmentError> {
-        let tags = owner.as_ref().map_or(0, |owner| owner.tags.len());
-        self.add_weight(ENTRY_WEIGHT + tags)?;
+        let tag_count = owner.as_ref().map_or(0, |owner| owner.tags.len());
+        self.add_weight(ENTRY_WEIGHT + tag_count)?;
         let row = self.nodes.entry(node.clone()).or_default();
         match (&check.service_id, owner) {
             (Some(id), Some(owner)) => {
                 // A placeholder never overwrites a real instance, but a later `put_instance`
                 // replaces the placeholder.
-                let known = row.instances.entry(id.clone());
-                known.or_insert_with(|| {
+                let instance_entry = row.instances.entry(id.clone());
+                instance_entry.or_insert_with(|| {
                     let mut service = Service::new(id.clone(), owner.name);
                     service.tags = owner.tags.into();
                     (service, RowIndexes::default())

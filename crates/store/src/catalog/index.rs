@@ -132,17 +132,23 @@ impl DnsIndex {
     pub(super) fn set_owner(&self, ip: IpAddr, owner: Option<AddressOwner>) {
         let Some(owners) = &self.owners else { return };
         // With a single writer, load, modify and store need no compare-and-swap.
-        let mut next = Owners::clone(&owners.load());
+        let mut new_owners = Owners::clone(&owners.load());
         match owner {
             // Keep the existing entry, so that its `used` flag survives.
-            Some(owner) if next.get(&ip).is_some_and(|cached| cached.owner == owner) => return,
+            Some(owner)
+                if new_owners
+                    .get(&ip)
+                    .is_some_and(|cached| cached.owner == owner) =>
+            {
+                return;
+            }
             Some(owner) => {
                 let used = AtomicBool::new(false);
-                next.insert(ip, Arc::new(CachedOwner { owner, used }));
+                new_owners.insert(ip, Arc::new(CachedOwner { owner, used }));
             }
-            None => drop(next.remove(&ip)),
+            None => drop(new_owners.remove(&ip)),
         }
-        owners.store(Arc::new(next));
+        owners.store(Arc::new(new_owners));
     }
 
     /// Returns the latest catalog, for reverse lookups and other rare queries. Lock-free.

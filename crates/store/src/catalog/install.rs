@@ -22,9 +22,9 @@ pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
     reuse_service_slots(old, new, &mut changes);
     reuse_node_slots(old, new, &mut changes);
     let mut yielder = Yielder::default();
-    let present = new.nodes().map(|it| (old.node(&it.node.name), Some(it)));
+    let in_new_catalog = new.nodes().map(|it| (old.node(&it.node.name), Some(it)));
     let removed = old.nodes().filter(|it| new.node(&it.node.name).is_none());
-    for (before, after) in present.chain(removed.map(|it| (Some(it), None))) {
+    for (before, after) in in_new_catalog.chain(removed.map(|it| (Some(it), None))) {
         yielder.step();
         // Compare in both directions, to find added as well as removed instances.
         for instance in changed_instances(after, before).chain(changed_instances(before, after)) {

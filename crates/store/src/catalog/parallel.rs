@@ -13,27 +13,27 @@ const CHUNK_LEN: usize = 64;
 
 /// Applies `each` to all `entries` and returns the results in order.
 pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let next = AtomicUsize::new(0);
+    let next_start = AtomicUsize::new(0);
     let work = || {
-        let mut done = Vec::new();
+        let mut mapped_chunks = Vec::new();
         loop {
             // Claim chunks on demand, because entries differ widely in cost.
-            let start = next.fetch_add(CHUNK_LEN, Ordering::Relaxed);
+            let start = next_start.fetch_add(CHUNK_LEN, Ordering::Relaxed);
             let end = start.saturating_add(CHUNK_LEN).min(entries.len());
-            let Some(chunk) = entries.get(start..end).filter(|found| !found.is_empty()) else {
-                return done;
+            let Some(chunk) = entries.get(start..end).filter(|chunk| !chunk.is_empty()) else {
+                return mapped_chunks;
             };
-            done.push((start, chunk.iter().map(&each).collect::<Vec<R>>()));
+            mapped_chunks.push((start, chunk.iter().map(&each).collect::<Vec<R>>()));
         }
     };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let threads = cores.min(entries.len().div_ceil(CHUNK_LEN));
     // The calling thread is one of the threads.
-    let helpers = threads.saturating_sub(1);
+    let helper_count = threads.saturating_sub(1);
     let mut chunks = thread::scope(|scope| {
         let spawn = |_| Builder::new().spawn_scoped(scope, work);
         // If a thread cannot be spawned, the others do its share.
-        let running: Vec<_> = (0..helpers).map_while(|n| spawn(n).ok()).collect();
+        let running: Vec<_> = (0..helper_count).map_while(|n| spawn(n).ok()).collect();
         let mut chunks = work();
         for helper in running {
             let done = helper.join().unwrap_or_else(|panic| resume_unwind(panic));

@@ -107,9 +107,9 @@ fn node_update(old: &Catalog, new: &Catalog, name: &NodeName) -> Option<Update<N
         (None, None) => None,
         (None, Some(entry)) => Some(link_node(entry)),
         // A node gets a new view only when it changes, so comparing pointers is enough.
-        (Some(before), Some(entry)) => (!Arc::ptr_eq(&before.view, &entry.view))
+        (Some(old_entry), Some(entry)) => (!Arc::ptr_eq(&old_entry.view, &entry.view))
             .then(|| Update::Store(Arc::clone(&entry.slot), Arc::clone(&entry.view))),
-        (Some(before), None) => Some(Update::Unlink(name.folded(), Arc::clone(&before.slot))),
+        (Some(old_entry), None) => Some(Update::Unlink(name.folded(), Arc::clone(&old_entry.slot))),
     }
 }
 
@@ -120,9 +120,9 @@ fn link_node(entry: &NodeEntry) -> Update<NodeView> {
 
 fn link_service<'a>(
     entry: &ServiceEntry,
-    node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+    find_node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
 ) -> Update<ServiceView> {
-    let view = Arc::new(entry.build_view(node));
+    let view = Arc::new(entry.build_view(find_node));
     Update::Link(entry.name.folded(), Arc::clone(&entry.slot), view)
 }
 
@@ -133,8 +133,8 @@ fn service_update(
     instance_keys: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<Update<ServiceView>>, InvariantViolation> {
     let Some(entry) = new.services.get(name) else {
-        let before = old.services.get(name);
-        return Ok(before.map(|entry| Update::Unlink(name.folded(), Arc::clone(&entry.slot))));
+        let old_entry = old.services.get(name);
+        return Ok(old_entry.map(|entry| Update::Unlink(name.folded(), Arc::clone(&entry.slot))));
     };
     let slot = Arc::clone(&entry.slot);
     // An empty slot belongs to a service that has not been published yet.
@@ -150,8 +150,8 @@ fn service_update(
 }
 
 /// Returns whether so many instances changed that rebuilding the view is cheaper than patching it.
-fn should_rebuild(entry: &ServiceEntry, changed: usize) -> bool {
-    changed > 8 && changed > entry.len() / 8
+fn should_rebuild(entry: &ServiceEntry, changed_count: usize) -> bool {
+    changed_count > 8 && changed_count > entry.len() / 8
 }
 
 /// Returns the current view with the changed instances replaced, or `None` if nothing differs.
@@ -169,17 +169,17 @@ fn patch_view(
     view.name = entry.name.clone();
     for instance_key in instance_keys {
         // The old version gives the sort position at which the instance is currently stored.
-        let before = member_of(old, &entry.name, instance_key);
-        let after = member_of(new, &entry.name, instance_key);
+        let before = instance_in_service(old, &entry.name, instance_key);
+        let after = instance_in_service(new, &entry.name, instance_key);
         let missing = InvariantViolation("an instance is not in its service's view");
         changed |= view.replace(before, after).ok_or(missing)?;
     }
     Ok(changed.then_some(view))
 }
 
-/// Returns an instance's registration and eligibility (its view, or the reason why it is excluded
-/// from answers), if it exists and belongs to the service `name`.
-fn member_of<'a>(
+/// If the instance exists and belongs to the service `name`, returns its registration, and either
+/// its `InstanceView` or the reason why DNS excludes it.
+fn instance_in_service<'a>(
     state: &'a Catalog,
     name: &ServiceName,
     (node, id): &(NodeName, ServiceId),

@@ -154,8 +154,8 @@ impl<T: Clone> Node<T> {
                     .partition_point(|child| child.end < position)
                     .min(last);
                 let position = position - child_start(children, child_index);
-                let changed = children[child_index].node.insert(position, element);
-                branches(splice(children, child_index..child_index + 1, changed))
+                let new_children = children[child_index].node.insert(position, element);
+                branches(splice(children, child_index..child_index + 1, new_children))
             }
         }
     }
@@ -169,15 +169,15 @@ impl<T: Clone> Node<T> {
             Self::Branch(children) => {
                 let child_index = children.partition_point(|child| child.end <= position);
                 let position = position - child_start(children, child_index);
-                let changed = children[child_index].node.remove(position);
+                let new_child = children[child_index].node.remove(position);
                 // Merge an underfull child with a sibling to keep the minimum width.
-                let nodes = if changed.width() >= WIDTH / 4 || children.len() == 1 {
-                    splice(children, child_index..child_index + 1, vec![changed])
+                let nodes = if new_child.width() >= WIDTH / 4 || children.len() == 1 {
+                    splice(children, child_index..child_index + 1, vec![new_child])
                 } else if child_index > 0 {
-                    let joined = children[child_index - 1].node.join(&changed);
+                    let joined = children[child_index - 1].node.join(&new_child);
                     splice(children, child_index - 1..child_index + 1, joined)
                 } else {
-                    let joined = changed.join(&children[1].node);
+                    let joined = new_child.join(&children[1].node);
                     splice(children, 0..2, joined)
                 };
                 // The branch has not gained children, so it need not be split.
@@ -239,11 +239,11 @@ fn splice<T: Clone>(
 /// Pairs each node with the cumulative number of elements up to its end.
 fn with_offsets<T: Clone>(nodes: Vec<Node<T>>) -> Arc<[Child<T>]> {
     let mut end = 0;
-    let count = |node: Node<T>| {
+    let to_child = |node: Node<T>| {
         end += node.len();
         Child { end, node }
     };
-    nodes.into_iter().map(count).collect()
+    nodes.into_iter().map(to_child).collect()
 }
 
 /// Packs `elements` into as few leaves as possible, of about equal width.

@@ -91,26 +91,26 @@ impl ServiceView {
         old: Option<(&Service, Eligibility)>,
         new: Option<(&Service, Eligibility)>,
     ) -> Option<bool> {
-        let same = match (&old, &new) {
+        let is_unchanged = match (&old, &new) {
             (None, None) => true,
             (Some((_, Ok(old))), Some((_, Ok(new)))) => old.is_same(new),
             // Excluded instances are only counted, per tag, so nothing else about them matters.
-            (Some((before, Err(old))), Some((after, Err(new)))) => {
-                old == new && before.tags == after.tags
+            (Some((old_service, Err(old))), Some((new_service, Err(new)))) => {
+                old == new && old_service.tags == new_service.tags
             }
             _ => false,
         };
-        if same {
+        if is_unchanged {
             return Some(false);
         }
         // With the same sort position and tags, swap the view in place instead of removing and
         // inserting it.
-        if let (Some((before, Ok(old))), Some((after, Ok(new)))) = (&old, &new)
+        if let (Some((old_service, Ok(old))), Some((new_service, Ok(new)))) = (&old, &new)
             && old.unreachable == new.unreachable
             && old.compare(new).is_eq()
-            && before.tags == after.tags
+            && old_service.tags == new_service.tags
         {
-            return self.update_in_place(after, new).map(|()| true);
+            return self.update_in_place(new_service, new).map(|()| true);
         }
         if let Some((service, eligibility)) = old {
             self.remove(service, &eligibility)?;

@@ -29,9 +29,9 @@ impl Registration {
     /// Returns the most bytes that this registration can add to
     /// [`Catalog::bytes`](super::Catalog::bytes).
     pub fn bytes(&self) -> u64 {
-        let service = self.service.as_ref().map_or(0, of_sole_instance);
+        let service_bytes = self.service.as_ref().map_or(0, of_sole_instance);
         let checks = self.checks.iter().map(of_check);
-        of_node(&self.node) + service + checks.sum::<u64>()
+        of_node(&self.node) + service_bytes + checks.sum::<u64>()
     }
 }
 

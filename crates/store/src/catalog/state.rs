@@ -256,8 +256,8 @@ impl ServiceEntry {
         }
         // Passthrough fields are registration fields that herald stores without interpreting them.
         // They tend to be the same for all instances of a service.
-        let known = sibling.and_then(|sibling| sibling.service.passthrough.as_ref());
-        PassthroughFields::share(&mut service.passthrough, known);
+        let sibling_fields = sibling.and_then(|sibling| sibling.service.passthrough.as_ref());
+        PassthroughFields::share(&mut service.passthrough, sibling_fields);
         let sibling = sibling.filter(|sibling| sibling.service.tags == service.tags);
         if let Some(sibling) = sibling {
             service.tags = Arc::clone(&sibling.service.tags);
@@ -337,12 +337,12 @@ impl Catalog {
         &self,
         services: impl Iterator<Item = (K, Vec<T>)>,
     ) -> impl Iterator<Item = (K, Vec<T>)> {
-        let mut remaining = self.indexes.instance_changes;
+        let mut change_count = self.indexes.instance_changes;
         services.map(move |(name, mut tags)| {
             let radix = tags.len().max(1) as u64;
-            let shift = usize::try_from(remaining % radix).unwrap_or_default();
+            let shift = usize::try_from(change_count % radix).unwrap_or_default();
             tags.rotate_left(shift);
-            remaining /= radix;
+            change_count /= radix;
             (name, tags)
         })
     }

@@ -184,10 +184,14 @@ impl Eligible {
     /// ranges are counted too.
     pub fn duplicates(&self) -> usize {
         let dual_stack_count = self.range_of(Family::Both).len();
-        let single = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
+        let single_stack_count = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
         // Dual-stack instances are not compared with single-stack ones, so assume that they
         // collide.
-        let cross_family = if single > 0 { dual_stack_count } else { 0 };
+        let cross_family = if single_stack_count > 0 {
+            dual_stack_count
+        } else {
+            0
+        };
         let repeats: usize = self.repeats.iter().sum();
         // `repeats` compares dual-stack instances by IPv4 address. The middle term adds their
         // repeated IPv6 addresses.
@@ -243,8 +247,12 @@ impl Eligible {
         let position = self.partition_point(range.clone(), |other| other.compare(view).is_lt());
         let candidate = self.instances.get(position);
         let is_equal = candidate.is_some_and(|other| other.compare(view).is_eq());
-        let found = range.contains(&position) && is_equal;
-        if found { Ok(position) } else { Err(position) }
+        let is_found = range.contains(&position) && is_equal;
+        if is_found {
+            Ok(position)
+        } else {
+            Err(position)
+        }
     }
 
     /// Returns whether a member of the same family has the address of `view`, which sorts at
@@ -259,9 +267,12 @@ impl Eligible {
         let previous = position.checked_sub(1);
         let adjacent = previous.is_some_and(|previous| has_address_at(&same_range, previous));
         adjacent || has_address_at(&same_range, position) || {
-            let other = self.range(view.family(), !view.warning);
-            let before = |member: &InstanceView| member.compare_record(view).is_lt();
-            has_address_at(&other, self.partition_point(other.clone(), before))
+            let opposite_range = self.range(view.family(), !view.warning);
+            let sorts_before = |member: &InstanceView| member.compare_record(view).is_lt();
+            has_address_at(
+                &opposite_range,
+                self.partition_point(opposite_range.clone(), sorts_before),
+            )
         }
     }
 

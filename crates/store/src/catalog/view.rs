@@ -277,12 +277,16 @@ pub(super) fn instance_view(
             .map_or(Target::Node, |host| Target::Host(host.into())),
     };
     // Only a service without an address inherits the node's; one with a host name does not.
-    let from_node = service.address.is_none();
+    let inherits_address = service.address.is_none();
     let view = InstanceView {
         id: service.id.clone(),
         tags: Arc::clone(&service.tags),
-        v4: service_addresses.v4.or(node.v4.filter(|_| from_node)),
-        v6: service_addresses.v6.or(node.v6.filter(|_| from_node)),
+        v4: service_addresses
+            .v4
+            .or(node.v4.filter(|_| inherits_address)),
+        v6: service_addresses
+            .v6
+            .or(node.v6.filter(|_| inherits_address)),
         target,
         port: service.port,
         weight: if warning {

@@ -143,24 +143,31 @@ impl Entry {
             [&versions.before, &versions.after].map(|it| it.as_ref().map(|it| &it.check));
         // `serfHealth` mirrors gossip, so it is shown as membership rather than as a check.
         if check.is_serf_health() {
-            let state = |check: &Check| match check.status {
+            let member_state = |check: &Check| match check.status {
                 Status::Critical => FAILED,
                 Status::Passing | Status::Warning => ALIVE,
             };
             self.kind = Kind::Membership;
-            return Some(self.with_states(before.map_or("", state), after.map_or(LEFT, state), ""));
+            return Some(self.with_states(
+                before.map_or("", member_state),
+                after.map_or(LEFT, member_state),
+                "",
+            ));
         }
         // Adding or removing a passing check does not change health.
         let mut both = before.into_iter().chain(after);
         if both.all(|check| check.status == Status::Passing) {
             return None;
         }
-        let state = |check: &Check| match check.status {
+        let check_state = |check: &Check| match check.status {
             Status::Critical if check.is_maintenance() => MAINTENANCE,
             status => status.as_str(),
         };
         self.check = Some(check.id.clone());
-        let (from, to) = (before.map_or("", state), after.map_or("", state));
+        let (from, to) = (
+            before.map_or("", check_state),
+            after.map_or("", check_state),
+        );
         Some(self.with_states(from, to, after.map_or("", Check::reason)))
     }
 

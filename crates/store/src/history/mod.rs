@@ -82,8 +82,8 @@ impl History {
         if self.leader.as_ref() == Some(&leader) {
             return;
         }
-        let before = self.leader.replace(leader.clone()).map(|(name, _)| name);
-        self.add(Entry::for_leader(before.as_ref(), leader), time, ctx);
+        let old_leader = self.leader.replace(leader.clone()).map(|(name, _)| name);
+        self.add(Entry::for_leader(old_leader.as_ref(), leader), time, ctx);
     }
 
     fn add(&mut self, mut entry: Entry, time: Timestamp, ctx: &mut ApplyContext<'_>) {

@@ -91,11 +91,11 @@ impl KvStore {
 
     /// Estimates how many bytes `operation` would add to the entries.
     pub fn growth(&self, operation: &Operation) -> u64 {
-        let bytes = operation.value.len();
+        let value_len = operation.value.len();
         match self.entries.get(&operation.key) {
             _ if !operation.verb.sets_value() => 0,
-            Some(row) => bytes.saturating_sub(row.value.value.len()) as u64,
-            None => row_bytes(operation.key.len() + bytes),
+            Some(row) => value_len.saturating_sub(row.value.value.len()) as u64,
+            None => row_bytes(operation.key.len() + value_len),
         }
     }
 
@@ -117,11 +117,13 @@ impl KvStore {
         let (key, session) = (&operation.key, operation.session.parse().ok());
         let old = self.entries.get(key);
         // A missing key has modify index 0, so `cas=0` creates a key only if it does not exist.
-        let index = old.map_or(Index::ZERO, |row| row.modify_index);
+        let current_index = old.map_or(Index::ZERO, |row| row.modify_index);
         let holder = old.and_then(|row| row.value.session);
         let lock_index = old.map_or(0, |row| row.value.lock_index);
         let (session, lock_index) = match operation.verb {
-            Verb::Cas if index != operation.index => return Err(KvError::StaleSet(key.clone())),
+            Verb::Cas if current_index != operation.index => {
+                return Err(KvError::StaleSet(key.clone()));
+            }
             // As in Consul, a plain write resets the acquisition count.
             Verb::Set | Verb::Cas => (holder, 0),
             Verb::Lock if session.and_then(|id| sessions.find(id)).is_none() => {
@@ -138,7 +140,7 @@ impl KvStore {
             Verb::Lock => (session, lock_index + 1),
             Verb::Unlock => return Err(KvError::NotHeld(key.clone())),
             // Deleting a missing key succeeds, whatever the index.
-            Verb::DeleteCas if old.is_some() && index != operation.index => {
+            Verb::DeleteCas if old.is_some() && current_index != operation.index => {
                 return Err(KvError::StaleDelete(key.clone()));
             }
             Verb::Delete | Verb::DeleteCas => {
@@ -208,11 +210,11 @@ impl KvStore {
         if old == new.as_ref() {
             return;
         }
-        let [before, after] = [old, new.as_ref()].map(|entry| entry?.session);
-        if let Some(id) = before.filter(|_| before != after) {
+        let [old_holder, new_holder] = [old, new.as_ref()].map(|entry| entry?.session);
+        if let Some(id) = old_holder.filter(|_| old_holder != new_holder) {
             self.locks.remove(&format!("{id}{key}"), ctx);
         }
-        if let Some(id) = after.filter(|_| before != after) {
+        if let Some(id) = new_holder.filter(|_| old_holder != new_holder) {
             self.locks.put(&format!("{id}{key}"), (), ctx);
         }
         match new {
@@ -223,11 +225,11 @@ impl KvStore {
 }
 
 /// Checks the condition of a read-only verb against the key's current entry.
-fn check_condition(operation: &Operation, found: Option<&Row<Entry>>) -> Result<(), String> {
+fn check_condition(operation: &Operation, current_row: Option<&Row<Entry>>) -> Result<(), String> {
     let Operation { key, index, .. } = operation;
-    let holder = found.and_then(|row| row.value.session);
+    let holder = current_row.and_then(|row| row.value.session);
     let holder = holder.map(|id| id.to_string()).unwrap_or_default();
-    Err(match (operation.verb, found) {
+    Err(match (operation.verb, current_row) {
         (Verb::Get, None) => format!("key {key:?} doesn't exist"),
         (Verb::CheckIndex, None) => format!("failed to check index, key {key:?} doesn't exist"),
         (Verb::CheckSession, None) => format!("failed to check session, key {key:?} doesn't exist"),

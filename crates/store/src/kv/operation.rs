@@ -105,7 +105,8 @@ pub enum KvError {
 
 // These macros define the stored encoding: `numbered!` gives each variant its number, and `record!`
 // lists the fields in order. A `required` field is always written, and a `field` may be omitted if
-// it has its default value. Each string is the error text for data from a later release.
+// it has its default value. If decoding finds an unknown variant number or extra fields, the error
+// is `needs a later release of herald: <string>`.
 numbered!(
     Verb, "verb of an operation":
     0 = Set, 1 = Cas, 2 = Lock, 3 = Unlock, 4 = Delete, 5 = DeleteCas, 6 = DeleteTree, 7 = Get,

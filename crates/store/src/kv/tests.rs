@@ -401,12 +401,12 @@ impl Model {
     /// Applies the steps to the model and to `store`, and compares the failures and the values
     /// read.
     fn transact(&mut self, steps: &[(Verb, &str, u8, bool)], store: &mut TestStore) {
-        let (mut next, now) = (self.clone(), store.writer.applied().next().0);
+        let (mut new_model, now) = (self.clone(), store.writer.applied().next().0);
         let (mut operations, mut failed, mut read) = (Vec::new(), Vec::new(), Vec::new());
         for (position, &(verb, key, session, is_current)) in steps.iter().enumerate() {
             let mut operation = kv_op(verb, key, session);
-            operation.index = Index(if is_current { next.index(key) } else { 1 });
-            match next.step(&operation, now) {
+            operation.index = Index(if is_current { new_model.index(key) } else { 1 });
+            match new_model.step(&operation, now) {
                 Some(values) => read.extend(values),
                 None => failed.push(position),
             }
@@ -419,7 +419,7 @@ impl Model {
                 };
                 let values = results.found.unwrap().into_iter().flat_map(values_of);
                 assert_eq!((failed, read), (Vec::new(), values.collect()));
-                *self = next;
+                *self = new_model;
             }
             Outcome::Refused(store::StoreError::Transaction(txn::TxnFailures(failures))) => {
                 assert_eq!(failed, failures.iter().map(|it| it.0).collect::<Vec<_>>());

@@ -190,8 +190,8 @@ impl Queries {
     /// them.
     pub(super) fn remove_for_session(&mut self, session: SessionId, ctx: &mut ApplyContext<'_>) {
         let queries = self.all().map(|row| &row.value.0);
-        let bound = queries.filter(|query| query.session == Some(session));
-        let ids: Vec<_> = bound.map(|query| Arc::clone(&query.id)).collect();
+        let session_queries = queries.filter(|query| query.session == Some(session));
+        let ids: Vec<_> = session_queries.map(|query| Arc::clone(&query.id)).collect();
         for id in ids {
             self.remove(&id, ctx);
         }

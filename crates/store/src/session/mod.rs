@@ -115,8 +115,8 @@ impl FromStr for SessionId {
 impl Session {
     /// Estimates the memory that the session takes, in bytes.
     pub fn bytes(&self) -> u64 {
-        let names = self.dependencies().map(|name| row_bytes(name.len()));
-        row_bytes(self.heap_bytes()) + names.sum::<u64>()
+        let dependency_bytes = self.dependencies().map(|name| row_bytes(name.len()));
+        row_bytes(self.heap_bytes()) + dependency_bytes.sum::<u64>()
     }
 
     fn all_checks(&self) -> impl Iterator<Item = &CheckId> {

@@ -156,10 +156,10 @@ impl<'a, R: Read> ChunkReader<'a, R> {
             let (what, at) = ("a chunk is longer than 1 MiB", HEADER_BYTES);
             return Err(self.chunk_error(StoredError::Malformed { what, at }));
         }
-        let start = pending.len();
+        let carried_len = pending.len();
         self.read_into(length, pending)?;
         let expected = u32::from_le_bytes(self.array::<CHECKSUM_BYTES>()?);
-        let bytes = pending.get(start..).unwrap_or_default();
+        let bytes = pending.get(carried_len..).unwrap_or_default();
         let found = crc32c::crc32c_append(crc32c::crc32c(&header), bytes);
         if found != expected {
             return Err(self.chunk_error(StoredError::Checksum { expected, found }));
@@ -170,7 +170,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         reject_if_unknown("section of the snapshot", number, !is_known(number))?;
         reject_if_unknown("version of a section", version, version != VERSION)?;
         // Sections only ascend, and a new one must not start while an entry is incomplete.
-        if number == section || number > section && start == 0 {
+        if number == section || number > section && carried_len == 0 {
             return Ok(number);
         }
         let what = "a section ends within an entry or is out of order";
@@ -192,10 +192,10 @@ impl<'a, R: Read> ChunkReader<'a, R> {
     fn read_into(&mut self, count: usize, buffer: &mut Vec<u8>) -> Result<(), SnapshotError> {
         let count = u64::try_from(count).unwrap_or(u64::MAX);
         let mut part = self.input.take(count);
-        let read = part.read_to_end(buffer).map_err(SnapshotError::Read)?;
-        let read = u64::try_from(read).unwrap_or(u64::MAX);
-        self.bytes_read += read;
-        if read < count {
+        let read_len = part.read_to_end(buffer).map_err(SnapshotError::Read)?;
+        let read_len = u64::try_from(read_len).unwrap_or(u64::MAX);
+        self.bytes_read += read_len;
+        if read_len < count {
             let bytes = self.bytes_read;
             return Err(SnapshotError::Truncated { bytes });
         }

@@ -38,9 +38,9 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let mut counts = catalog_sections::write(state, &mut chunks)?;
     // Tables with lower numbers are stored inside the catalog's sections.
     let tables = state.tables();
-    let generic = tables.filter(|table| table.number() >= FIRST_TABLE_SECTION);
+    let generic_tables = tables.filter(|table| table.number() >= FIRST_TABLE_SECTION);
     // `read` requires sections in ascending order.
-    for table in generic.sorted_by_key(|table| table.number()) {
+    for table in generic_tables.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
             counts.generic += 1;
             chunks.write_entry(table.number(), fill)
@@ -62,8 +62,8 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
 pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> {
     let (sender, queue) = mpsc::sync_channel(MAX_QUEUED_BATCHES);
     let from = &mut *input;
-    let threaded = thread::scope(|scope| {
-        let decoding = thread::Builder::new()
+    let threaded_result = thread::scope(|scope| {
+        let decoder_thread = thread::Builder::new()
             .name("herald-decode".to_owned())
             .spawn_scoped(scope, move || {
                 decode(from, |batch| sender.send(batch).is_ok())
@@ -73,12 +73,14 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
         let built = queue.iter().try_for_each(|batch| builder.add(batch));
         // Dropping the queue stops the decoder after an error.
         drop(queue);
-        let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
+        let decoded = decoder_thread
+            .join()
+            .unwrap_or_else(|panic| resume_unwind(panic));
         // An error of the builder takes precedence, because it makes the decoder stop early.
         let decoded = built.map_err(SnapshotError::from).and(decoded);
         Some(decoded.and_then(|generic| builder.finish(generic)))
     });
-    threaded.unwrap_or_else(|| read_single_threaded(input))
+    threaded_result.unwrap_or_else(|| read_single_threaded(input))
 }
 
 /// Reads a state without a second thread.
@@ -103,7 +105,7 @@ fn decode(
     mut consume: impl FnMut(Vec<Entry>) -> bool,
 ) -> Result<State, SnapshotError> {
     let mut chunks = ChunkReader::start(input)?;
-    let mut decoding = EntryDecoder::default();
+    let mut entry_decoder = EntryDecoder::default();
     let mut pending = Vec::new();
     let (mut section, mut generic) = (0, State::default());
     loop {
@@ -111,26 +113,26 @@ fn decode(
             catalog_sections::reads_section(number)
                 || generic.tables().any(|table| table.number() == number)
         })?;
-        let failed = |cause| chunks.chunk_error(cause);
+        let chunk_error = |cause| chunks.chunk_error(cause);
         let mut from = Decoder::new(&pending, 0);
-        while let Some(mut entry) = from.next_complete_record().map_err(failed)? {
+        while let Some(mut entry) = from.next_complete_record().map_err(chunk_error)? {
             if section >= FIRST_TABLE_SECTION
                 && let Some(table) = generic.tables_mut().find(|it| it.number() == section)
             {
-                table.load(&mut entry).map_err(failed)?;
+                table.load(&mut entry).map_err(chunk_error)?;
             }
             // Generic entries go to the catalog's decoder too, because they must be counted for the
             // comparison with the end section.
-            let result = decoding.decode(section, &mut entry, generic.node_extension_mut());
+            let result = entry_decoder.decode(section, &mut entry, generic.node_extension_mut());
             result.map_err(|error| match error {
-                EntryError::Stored(cause) => failed(cause),
+                EntryError::Stored(cause) => chunk_error(cause),
                 EntryError::Invariant(violation) => violation.into(),
             })?;
         }
         // Retain a partial entry: it continues in the next chunk.
         let consumed = pending.len() - from.len();
         pending.drain(..consumed);
-        let should_continue = consume(std::mem::take(&mut decoding.batch));
+        let should_continue = consume(std::mem::take(&mut entry_decoder.batch));
         if section == END && !pending.is_empty() {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }

@@ -287,9 +287,9 @@ impl<'a> Decoder<'a> {
             return Ok(None);
         }
         // Peek with a copy, so that an incomplete record stays unread.
-        let mut ahead = Decoder::new(self.rest, self.offset);
-        let length = usize::try_from(u64::decode(&mut ahead)?).ok();
-        let total_len = length.and_then(|length| length.checked_add(self.len() - ahead.len()));
+        let mut lookahead = Decoder::new(self.rest, self.offset);
+        let length = usize::try_from(u64::decode(&mut lookahead)?).ok();
+        let total_len = length.and_then(|length| length.checked_add(self.len() - lookahead.len()));
         let Some(total_len) = total_len.filter(|total_len| *total_len <= self.len()) else {
             return Ok(None);
         };

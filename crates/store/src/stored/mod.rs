@@ -164,9 +164,9 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
     let mut from = Decoder::new(bytes, 0);
     let [format, kind] = [from.array()?, from.array()?].map(u16::from_le_bytes);
     let length = u32::from_le_bytes(from.array()?);
-    let framed = usize::try_from(length).ok();
-    let framed = framed.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
-    if framed != Some(bytes.len()) {
+    let frame_len = usize::try_from(length).ok();
+    let frame_len = frame_len.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
+    if frame_len != Some(bytes.len()) {
         let what = "the declared length does not match the input";
         return Err(StoredError::Malformed { what, at: 4 });
     }

@@ -143,15 +143,17 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
         Step::Catalog(step) => step,
     };
     let node = state.catalog.node(step.entry.node());
-    let index = node.and_then(|node| modify_index(&step.entry, node));
+    let current_index = node.and_then(|node| modify_index(&step.entry, node));
     let what = || describe(&step.entry);
     let operation = match (step.verb, &step.registration) {
-        (Verb::Get, _) if index.is_none() => return Err(format!("{} doesn't exist", what())),
+        (Verb::Get, _) if current_index.is_none() => {
+            return Err(format!("{} doesn't exist", what()));
+        }
         // A missing entry has modify index 0, so `cas` with 0 creates it.
-        (Verb::Cas, _) if index.unwrap_or_default() != step.index => {
+        (Verb::Cas, _) if current_index.unwrap_or_default() != step.index => {
             return Err(format!("failed to set {}, index is stale", what()));
         }
-        (Verb::DeleteCas, _) if index != Some(step.index) => {
+        (Verb::DeleteCas, _) if current_index != Some(step.index) => {
             return Err(format!("failed to delete {}, index is stale", what()));
         }
         // The step would otherwise create the missing node, without an address.

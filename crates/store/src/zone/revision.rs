@@ -30,11 +30,11 @@ impl PreviousState {
         dirty: &DirtySet,
         settings: &Settings,
     ) -> Vec<Self> {
-        let mut all = Vec::new();
+        let mut previous_states = Vec::new();
         for name in &dirty.nodes {
             let [before, after] = [old, new].map(|it| it.node(name).map(|node| node.view()));
             if before.map(|it| addresses(it)) != after.map(|it| addresses(it)) {
-                all.push(Self::Node(name.clone(), before.cloned()));
+                previous_states.push(Self::Node(name.clone(), before.cloned()));
             }
         }
         for (service, instance_keys) in &dirty.instances {
@@ -46,11 +46,11 @@ impl PreviousState {
                     view.filter(|_| instance.service.name == *service)
                 });
                 if before.as_deref().map(content) != after.as_deref().map(content) {
-                    all.push(Self::Instance(service.clone(), key.clone(), before));
+                    previous_states.push(Self::Instance(service.clone(), key.clone(), before));
                 }
             }
         }
-        all
+        previous_states
     }
 }
 
@@ -65,21 +65,21 @@ impl Revision {
     /// Merges the previous states from the zone's journal of changes, keeping the oldest state of
     /// each node and instance.
     pub(super) fn from_journal<'a>(oldest_first: impl Iterator<Item = &'a PreviousState>) -> Self {
-        let mut all = Self::default();
+        let mut revision = Self::default();
         for previous in oldest_first {
             match previous {
                 PreviousState::Node(name, view) => {
-                    let node = all.nodes.entry(name.clone());
+                    let node = revision.nodes.entry(name.clone());
                     node.or_insert_with(|| view.clone());
                 }
                 PreviousState::Instance(service, instance_key, view) => {
-                    let instances = all.services.entry(service.clone()).or_default();
+                    let instances = revision.services.entry(service.clone()).or_default();
                     let instance = instances.entry(instance_key.clone());
                     instance.or_insert_with(|| view.clone());
                 }
             }
         }
-        all
+        revision
     }
 
     /// Iterates over the changed nodes, as they were.

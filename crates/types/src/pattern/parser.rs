@@ -185,7 +185,7 @@ impl<'a> Parser<'a> {
     /// node.
     fn group(&mut self, depth: usize) -> Result<Option<Node>> {
         let (outer_flags, opening) = (self.flags, self.token);
-        let mut captures = true;
+        let mut is_capturing = true;
         if self.eat("?P<") || self.eat("?<") {
             // The name is only validated, because nothing refers to a group by its name.
             let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
@@ -199,11 +199,11 @@ impl<'a> Parser<'a> {
             if self.change_flags()? == ')' {
                 return Ok(None);
             }
-            captures = false;
+            is_capturing = false;
         }
         // Groups are numbered by their opening parenthesis, so take the index before parsing the
         // contents.
-        self.groups += u32::from(captures);
+        self.groups += u32::from(is_capturing);
         let index = self.groups;
         let inner = self.alternation(depth + 1)?;
         // Flags set inside a group end with the group.
@@ -213,22 +213,22 @@ impl<'a> Parser<'a> {
         }
         let name = None;
         let capture = |sub| Hir::capture(Capture { index, name, sub });
-        let wrapped = inner.wrap(|sub| if captures { capture(sub) } else { *sub });
+        let wrapped = inner.wrap(|sub| if is_capturing { capture(sub) } else { *sub });
         wrapped.map(Some)
     }
 
     /// Applies flags such as `i-s`, and returns the `:` or `)` that ends them.
     fn change_flags(&mut self) -> Result<char> {
-        let (mut clears, mut needs_flag) = (false, false);
-        while let Some(next) = self.next() {
-            match (next, FLAG_LETTERS.find(next)) {
-                (_, Some(bit)) if clears => {
+        let (mut is_clearing, mut needs_flag) = (false, false);
+        while let Some(character) = self.next() {
+            match (character, FLAG_LETTERS.find(character)) {
+                (_, Some(bit)) if is_clearing => {
                     (self.flags, needs_flag) = (self.flags & !(1 << bit), false);
                 }
                 (_, Some(bit)) => self.flags |= 1 << bit,
                 // A `-` must be followed by at least one flag.
-                ('-', _) if !clears => (clears, needs_flag) = (true, true),
-                (':' | ')', _) if !needs_flag => return Ok(next),
+                ('-', _) if !is_clearing => (is_clearing, needs_flag) = (true, true),
+                (':' | ')', _) if !needs_flag => return Ok(character),
                 _ => break,
             }
         }
@@ -238,10 +238,24 @@ impl<'a> Parser<'a> {
     /// Parses an assertion, or something that matches one character.
     fn atom(&mut self) -> Result<Hir> {
         // In Go, word boundaries are ASCII-only, like `\w`.
-        let by_line = self.has(MULTI_LINE);
+        let is_multi_line = self.has(MULTI_LINE);
         for (text, look) in [
-            ("^", if by_line { Look::StartLF } else { Look::Start }),
-            ("$", if by_line { Look::EndLF } else { Look::End }),
+            (
+                "^",
+                if is_multi_line {
+                    Look::StartLF
+                } else {
+                    Look::Start
+                },
+            ),
+            (
+                "$",
+                if is_multi_line {
+                    Look::EndLF
+                } else {
+                    Look::End
+                },
+            ),
             (r"\A", Look::Start),
             (r"\z", Look::End),
             (r"\b", Look::WordAscii),
@@ -349,9 +363,9 @@ impl<'a> Parser<'a> {
         find: fn(&str) -> Option<ClassUnicode>,
     ) -> Result<ClassUnicode> {
         // `\p{^Greek}` negates too, and `\P{^Greek}` negates twice.
-        let plain = name.strip_prefix('^');
-        match find(plain.unwrap_or(name)) {
-            Some(class) => Ok(self.fold_and_negate(class, negated != plain.is_some())),
+        let without_caret = name.strip_prefix('^');
+        match find(without_caret.unwrap_or(name)) {
+            Some(class) => Ok(self.fold_and_negate(class, negated != without_caret.is_some())),
             None => self.fail(BAD_RANGE),
         }
     }
@@ -380,9 +394,9 @@ impl<'a> Parser<'a> {
         // An octal escape starts with `0` or has at least two digits: `\1` alone would be a back
         // reference.
         let octal = self.rest.bytes().take(3);
-        let digits = octal.take_while(|it| matches!(it, b'0'..=b'7')).count();
-        if digits > 1 || self.rest.starts_with('0') {
-            return self.code_point(self.rest.split_at_checked(digits), 8);
+        let digit_count = octal.take_while(|it| matches!(it, b'0'..=b'7')).count();
+        if digit_count > 1 || self.rest.starts_with('0') {
+            return self.code_point(self.rest.split_at_checked(digit_count), 8);
         }
         if self.eat("x{") {
             return self.code_point(self.rest.split_once('}'), 16);

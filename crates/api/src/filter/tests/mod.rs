@@ -92,9 +92,9 @@ fn filter_matches(checks: &[Status], text: &str) -> bool {
 
 /// Returns whether the filter `text` matches the instance `web-1` in a catalog with these checks.
 fn filter_matches_with_checks(checks: Vec<Check>, text: &str) -> bool {
-    let state = catalog_with_checks(checks);
+    let catalog = catalog_with_checks(checks);
     let datacenter: Datacenter = "dc1".parse().unwrap();
-    let node = state.nodes().next().unwrap();
+    let node = catalog.nodes().next().unwrap();
     let instance = node.instances().next().unwrap();
     let filter = Filter::parse(text, RowKind::Health);
     let filter = filter.unwrap_or_else(|error| panic!("{text}: {error}"));
@@ -642,11 +642,12 @@ mod errors {
         ];
         let is_known =
             |rows, selector: &str| Filter::parse(&format!("{selector} == a"), rows).is_ok();
-        let all = |rows, selectors: &[&str]| selectors.iter().all(|text| is_known(rows, text));
-        assert!(all(Rows::Catalog, &catalog));
-        assert!(all(Rows::Check, &checks));
-        assert!(all(Rows::Service, &service));
-        assert!(all(
+        let all_known =
+            |rows, selectors: &[&str]| selectors.iter().all(|text| is_known(rows, text));
+        assert!(all_known(Rows::Catalog, &catalog));
+        assert!(all_known(Rows::Check, &checks));
+        assert!(all_known(Rows::Service, &service));
+        assert!(all_known(
             Rows::Node,
             &["ID", "Node", "Address", "Datacenter", "Meta.a"]
         ));

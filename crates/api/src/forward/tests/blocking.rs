@@ -126,10 +126,11 @@ async fn retry_waits_only_for_the_remaining_time() {
     let response = reading.await.unwrap();
     // 9 is the index with which `WaitRecorder` responds.
     assert_eq!(decode::<QueryMeta<'_>>(&response).unwrap().index, 9);
-    let requested = |server: &TestServer| server.waits.borrow()[0];
-    let elapsed = Duration::from_nanos((requested(&first) - requested(&second)).unsigned_abs());
+    let requested_wait = |server: &TestServer| server.waits.borrow()[0];
+    let elapsed =
+        Duration::from_nanos((requested_wait(&first) - requested_wait(&second)).unsigned_abs());
     assert!(
-        requested(&second) < requested(&first) && elapsed.as_secs() >= 20,
+        requested_wait(&second) < requested_wait(&first) && elapsed.as_secs() >= 20,
         "{elapsed:?}"
     );
 }

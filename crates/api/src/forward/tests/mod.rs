@@ -97,20 +97,20 @@ fn recorded_responses_decode_with_all_rows() {
         let Some((_, rows, field)) = KINDS.iter().find(|(name, ..)| name == method) else {
             continue;
         };
-        let (state, index) = decode_catalog(bytes, *rows);
+        let (catalog, index) = decode_catalog(bytes, *rows);
         assert_eq!(Some(index), decoded["Index"].as_u64(), "{method}");
         let list = decoded[field].as_array().cloned().unwrap_or_default();
         for row in list.iter().filter(|row| is_text(row)) {
-            assert_row(&state, *rows, row);
+            assert_row(&catalog, *rows, row);
             methods_with_rows.insert(method.clone());
         }
         if *rows == ResponseRows::NodeServices && decoded[field].is_object() {
             let node = text(&decoded[field]["Node"], "Node");
-            let entry = state.node(&node.parse().unwrap()).unwrap();
+            let entry = catalog.node(&node.parse().unwrap()).unwrap();
             let services = decoded[field]["Services"].as_object().unwrap();
             assert_eq!(entry.instances().count(), services.len());
             for row in services.values() {
-                assert_service(&state, node, row);
+                assert_service(&catalog, node, row);
             }
             methods_with_rows.insert(method.clone());
         }
@@ -123,33 +123,32 @@ fn recorded_responses_decode_with_all_rows() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// Asserts that the decoded catalog `state` contains the recorded `row`, which is of the kind
-/// `rows`.
-fn assert_row(state: &Catalog, rows: ResponseRows, row: &Value) {
+/// Asserts that the decoded `catalog` contains the recorded `row`, which is of the kind `rows`.
+fn assert_row(catalog: &Catalog, rows: ResponseRows, row: &Value) {
     match rows {
-        ResponseRows::Nodes => assert_node(state, row),
-        ResponseRows::Checks => assert_check(state, row),
+        ResponseRows::Nodes => assert_node(catalog, row),
+        ResponseRows::Checks => assert_check(catalog, row),
         ResponseRows::Health => {
-            assert_node(state, &row["Node"]);
-            assert_service(state, text(&row["Node"], "Node"), &row["Service"]);
+            assert_node(catalog, &row["Node"]);
+            assert_service(catalog, text(&row["Node"], "Node"), &row["Service"]);
             for check in row["Checks"].as_array().into_iter().flatten() {
-                assert_check(state, check);
+                assert_check(catalog, check);
             }
         }
         ResponseRows::Dump => {
             for service in row["Services"].as_array().into_iter().flatten() {
-                assert_service(state, text(row, "Node"), service);
+                assert_service(catalog, text(row, "Node"), service);
             }
             for check in row["Checks"].as_array().into_iter().flatten() {
-                assert_check(state, check);
+                assert_check(catalog, check);
             }
         }
         ResponseRows::NodeServices => unreachable!("`NodeServices` is not a list"),
     }
 }
 
-fn assert_node(state: &Catalog, row: &Value) {
-    let entry = state.node(&text(row, "Node").parse().unwrap()).unwrap();
+fn assert_node(catalog: &Catalog, row: &Value) {
+    let entry = catalog.node(&text(row, "Node").parse().unwrap()).unwrap();
     assert_eq!(entry.node.address.to_string(), text(row, "Address"));
     assert_eq!(entry.create_index.0, row["CreateIndex"]);
     assert_eq!(entry.modify_index.0, row["ModifyIndex"]);
@@ -159,8 +158,8 @@ fn assert_node(state: &Catalog, row: &Value) {
     assert_eq!(entry.node.meta.iter().count(), meta);
 }
 
-fn assert_service(state: &Catalog, node: &str, row: &Value) {
-    let entry = state.node(&node.parse().unwrap()).unwrap();
+fn assert_service(catalog: &Catalog, node: &str, row: &Value) {
+    let entry = catalog.node(&node.parse().unwrap()).unwrap();
     let instance = entry.instance(&text(row, "ID").parse().unwrap()).unwrap();
     assert_eq!(instance.service.name.as_str(), text(row, "Service"));
     assert_eq!(u64::from(instance.service.port), row["Port"]);
@@ -170,8 +169,8 @@ fn assert_service(state: &Catalog, node: &str, row: &Value) {
     assert_eq!(instance.service.tags.len(), tags);
 }
 
-fn assert_check(state: &Catalog, row: &Value) {
-    let entry = state.node(&text(row, "Node").parse().unwrap()).unwrap();
+fn assert_check(catalog: &Catalog, row: &Value) {
+    let entry = catalog.node(&text(row, "Node").parse().unwrap()).unwrap();
     let check = entry.check(&text(row, "CheckID").parse().unwrap()).unwrap();
     assert_eq!(check.check.status.as_str(), text(row, "Status"));
     assert_eq!(&*check.check.output, text(row, "Output"));
@@ -206,15 +205,15 @@ fn response_with_too_many_rows_is_an_error() {
         error.ends_with("response has more than 400000 entries"),
         "{error}"
     );
-    let (state, _) = decode_catalog(&nodes(10_000), ResponseRows::Nodes);
-    assert_eq!(state.nodes().count(), 10_000);
+    let (catalog, _) = decode_catalog(&nodes(10_000), ResponseRows::Nodes);
+    assert_eq!(catalog.nodes().count(), 10_000);
 }
 
 #[test]
 fn response_shorter_than_its_declared_length_is_an_error() {
     for (_, rows, field) in KINDS {
         // The headers of an array and of a map, each declaring `u32::MAX` entries.
-        for count in [
+        for length_header in [
             [0xdd, 0xff, 0xff, 0xff, 0xff],
             [0xdf, 0xff, 0xff, 0xff, 0xff],
         ] {
@@ -222,7 +221,7 @@ fn response_shorter_than_its_declared_length_is_an_error() {
             let mut writer = Writer::old_dialect(&mut bytes);
             writer.map(1);
             writer.string(field);
-            writer.raw(&count);
+            writer.raw(&length_header);
             let read = read_response(&bytes, rows, &mut Fragment::default());
             assert!(read.is_err(), "{rows:?}");
         }

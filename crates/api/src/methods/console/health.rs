@@ -81,21 +81,21 @@ impl<'a> ServiceHealth<'a> {
     pub(super) fn new(service: &'a ServiceEntry, faults: &[Fault<'a>]) -> Self {
         let all = service.len() as u64;
         let up = all - count(faults.iter().filter(|fault| fault.is_critical()));
-        let times = || faults.iter().filter_map(|fault| fault.status_since);
+        let status_times = || faults.iter().filter_map(|fault| fault.status_since);
         // A service has been down since its last instance failed, and degraded since its first one
         // did. An unknown time sorts before all others.
         let (status, since) = match up {
-            0 => (Status::Critical, times().max()),
+            0 => (Status::Critical, status_times().max()),
             _ if faults.is_empty() => (Status::Passing, None),
-            _ => (Status::Warning, times().min()),
+            _ => (Status::Warning, status_times().min()),
         };
         // Count the instances that share each fault. Then pick the most common fault among those
         // with the worst status.
-        let reasons = faults.iter().counts_by(|it| (it.status, &it.text, it.node));
-        let reasons = reasons.into_iter();
+        let fault_counts = faults.iter().counts_by(|it| (it.status, &it.text, it.node));
+        let fault_counts = fault_counts.into_iter();
         // Break ties by text, so that the choice does not depend on the hash map's order.
-        let reason =
-            reasons.max_by_key(|&((status, text, _), count)| (status, count, Reverse(text)));
+        let main_fault =
+            fault_counts.max_by_key(|&((status, text, _), count)| (status, count, Reverse(text)));
         let mut row = Self {
             name: service.name.as_str().into(),
             status: status.as_str().into(),
@@ -105,7 +105,7 @@ impl<'a> ServiceHealth<'a> {
             since: since.unwrap_or_default().0,
             ..Self::default()
         };
-        if let Some(((_, text, node), count)) = reason {
+        if let Some(((_, text, node), count)) = main_fault {
             (row.output, row.count) = (text.to_string().into(), count as u64);
             row.node = node.map_or("", |name| name.as_str()).into();
         }

@@ -71,8 +71,10 @@ impl Read for ListChanges {
 
     fn new(request: &HistoryRequest<'_>) -> Result<Self, MethodError> {
         let unknown_kind = |_| {
-            let (kind, all) = (quote_truncated(&request.kind), Kind::VARIANTS.join(", "));
-            MethodError::invalid(format!("Invalid kind {kind}: expected one of {all}"))
+            let (kind, known_kinds) = (quote_truncated(&request.kind), Kind::VARIANTS.join(", "));
+            MethodError::invalid(format!(
+                "Invalid kind {kind}: expected one of {known_kinds}"
+            ))
         };
         let limit = match usize::try_from(request.limit) {
             Ok(0) => DEFAULT_LIMIT,
@@ -103,12 +105,13 @@ impl Read for ListChanges {
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let instances = self.service.iter().flat_map(|it| instances_of(state, it));
-        let nodes: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
+        let service_nodes: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
         let affects = move |entry: &Entry, service: &ServiceName| match &entry.instance {
             Some((name, _)) => name == service,
             // A change in a node's health affects the instances that are on it now.
             None => {
-                matches!(entry.kind, Kind::Status | Kind::Membership) && nodes.contains(&entry.node)
+                matches!(entry.kind, Kind::Status | Kind::Membership)
+                    && service_nodes.contains(&entry.node)
             }
         };
         let entries = state.history.newest_first().filter(move |entry| {

@@ -201,9 +201,12 @@ impl<'a> Overview<'a> {
         let servers = members.iter().filter_map(tags::Server::from_member);
         let servers =
             servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
-        let expects = servers.map(|server| u64::from(server.expect)).collect_vec();
+        let expected_counts = servers.map(|server| u64::from(server.expect)).collect_vec();
         // Servers may disagree on `bootstrap_expect`; report the largest value.
-        let (present, expected) = (count(&expects), expects.iter().copied().max().unwrap_or(0));
+        let (present, expected) = (
+            count(&expected_counts),
+            expected_counts.iter().copied().max().unwrap_or(0),
+        );
         let headline = if present < expected {
             format!("No cluster yet: waiting for {expected} servers, {present} here")
         } else {
@@ -246,12 +249,12 @@ impl<'a> Overview<'a> {
             let headline = format!("No service is down, but {subject} {problem}");
             (Status::Warning, headline)
         };
-        let stopped = self.servers.iter().filter(|server| server.raft_stopped);
-        let stopped = stopped.map(|server| &server.name).join(", ");
+        let stopped_servers = self.servers.iter().filter(|server| server.raft_stopped);
+        let stopped_servers = stopped_servers.map(|server| &server.name).join(", ");
         // The headline names only the most severe problem.
-        if !stopped.is_empty() {
+        if !stopped_servers.is_empty() {
             let advice = "read the log there, then restart the agent";
-            critical(format!("Raft has stopped on {stopped}: {advice}"))
+            critical(format!("Raft has stopped on {stopped_servers}: {advice}"))
         } else if self.leader.is_empty() {
             critical("No leader: writes fail, DNS still works".to_owned())
         } else if self.services.down > 0 {
@@ -374,26 +377,28 @@ fn group_causes<'a>(
 
 impl Row for Overview<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        let rows = |it: &Self| {
+        let count_rows = |it: &Self| {
             count(&it.causes) + count(&it.troubled) + count(&it.failing_over) + count(&it.recent)
         };
-        let before = rows(self);
+        let rows_before = count_rows(self);
         self.causes.redact(permissions);
         self.troubled.redact(permissions);
         self.failing_over.redact(permissions);
         self.recent.redact(permissions);
         // The counts are not redacted, so say how many rows are missing from the lists.
-        self.hidden = self.hidden.saturating_add(before - rows(self));
+        self.hidden = self.hidden.saturating_add(rows_before - count_rows(self));
         true
     }
 }
 
 impl Row for Cause<'_> {
     fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        let named = count(&self.services);
+        let listed_before = count(&self.services);
         self.services
             .retain(|it| can_read_service(permissions, &it.name));
-        self.more = self.more.saturating_add(named - count(&self.services));
+        self.more = self
+            .more
+            .saturating_add(listed_before - count(&self.services));
         // Check output is visible only to a caller that can read one of the services that produced
         // it.
         match &*self.node {

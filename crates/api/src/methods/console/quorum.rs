@@ -45,17 +45,17 @@ impl Api {
         };
         let servers = members.iter().filter_map(tags::Server::from_member);
         let servers: Vec<_> = servers.collect();
-        let stopped = members.iter().filter(|member| {
+        let stopped_names = members.iter().filter(|member| {
             member.status == MemberStatus::Alive && member.tags.contains_key(tags::RAFT_STOPPED)
         });
-        let stopped: Vec<_> = stopped.map(|member| &member.name).collect();
-        let voter = |address: String| {
+        let stopped_names: Vec<_> = stopped_names.map(|member| &member.name).collect();
+        let to_voter = |address: String| {
             let candidates = servers
                 .iter()
                 .filter(|it| it.address.to_string() == address);
             // A renamed machine appears as two members; prefer the live one.
             let server = candidates.max_by_key(|it| it.status == MemberStatus::Alive);
-            let raft_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
+            let raft_stopped = server.is_some_and(|it| stopped_names.contains(&&it.name));
             Voter {
                 name: server.map_or(&address, |it| &it.name).clone(),
                 is_leader: address == leader,
@@ -65,7 +65,7 @@ impl Api {
                 address,
             }
         };
-        let mut voters: Vec<_> = addresses.into_iter().map(voter).collect();
+        let mut voters: Vec<_> = addresses.into_iter().map(to_voter).collect();
         voters.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(voters)
     }

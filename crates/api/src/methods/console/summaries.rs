@@ -95,25 +95,34 @@ impl<'a> CatalogSummary<'a> {
             Default::default();
         for row in rows {
             // Keyed by instance ID, which is empty for the node's own checks.
-            let mut worst = BTreeMap::new();
+            let mut worst_by_instance = BTreeMap::new();
             for check in row.checks.into_iter().flatten() {
                 let status = check.status();
                 checks.entry(check.name).or_default().add(status);
-                let current = worst.entry(check.service_id).or_insert(status);
+                let current = worst_by_instance.entry(check.service_id).or_insert(status);
                 *current = status.max(*current);
             }
             // An instance or a node without checks counts as passing.
-            let status = |id: &str| worst.get(id).copied().unwrap_or(Status::Passing);
+            let status_of = |id: &str| {
+                worst_by_instance
+                    .get(id)
+                    .copied()
+                    .unwrap_or(Status::Passing)
+            };
             // All nodes share one unnamed summary.
-            nodes.entry(Text::default()).or_default().add(status(""));
+            nodes.entry(Text::default()).or_default().add(status_of(""));
             for instance in row.services.into_iter().flatten() {
                 let summary = services.entry(instance.service).or_default();
-                summary.add(status(&instance.id));
+                summary.add(status_of(&instance.id));
             }
         }
-        let [nodes, services, checks] = [nodes, services, checks].map(|all| {
-            let all = all.into_iter();
-            non_empty(all.map(|(name, it)| HealthSummary { name, ..it }).collect())
+        let [nodes, services, checks] = [nodes, services, checks].map(|summaries| {
+            let summaries = summaries.into_iter();
+            non_empty(
+                summaries
+                    .map(|(name, it)| HealthSummary { name, ..it })
+                    .collect(),
+            )
         });
         Self {
             nodes,

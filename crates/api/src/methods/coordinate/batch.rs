@@ -59,25 +59,25 @@ impl Api {
         );
 
         tasks.spawn(async move {
-            let mut warned = false;
+            let mut has_warned = false;
             loop {
                 queue.non_empty.notified().await;
                 // Measure the period from the start, so that a slow commit does not lengthen it.
-                let next = clock::now() + period;
+                let next_write_at = clock::now() + period;
                 match flush(&server).await {
-                    Ok(()) => warned = false,
+                    Ok(()) => has_warned = false,
 
                     Err(error) => {
                         failures.inc();
                         // Log only the first of a run of failures.
-                        if !std::mem::replace(&mut warned, true) {
+                        if !std::mem::replace(&mut has_warned, true) {
                             tracing::warn!("coordinates could not be written, will retry: {error}");
                         }
                         // The batch was requeued; wake up for it even if no new update arrives.
                         queue.non_empty.notify_one();
                     }
                 }
-                tokio::time::sleep_until(next).await;
+                tokio::time::sleep_until(next_write_at).await;
             }
         });
     }
@@ -86,9 +86,9 @@ impl Api {
     /// the current coordinate.
     async fn report_coordinates(&self, node: NodeName, sample: impl Fn() -> (usize, Coordinate)) {
         let context = RequestContext::default();
-        let mut warned = false;
+        let mut has_warned = false;
         // The last coordinate that was reported, and the number of reports skipped since.
-        let (mut reported, mut skips) = (None, 0);
+        let (mut last_reported, mut skips) = (None, 0);
         loop {
             let interval = report_interval(sample().0);
             // Add jitter, so that agents that started together do not report together.
@@ -97,20 +97,20 @@ impl Api {
             let (node, (_, coordinate)) = (node.clone(), sample());
             // Skipping settled coordinates keeps the Raft log of an idle cluster from growing.
             if skips < MAX_SKIPPED_REPORTS
-                && reported.is_some_and(|it| coordinate.drift_since(&it) < SETTLED_THRESHOLD)
+                && last_reported.is_some_and(|it| coordinate.drift_since(&it) < SETTLED_THRESHOLD)
             {
                 skips += 1;
                 continue;
             }
             let node_coordinate = NodeCoordinate { node, coordinate };
             match self.write(&context, Update(node_coordinate)).await {
-                Ok(()) => (warned, reported, skips) = (false, Some(coordinate), 0),
+                Ok(()) => (has_warned, last_reported, skips) = (false, Some(coordinate), 0),
                 // Having no known server is not a coordinate problem, so do not warn.
                 Err(error @ MethodError::NoServers) => {
                     tracing::debug!("failed to update this node's coordinate: {error}");
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut warned, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!("failed to update this node's coordinate: {error}");
                     }
                 }
@@ -187,8 +187,8 @@ impl PendingCoordinates {
     /// Removes and returns up to [`MAX_BATCH_LEN`] coordinates, ordered by node name.
     fn take_batch(&self) -> Vec<NodeCoordinate> {
         let mut newest = self.newest.lock();
-        let taken = std::iter::from_fn(|| newest.pop_first());
-        let batch = taken.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
+        let dequeued = std::iter::from_fn(|| newest.pop_first());
+        let batch = dequeued.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
         batch.take(MAX_BATCH_LEN).collect()
     }
 
@@ -273,8 +273,8 @@ mod tests {
         let mut watcher = api.reader().watch(&key);
         loop {
             let state = api.reader().state();
-            let found = state.coordinates.for_node(&node_coordinate.node);
-            if found.is_some_and(|found| found.value.coordinate == node_coordinate.coordinate) {
+            let row = state.coordinates.for_node(&node_coordinate.node);
+            if row.is_some_and(|row| row.value.coordinate == node_coordinate.coordinate) {
                 return;
             }
             watcher.changed().await;
@@ -299,7 +299,7 @@ mod tests {
         // An update for a node that is not registered must not make the batch fail.
         report_position("nobody", 1).await;
         wait_for_coordinate(&api, node_coordinate_at("a", 1)).await;
-        let first = api.reader().applied();
+        let first_index = api.reader().applied();
         for position in 2..50 {
             report_position("a", position).await;
             report_position("b", position).await;
@@ -307,7 +307,7 @@ mod tests {
         wait_for_coordinate(&api, node_coordinate_at("b", 49)).await;
         wait_for_coordinate(&api, node_coordinate_at("a", 49)).await;
         // On a busy machine the updates may span several write periods, so allow a few batches.
-        assert!(api.reader().applied().0 - first.0 < 10);
+        assert!(api.reader().applied().0 - first_index.0 < 10);
         assert!(tasks.stop(Duration::from_secs(10)).await);
     }
 
@@ -347,8 +347,8 @@ mod tests {
         // 300 s allow 10 to 20 reports, and each calls `sample` twice. The last call belongs to a
         // report that the timeout cancelled.
         assert!((21..=41).contains(&samples.get()), "{}", samples.get());
-        let queue = pending(api.server().unwrap()).take_batch();
-        assert_eq!(queue, [node_coordinate_at("a", samples.get() - 1)]);
+        let batch = pending(api.server().unwrap()).take_batch();
+        assert_eq!(batch, [node_coordinate_at("a", samples.get() - 1)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -385,14 +385,14 @@ mod tests {
         for (node, position) in [("b", 1), ("a", 2), ("B", 3)] {
             queue.enqueue(node_coordinate_at(node, position)).unwrap();
         }
-        let taken = queue.take_batch();
+        let batch = queue.take_batch();
         assert_eq!(
-            taken,
+            batch,
             [node_coordinate_at("a", 2), node_coordinate_at("b", 3)]
         );
         // A requeued batch does not overwrite a newer coordinate.
         queue.enqueue(node_coordinate_at("b", 4)).unwrap();
-        queue.requeue(taken);
+        queue.requeue(batch);
         assert_eq!(
             queue.take_batch(),
             [node_coordinate_at("a", 2), node_coordinate_at("b", 4)]

@@ -228,7 +228,7 @@ impl Read for ServiceDump {
         let (Some(node), Some(service)) = (&row.node, &row.service) else {
             return false;
         };
-        let is_named = |names: &BTreeSet<_>| {
+        let is_requested = |names: &BTreeSet<_>| {
             let name = service.service.parse::<ServiceName>();
             name.is_ok_and(|name| names.contains(&name))
         };
@@ -236,13 +236,13 @@ impl Read for ServiceDump {
             let mut tags = service.tags.iter().flatten();
             tags.any(|candidate| candidate.eq_ignore_ascii_case(tag))
         };
-        let has_pair = |(key, value): &(String, String)| {
+        let has_meta_pair = |(key, value): &(String, String)| {
             let mut pairs = node.meta.iter().flat_map(|meta| &meta.0);
             pairs.any(|candidate| candidate.0 == *key && candidate.1 == *value)
         };
-        self.names.as_ref().is_none_or(is_named)
+        self.names.as_ref().is_none_or(is_requested)
             && self.selection.tags.iter().all(has_tag)
-            && self.selection.node_meta.iter().all(has_pair)
+            && self.selection.node_meta.iter().all(has_meta_pair)
             && self.selection.health.accepts(row.status())
     }
 }
@@ -314,15 +314,15 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
 
 /// Parses the requested keyring operation.
 fn parse_operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, ServiceError> {
-    let key = || match request.key.parse::<Key>() {
-        Ok(key) => Ok(key.as_bytes().to_owned()),
+    let parse_key = || match request.key.parse::<Key>() {
+        Ok(parse_key) => Ok(parse_key.as_bytes().to_owned()),
         Err(error) => Err(invalid_request(error)),
     };
     match &*request.operation {
         "list" => Ok(KeyOperation::List),
-        "install" => Ok(KeyOperation::Install(key()?)),
-        "use" => Ok(KeyOperation::Use(key()?)),
-        "remove" => Ok(KeyOperation::Remove(key()?)),
+        "install" => Ok(KeyOperation::Install(parse_key()?)),
+        "use" => Ok(KeyOperation::Use(parse_key()?)),
+        "remove" => Ok(KeyOperation::Remove(parse_key()?)),
         other => {
             // The name comes from the caller, so bound what the error quotes.
             let truncated: String = other.chars().take(MAX_OPERATION_CHARS).collect();

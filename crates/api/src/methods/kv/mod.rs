@@ -177,13 +177,13 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
         let delay = || reader.state().kv.delays.get(key).map(|row| row.value);
         // Check again after each wake-up. The store notifies watchers after it publishes a change,
         // so the first wake-up may be for the start of the delay rather than its end.
-        let ended = async {
+        let delay_ended = async {
             while delay().is_some_and(|delay| delay <= SHORT_LOCK_DELAY) {
                 watcher.changed().await;
             }
         };
         // Ignore a timeout: if the delay is still active, the store rejects the lock.
-        drop(tokio::time::timeout(SHORT_LOCK_DELAY_TIMEOUT, ended).await);
+        drop(tokio::time::timeout(SHORT_LOCK_DELAY_TIMEOUT, delay_ended).await);
     }
     Ok(())
 }
@@ -305,10 +305,10 @@ impl Read for ListKeys {
     fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Text<'a>> {
         let Self { prefix, separator } = self;
         let names = state.kv.entries.list(prefix).map(move |(name, _)| {
-            let found = name[prefix.len()..].find(separator);
+            let separator_offset = name[prefix.len()..].find(separator);
             // An empty separator would match at offset 0, but means no truncation.
-            let found = found.filter(|_| !separator.is_empty());
-            found.map_or(name, |offset| {
+            let separator_offset = separator_offset.filter(|_| !separator.is_empty());
+            separator_offset.map_or(name, |offset| {
                 &name[..prefix.len() + offset + separator.len()]
             })
         });

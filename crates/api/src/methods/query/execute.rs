@@ -52,7 +52,7 @@ pub struct QueryInstances {
 impl QueryInstances {
     /// Converts a query result, optionally translating addresses to their WAN form.
     pub fn new(result: QueryResult<'_>, translate_addresses: bool) -> Self {
-        let view = |row: CheckServiceNode<'_>| {
+        let to_view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
             // A critical check can appear here only if the query ignores it, so anything but
             // passing counts as a warning.
@@ -69,7 +69,7 @@ impl QueryInstances {
             service: result.service.parse().ok(),
             datacenter: result.datacenter.parse().ok(),
             ttl: result.dns.ttl().unwrap_or_default(),
-            views: result.nodes.into_iter().filter_map(view).collect(),
+            views: result.nodes.into_iter().filter_map(to_view).collect(),
         }
     }
 }
@@ -108,10 +108,10 @@ impl Api {
         // Authorize first: an unknown token must not learn which queries exist.
         let permissions = self.query_permissions(context, query.as_ref().ok())?;
         let query = query?;
-        let fails_over = query.service.failover.has_targets();
+        let can_fail_over = query.service.failover.has_targets();
         let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
         let work = move |result: QueryResult<'_>| {
-            if fails_over && result.nodes.is_empty() {
+            if can_fail_over && result.nodes.is_empty() {
                 // Return the unused encoder, so that it can encode the result of the failover.
                 return Err(encoder);
             }
@@ -120,8 +120,9 @@ impl Api {
         match execution.run(limiter, work).await? {
             Ok(output) => Ok(output),
             Err(encoder) => {
-                let remote = ExecuteRemoteRequest::new(query, request);
-                let bytes = Box::pin(failover::fail_over(server, context, &remote, meta)).await?;
+                let remote_request = ExecuteRemoteRequest::new(query, request);
+                let bytes =
+                    Box::pin(failover::fail_over(server, context, &remote_request, meta)).await?;
                 let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
                 encode_forwarded(bytes.into(), meta, limiter, encoder).await
             }
@@ -138,10 +139,10 @@ impl Api {
         let policy = context.cache.unwrap_or_default();
         // An execution cannot be a blocking query, so the cache refreshes its result by polling
         // (the `true` below).
-        let read = self
+        let cache_read = self
             .caches
             .read(&self.config, context, EXECUTE, request, true);
-        let mut cached = read.await?;
+        let mut cached = cache_read.await?;
         let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
         let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);
         if let Some(fresh) = cached.take_if(|_| !is_expired) {
@@ -217,14 +218,14 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;
     let (state, meta) = read.map_err(MethodError::from)?;
-    let requested = ExecuteRequest {
+    let local_request = ExecuteRequest {
         limit: request.limit,
         connect: request.connect,
         source: request.source,
         ..ExecuteRequest::default()
     };
     let (query, datacenter) = (&request.query, api.datacenter());
-    let execution = Execution::new(&state, query, &requested, datacenter, permissions);
+    let execution = Execution::new(&state, query, &local_request, datacenter, permissions);
     let encoder = move |result: QueryResult<'_>| encode_result(&result, meta);
     Ok(execution.run(&service.limiter, encoder).await??)
 }
@@ -235,7 +236,7 @@ pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, Que
         Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
         // The empty name would match the catch-all template, the one whose own name is empty.
         None if name.is_empty() => Err(QueryLookupError::NotFound),
-        found => found
+        by_id => by_id
             .or_else(|| state.queries.find_by_name(name))
             .ok_or(QueryLookupError::NotFound),
     }
@@ -321,9 +322,9 @@ impl Execution {
     ) -> Vec<(&'a NodeEntry, &'a Instance)> {
         // herald has neither a service mesh nor cluster peering, so a query for either matches
         // nothing.
-        let is_local = !(self.is_mesh_request || query.connect) && query.peer.is_empty();
+        let is_supported = !(self.is_mesh_request || query.connect) && query.peer.is_empty();
         let name = query.service.parse::<ServiceName>();
-        let name = name.ok().filter(|_| is_local);
+        let name = name.ok().filter(|_| is_supported);
         let mut selection = Selection::default()
             .with_node_options(query.node_meta.as_ref(), &QuerySource::default());
         selection.near.clone_from(&self.near);
@@ -366,13 +367,13 @@ fn matches_query(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance
     };
     let entries = node.node_checks().chain(&instance.checks);
     let mut checks = entries.map(|entry| &entry.check);
-    let mut tags = query.tags.iter().flatten();
-    let mut pairs = query.service_meta.iter().flat_map(|map| &map.0);
+    let mut required_tags = query.tags.iter().flatten();
+    let mut required_meta = query.service_meta.iter().flat_map(|map| &map.0);
     let service = &instance.service;
     checks.all(|check| health.accepts(check.status) || is_ignored(check.id.as_str()))
-        && pairs.all(|(key, value)| service.meta.get(key) == Some(value))
+        && required_meta.all(|(key, value)| service.meta.get(key) == Some(value))
         // A tag that starts with `!` must be absent.
-        && tags.all(|tag| match tag.strip_prefix('!') {
+        && required_tags.all(|tag| match tag.strip_prefix('!') {
             Some(unwanted) => !service.has_tag(unwanted),
             None => service.has_tag(tag),
         })

@@ -41,32 +41,33 @@ pub(super) async fn fail_over(
     request: &ExecuteRemoteRequest<'_>,
     meta: ReadMeta,
 ) -> Result<Vec<u8>, MethodError> {
-    let mut empty = QueryResult::empty(&request.query, &server.config.datacenter);
+    let mut empty_result = QueryResult::empty(&request.query, &server.config.datacenter);
     // The first datacenter is the local one.
     let remote_datacenters = server.datacenters().split_off(1);
     for destination in destinations(&request.query.service.failover, &remote_datacenters) {
-        empty.failovers += 1;
+        empty_result.failovers += 1;
         let datacenter = match destination {
             Destination::Datacenter(datacenter) => datacenter,
             Destination::Peer(peer) => {
-                (empty.datacenter, empty.peer) = (Text::default(), peer);
+                (empty_result.datacenter, empty_result.peer) = (Text::default(), peer);
                 continue;
             }
         };
         match execute_remote(server, context, &datacenter, request).await {
             Ok(Some(bytes)) => {
-                let count = empty.failovers;
+                let count = empty_result.failovers;
                 return Ok(with_header(&bytes, &Attempts { count })?);
             }
             Ok(None) => {
                 // As in Consul, an empty result names the last datacenter that was tried.
-                (empty.datacenter, empty.peer) = (datacenter.to_string().into(), Text::default());
+                (empty_result.datacenter, empty_result.peer) =
+                    (datacenter.to_string().into(), Text::default());
             }
             // One failing datacenter must not fail the query while others remain.
             Err(error) => tracing::debug!("prepared query failover skips {datacenter}: {error}"),
         }
     }
-    Ok(with_header(&encode(&empty), &QueryMeta::from(meta))?)
+    Ok(with_header(&encode(&empty_result), &QueryMeta::from(meta))?)
 }
 
 /// Lists the nearest datacenters and then the named targets, omitting duplicates and unknown
@@ -118,7 +119,7 @@ async fn execute_remote(
     }
     let bytes = response?;
     // Read only the length; the rows are passed on without being decoded.
-    let mut nodes = response_field(&bytes, "Nodes")?;
-    let rows = nodes.array().map_err(DecodeError::from)?;
-    Ok((rows > 0).then_some(bytes))
+    let mut reader = response_field(&bytes, "Nodes")?;
+    let row_count = reader.array().map_err(DecodeError::from)?;
+    Ok((row_count > 0).then_some(bytes))
 }

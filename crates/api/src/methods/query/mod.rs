@@ -124,17 +124,17 @@ impl Write for Apply {
     /// session, requires `session` write permission on that session's node instead.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         // A row's value is a pair: the query, and the Raft index at which it was created.
-        let old = state.queries.find(self.id()).map(|row| &row.value.0);
-        let permission =
+        let old_query = state.queries.find(self.id()).map(|row| &row.value.0);
+        let permission_for =
             |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
                 Some(session) if !query.is_named() => {
                     Resource::SESSION.write(session.value.node.as_str())
                 }
                 _ => Resource::QUERY.write(&query.name),
             };
-        let queries = old.into_iter().chain(self.new_query());
-        let mut required: Vec<_> = queries.map(permission).collect();
-        if old.is_none() && !matches!(self.0, Operation::Create(..)) {
+        let queries = old_query.into_iter().chain(self.new_query());
+        let mut required: Vec<_> = queries.map(permission_for).collect();
+        if old_query.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
             // yet. So require write permission on all queries.
             required.push(Resource::QUERY.write(""));

@@ -39,8 +39,8 @@ pub(super) struct PatternCache(Mutex<HashMap<String, Pattern>>);
 
 impl PatternCache {
     fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
-        let cache = || self.0.lock();
-        if let Some(pattern) = cache().get(expression) {
+        let lock_cache = || self.0.lock();
+        if let Some(pattern) = lock_cache().get(expression) {
             return Ok(pattern.clone());
         }
         // Compile without holding the lock, so that other queries are not blocked.
@@ -48,7 +48,7 @@ impl PatternCache {
         if pattern.group_count() > MAX_GROUPS {
             return Err(TemplateError::Groups);
         }
-        let mut cache = cache();
+        let mut cache = lock_cache();
         // Clearing is cruder than LRU eviction, but bounds the memory just as well.
         if cache.len() >= MAX_CACHED_PATTERNS {
             cache.clear();

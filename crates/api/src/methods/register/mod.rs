@@ -159,9 +159,9 @@ pub(crate) fn register_permissions<'a>(
     if !registration.skip_node_update || node_entry.is_none() {
         permissions.push(Resource::NODE.write(node.name.as_str()));
         // A known ID with a new name renames that node.
-        let renamed = node.id.and_then(|id| state.catalog.node_by_id(id));
-        permissions.extend(renamed.map(|entry| write_permission(entry, None)));
-        node_entry = renamed.or(node_entry);
+        let node_with_same_id = node.id.and_then(|id| state.catalog.node_by_id(id));
+        permissions.extend(node_with_same_id.map(|entry| write_permission(entry, None)));
+        node_entry = node_with_same_id.or(node_entry);
     }
     permissions.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
     // A node that does not exist yet has no instances or checks to replace.
@@ -170,16 +170,16 @@ pub(crate) fn register_permissions<'a>(
     };
     let new_instance_id = service.map(|service| &service.id);
     // Reusing an instance ID overwrites that instance, which may belong to another service.
-    let replaced = new_instance_id.filter(|id| node_entry.instance(id).is_some());
-    permissions.extend(replaced.map(|id| write_permission(node_entry, Some(id))));
+    let replaced_instance_id = new_instance_id.filter(|id| node_entry.instance(id).is_some());
+    permissions.extend(replaced_instance_id.map(|id| write_permission(node_entry, Some(id))));
     for check in &registration.checks {
-        let replaced = node_entry.check(&check.id).map(|entry| &entry.check);
+        let replaced_check = node_entry.check(&check.id).map(|entry| &entry.check);
         // A check needs permission on both its old and its new owner.
-        let checks = replaced.into_iter().chain([check]);
+        let checks = replaced_check.into_iter().chain([check]);
         let owners = checks.map(|it| it.service_id.as_ref());
         // The service being registered is already covered above.
-        let others = owners.filter(|owner| owner.is_none() || *owner != new_instance_id);
-        permissions.extend(others.map(|owner| write_permission(node_entry, owner)));
+        let other_owners = owners.filter(|owner| owner.is_none() || *owner != new_instance_id);
+        permissions.extend(other_owners.map(|owner| write_permission(node_entry, owner)));
     }
     permissions
 }
@@ -202,8 +202,8 @@ pub(crate) fn deregister_permissions<'a>(
     vec![write_permission(node_entry, owner)]
 }
 
-/// Returns the permission to change an instance on `node_entry`, or the node itself if there is no such
-/// instance.
+/// Returns the permission to change an instance on `node_entry`, or the node itself if there is no
+/// such instance.
 fn write_permission<'a>(node_entry: &'a NodeEntry, instance: Option<&ServiceId>) -> Permission<'a> {
     match instance.and_then(|id| node_entry.instance(id)) {
         Some(instance) => Resource::SERVICE.write(instance.service.name.as_str()),

@@ -66,7 +66,7 @@ fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
 #[tokio::test]
 async fn agent_registration_reads_back_unchanged() {
     let fixture = Fixture::new().await;
-    let (mut nodes, mut services_stored, mut checks_stored) = (0, 0, 0);
+    let (mut nodes_stored, mut services_stored, mut checks_stored) = (0, 0, 0);
     for call in recorded_calls("agent_catalog.json") {
         if call.method != "Catalog.Register" || call.acl_enabled {
             continue;
@@ -85,7 +85,7 @@ async fn agent_registration_reads_back_unchanged() {
         if !sent.skip_node_update {
             assert_eq!(node.meta, sent.node_meta);
             assert_eq!(node.tagged_addresses, sent.tagged_addresses);
-            nodes += 1;
+            nodes_stored += 1;
         }
         if let Some(service) = &sent.service {
             let all = list.services.into_iter().flatten();
@@ -95,9 +95,9 @@ async fn agent_registration_reads_back_unchanged() {
         }
         let response = checks(&fixture, &sent.node).await;
         let response: HealthChecksReply<'_> = from_msgpack(&response);
-        let all: Vec<HealthCheck<'_>> = response.health_checks.unwrap_or_default();
+        let stored_checks: Vec<HealthCheck<'_>> = response.health_checks.unwrap_or_default();
         for check in sent.checks.iter().flatten().chain(&sent.check) {
-            let mut stored = all
+            let mut stored = stored_checks
                 .iter()
                 .find(|stored| stored.id == check.id)
                 .unwrap()
@@ -108,7 +108,7 @@ async fn agent_registration_reads_back_unchanged() {
         }
     }
     // These are the numbers of nodes, services and checks that the loop has compared.
-    assert_eq!((nodes, services_stored, checks_stored), (1, 2, 2));
+    assert_eq!((nodes_stored, services_stored, checks_stored), (1, 2, 2));
 }
 
 /// Encodes a JSON value as msgpack, as agents do.
@@ -257,12 +257,12 @@ async fn omitted_tags_and_meta_are_nil_when_read_by_node_and_empty_when_read_by_
     };
     let mut stored = response.node_services.services.unwrap();
     assert_same_service(stored.remove(0), &expected);
-    let rows = ServiceRequest {
+    let by_service = ServiceRequest {
         datacenter: "dc1".into(),
         service_name: "web".into(),
         ..ServiceRequest::default()
     };
-    let response = fixture.call_ok("Catalog.ServiceNodes", &rows).await;
+    let response = fixture.call_ok("Catalog.ServiceNodes", &by_service).await;
     let response: ServiceNodesReply<'_> = from_msgpack(&response);
     let row = response.service_nodes.unwrap().remove(0);
     assert_eq!(row.service_tags, Some(Vec::new()));

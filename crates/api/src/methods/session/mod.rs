@@ -68,7 +68,9 @@ impl Write for Apply {
 
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match &self.operation {
-            Some(Operation::Create(new)) => vec![Resource::SESSION.write(new.node.as_str())],
+            Some(Operation::Create(session)) => {
+                vec![Resource::SESSION.write(session.node.as_str())]
+            }
             // This server may not have seen the session yet, and then cannot know its node. In that
             // case, require permission on all nodes.
             Some(Operation::Invalidate(id)) => {
@@ -220,12 +222,12 @@ impl Write for TimeLeft {
         // Sessions are listed only for the empty key.
         let sessions = state.sessions.all().take_while(|_| key.is_empty());
         // Each running timer, with the session ID or key under which the reply lists it.
-        let running: Vec<_> = sessions
+        let running_timers: Vec<_> = sessions
             .filter_map(|row| Some((timers::session_timer(row)?, row.value.id.to_string().into())))
             .chain(delay.map(|row| (timers::lock_delay_timer(row), Text::from(key))))
             .collect();
         // If no timer is running, the leader has nothing to add.
-        if !running.is_empty()
+        if !running_timers.is_empty()
             && let Some(response) = server
                 .call_leader(context, Self::METHOD, || self.encode_request())
                 .await?
@@ -233,8 +235,8 @@ impl Write for TimeLeft {
             return Ok(Encoded(response));
         }
         let remaining = timers::with_timers(server, |timers| {
-            let remaining = |(timer, name)| (name, nanoseconds(Some(timers.remaining(timer))));
-            running.into_iter().map(remaining).collect()
+            let with_remaining = |(timer, name)| (name, nanoseconds(Some(timers.remaining(timer))));
+            running_timers.into_iter().map(with_remaining).collect()
         });
         Ok(Encoded(encode(&Map(remaining))))
     }
@@ -260,11 +262,14 @@ impl Api {
             let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
             let Map::<u64>(remaining) = reply.decode().ok()?;
             // Never report zero for a timer that is still listed.
-            let tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
-            let rounded = |(name, remaining): (Text<'_>, _)| {
-                (name.into(), Duration::from_millis(100 * tenths(remaining)))
+            let to_tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
+            let to_rounded_entry = |(name, remaining): (Text<'_>, _)| {
+                (
+                    name.into(),
+                    Duration::from_millis(100 * to_tenths(remaining)),
+                )
             };
-            Some(remaining.into_iter().map(rounded).collect())
+            Some(remaining.into_iter().map(to_rounded_entry).collect())
         };
         let response = tokio::time::timeout(TIME_LEFT_TIMEOUT, call).await;
         response.ok().flatten().unwrap_or_default()

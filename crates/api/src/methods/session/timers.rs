@@ -91,11 +91,11 @@ impl Timers {
     /// due, and the next deadline.
     fn scan(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
         // Rebuild the map, which drops the timers of entries that no longer exist.
-        let (now, previous) = (clock::now(), std::mem::take(&mut self.deadlines));
+        let (now, old_deadlines) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
             // A timer starts when a scan first sees it, so it can only run longer than promised.
             // `timer.1` is the timer's length.
-            let deadline = previous.get(&timer).copied().unwrap_or(now + timer.1);
+            let deadline = old_deadlines.get(&timer).copied().unwrap_or(now + timer.1);
             self.deadlines.insert(timer, deadline);
             deadline <= now
         };
@@ -149,12 +149,13 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
 async fn run_expiry_loop(server: &Server, expired: &Counter) {
     // Subscribe to all sessions and all lock-delays before the first scan, so that no change is
     // missed.
-    let mut sessions = server.reader.watch(&Sessions::scope_of(None).into());
-    let mut delays = server.reader.watch(&LockDelays::prefix_scope("").into());
+    let mut session_watcher = server.reader.watch(&Sessions::scope_of(None).into());
+    let mut delay_watcher = server.reader.watch(&LockDelays::prefix_scope("").into());
     let mut has_failed = false;
     loop {
         let started = clock::now();
-        let (expiries, next) = with_timers(server, |timers| timers.scan(&server.reader.state()));
+        let (expiries, deadline) =
+            with_timers(server, |timers| timers.scan(&server.reader.state()));
         let idle_until = started + (clock::now() - started) * IDLE_FACTOR;
         if !expiries.is_empty() {
             let result = commit(server, expiries, expired).await;
@@ -170,9 +171,9 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
             continue;
         }
         tokio::select! {
-            () = sessions.changed() => {}
-            () = delays.changed() => {}
-            () = tokio::time::sleep_until(next.unwrap_or(started)), if next.is_some() => {}
+            () = session_watcher.changed() => {}
+            () = delay_watcher.changed() => {}
+            () = tokio::time::sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => {}
         }
         tokio::time::sleep_until(idle_until).await;
     }
@@ -186,12 +187,12 @@ async fn commit(
 ) -> Result<(), MethodError> {
     for expiries in commands {
         let is_session = |operation: &&Operation| matches!(operation, Operation::Session(_));
-        let count = expiries.iter().filter(is_session).count() as u64;
+        let session_count = expiries.iter().filter(is_session).count() as u64;
         // Never forward this command to a new leader. If this server has lost leadership, for
         // example during a pause, it may have missed renewals.
         let context = RequestContext::default();
         server.commit_as_leader(&context, expiries).await?;
-        expired.inc_by(count);
+        expired.inc_by(session_count);
     }
     Ok(())
 }

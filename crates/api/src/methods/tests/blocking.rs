@@ -56,8 +56,8 @@ async fn blocking_query_wakes_only_for_its_service() {
     fixture
         .call_ok("Catalog.Register", &register("web", 1))
         .await;
-    let seen = response_index(&fixture, &encoded_request("web", 0)).await;
-    let request = encoded_request("web", seen);
+    let seen_index = response_index(&fixture, &encoded_request("web", 0)).await;
+    let request = encoded_request("web", seen_index);
     let mut waiting = pin!(response_index(&fixture, &request));
     let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(pending.await.is_err());
@@ -73,7 +73,7 @@ async fn blocking_query_wakes_only_for_its_service() {
     fixture
         .call_ok("Catalog.Register", &register("web", 2))
         .await;
-    assert!(waiting.await > seen);
+    assert!(waiting.await > seen_index);
 }
 
 #[tokio::test]

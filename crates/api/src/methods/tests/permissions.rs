@@ -106,7 +106,7 @@ async fn no_read_reveals_a_forbidden_name() {
     let fixture = fixture_with_acl().await;
     // The number beside each name is how many methods, at least, must reveal the name to a token
     // that may read it. Without that minimum, the test could pass on empty responses.
-    for (name, expected) in [("safe", 23), ("vault", 15)] {
+    for (name, min_reads) in [("safe", 23), ("vault", 15)] {
         let mut revealing_reads = 0;
         // `Catalog.Deregister` is skipped, because it would remove the entries that the reads must
         // find.
@@ -122,7 +122,7 @@ async fn no_read_reveals_a_forbidden_name() {
             assert!(!reveals(name).await, "{method} reveals {name}");
         }
         assert!(
-            revealing_reads >= expected,
+            revealing_reads >= min_reads,
             "only {revealing_reads} reads reveal {name} when it is allowed"
         );
     }

@@ -25,11 +25,11 @@ fn normalize(bytes: &[u8]) -> Tree {
         matches!(node.and_then(Tree::text), Some("rsrv" | "rcli"))
     };
     Tree::parse(bytes).filtered(&|key, item| {
-        let index = matches!(key, "CreateIndex" | "ModifyIndex" | "Index");
+        let is_index = matches!(key, "CreateIndex" | "ModifyIndex" | "Index");
         // If there are no tagged addresses, herald returns an empty map, as agents expect. The
         // recordings can have nil there, because the test client omitted the field.
         let no_addresses = key == "TaggedAddresses" && item.is_nil_or_empty();
-        !index && !no_addresses && !matches!(key, "web" | "consul") && !is_unrelated(item)
+        !is_index && !no_addresses && !matches!(key, "web" | "consul") && !is_unrelated(item)
     })
 }
 

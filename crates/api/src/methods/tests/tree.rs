@@ -25,12 +25,12 @@ impl Tree {
         match reader.remaining()[0] {
             // The markers with which a msgpack map starts.
             0x80..=0x8f | 0xde | 0xdf => {
-                let pairs = reader.map().unwrap();
+                let pair_count = reader.map().unwrap();
                 let pair = |reader: &mut Reader<'_>| {
                     let key = reader.string().unwrap().to_owned();
                     (key, Self::read(reader))
                 };
-                Self::Map((0..pairs).map(|_| pair(reader)).collect())
+                Self::Map((0..pair_count).map(|_| pair(reader)).collect())
             }
             // The markers with which a msgpack array starts.
             0x90..=0x9f | 0xdc | 0xdd => {

@@ -183,19 +183,19 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
 /// Estimates the size of `results`, and stops counting beyond [`MAX_RESULTS_BYTES`].
 fn estimate_bytes(results: &[StepResult]) -> usize {
     let mut bytes = 0;
-    let mut count = |payload_bytes: usize| {
+    let mut add_and_fits = |payload_bytes: usize| {
         bytes += RESULT_OVERHEAD_BYTES + payload_bytes;
         bytes <= MAX_RESULTS_BYTES
     };
     // `all` is used only to stop early; the result is the running total.
     let _fits = results.iter().all(|result| match result {
-        StepResult::Key(key, row) => count(key.len() + row.value.value.len()),
+        StepResult::Key(key, row) => add_and_fits(key.len() + row.value.value.len()),
         StepResult::Tree(prefix, entries) => {
-            (entries.list(prefix)).all(|(key, row)| count(key.len() + row.value.value.len()))
+            (entries.list(prefix)).all(|(key, row)| add_and_fits(key.len() + row.value.value.len()))
         }
         StepResult::Catalog(entry, node) => {
             // Fall back to half the maximum, so that the sum cannot overflow.
-            count(node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2))
+            add_and_fits(node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2))
         }
     });
     bytes

@@ -210,13 +210,13 @@ impl<'a> TxnResult<'a> {
         step_result: &'a StepResult,
         datacenter: &'a Datacenter,
     ) -> Vec<Self> {
-        let key = |row| Self {
+        let key_result = |row| Self {
             key: Some(KeyRecord::new(row)),
             ..Self::default()
         };
         match step_result {
-            StepResult::Key(name, row) => vec![key((&**name, row))],
-            StepResult::Tree(prefix, entries) => entries.list(prefix).map(key).collect(),
+            StepResult::Key(name, row) => vec![key_result((&**name, row))],
+            StepResult::Tree(prefix, entries) => entries.list(prefix).map(key_result).collect(),
             StepResult::Catalog(entry, node) => {
                 Vec::from_iter(Self::from_catalog(entry, node, datacenter))
             }

@@ -32,12 +32,12 @@ const DISABLED_GROUPS: [&str; 1] = ["ConnectCA"];
 
 /// Returns the error for a method that is not in `table`, the list of implemented methods.
 pub(super) fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
-    let shown = sanitize(method);
+    let shown_method = sanitize(method);
     let Some((group, name)) = method.rsplit_once('.') else {
-        let text = format!("rpc: service/method request ill-formed: {shown}");
+        let text = format!("rpc: service/method request ill-formed: {shown_method}");
         return ServiceError::BadRequest(text);
     };
-    let disabled = match (group, name) {
+    let disabled_message = match (group, name) {
         ("ACL", "GetPolicy") => "ACL not found",
         ("ACL", _) => "ACL support disabled",
         (
@@ -48,12 +48,12 @@ pub(super) fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
             // Go's `net/rpc` words the error differently if the service exists but the method does
             // not.
             let mut groups = table.iter().filter_map(|(name, _)| name.split('.').next());
-            let known = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
-            let kind = if known { "method" } else { "service" };
-            return ServiceError::BadRequest(format!("rpc: can't find {kind} {shown}"));
+            let is_known_group = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
+            let kind = if is_known_group { "method" } else { "service" };
+            return ServiceError::BadRequest(format!("rpc: can't find {kind} {shown_method}"));
         }
     };
-    ServiceError::Method(disabled.to_owned())
+    ServiceError::Method(disabled_message.to_owned())
 }
 
 /// Prepares a name for an error message: truncates it and escapes control characters.
@@ -103,7 +103,7 @@ fn quote_rune(number: i64) -> String {
     let character = u32::try_from(number).ok().and_then(char::from_u32);
     let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
     // These escapes match Go's `%q`.
-    let inner = match character {
+    let escaped = match character {
         '\u{7}' => "\\a".to_owned(),
         '\u{8}' => "\\b".to_owned(),
         '\u{b}' => "\\v".to_owned(),
@@ -113,7 +113,7 @@ fn quote_rune(number: i64) -> String {
         '\u{80}'..='\u{9f}' => format!("\\u{number:04x}"),
         _ => character.to_string(),
     };
-    format!("'{inner}'")
+    format!("'{escaped}'")
 }
 
 #[cfg(test)]

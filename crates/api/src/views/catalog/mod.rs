@@ -87,10 +87,10 @@ impl ViewCatalog {
         update: &Catalog,
         index: Index,
     ) -> Result<(), UpdateError> {
-        let before = self.writer.catalog();
+        let old_catalog = self.writer.catalog();
         let mut diff = ServiceDiff {
             views: self,
-            before: &before,
+            before: &old_catalog,
             name,
             index,
             operations: Vec::new(),
@@ -103,7 +103,7 @@ impl ViewCatalog {
         // nothing.
         self.nodes.extend(indexes);
         self.services.insert(name.clone(), index);
-        self.forget_nodes(&before, name);
+        self.forget_nodes(&old_catalog, name);
         Ok(())
     }
 
@@ -144,8 +144,8 @@ impl ViewCatalog {
             return Ok(());
         };
         indexes.has_view = false;
-        let state = self.writer.catalog();
-        let entry = state.node(name);
+        let catalog = self.writer.catalog();
+        let entry = catalog.node(name);
         let has_instances = entry.is_some_and(|it| it.instances().count() > 0);
         if !has_instances {
             self.nodes.remove(name);
@@ -182,10 +182,10 @@ impl ViewCatalog {
     }
 
     /// Forgets the indexes of a service's former nodes that are no longer in the catalog.
-    fn forget_nodes(&mut self, before: &Catalog, name: &ServiceName) {
-        let state = self.writer.catalog();
-        for instance in instances_of(before, name) {
-            if state.node(&instance.node).is_none() {
+    fn forget_nodes(&mut self, old_catalog: &Catalog, name: &ServiceName) {
+        let new_catalog = self.writer.catalog();
+        for instance in instances_of(old_catalog, name) {
+            if new_catalog.node(&instance.node).is_none() {
                 self.nodes.remove(&instance.node);
             }
         }
@@ -204,11 +204,14 @@ impl ViewCatalog {
 impl ServiceDiff<'_> {
     /// Adds the operations that turn the cached service into the updated one.
     fn replace(&mut self, update: &Catalog) {
-        let mut rows: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
+        let mut instances_by_node: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
         for instance in instances_of(update, self.name) {
-            rows.entry(&instance.node).or_default().push(instance);
+            instances_by_node
+                .entry(&instance.node)
+                .or_default()
+                .push(instance);
         }
-        for (name, instances) in &rows {
+        for (name, instances) in &instances_by_node {
             // An update always contains the node of each of its instances.
             let Some(entry) = update.node(name) else {
                 continue;
@@ -218,21 +221,21 @@ impl ServiceDiff<'_> {
                 self.put_instance(entry, instance);
             }
         }
-        self.remove_missing(update, &rows);
+        self.remove_missing(update, &instances_by_node);
     }
 
     /// Updates the node and its own checks, unless newer versions are cached.
     fn put_node(&mut self, entry: &NodeEntry) {
         let name = &entry.node.name;
-        let current = self.before.node(name);
+        let cached_node = self.before.node(name);
         let mut indexes = self.views.indexes_of(name);
         // The checks have their own index, because a node view updates the node without them.
         if indexes.checks <= self.index {
             indexes.checks = self.index;
             let checks = entry.node_checks();
-            let checks = checks.filter(|it| !self.has_newer_owner(current, &it.check.id, None));
+            let checks = checks.filter(|it| !self.has_newer_owner(cached_node, &it.check.id, None));
             let checks: Vec<_> = checks.map(|it| it.check.clone()).collect();
-            for cached in current.into_iter().flat_map(|it| it.node_checks()) {
+            for cached in cached_node.into_iter().flat_map(|it| it.node_checks()) {
                 if entry.check(&cached.check.id).is_none() {
                     let id = cached.check.id.clone();
                     self.remove(Deregistration::Check(name.clone(), id));
@@ -243,7 +246,7 @@ impl ServiceDiff<'_> {
             // checks are the newest.
             registration.skip_node_update = indexes.node > self.index;
             self.register(registration);
-            if current.is_some_and(|it| it.unreachable) != entry.unreachable {
+            if cached_node.is_some_and(|it| it.unreachable) != entry.unreachable {
                 let mark = Operation::SetUnreachable(name.clone(), entry.unreachable);
                 self.operations.push(mark);
             }
@@ -255,16 +258,16 @@ impl ServiceDiff<'_> {
     }
 
     fn put_instance(&mut self, entry: &NodeEntry, instance: &Instance) {
-        let current = self.before.node(&instance.node);
-        let cached = current.and_then(|it| it.instance(&instance.service.id));
+        let cached_node = self.before.node(&instance.node);
+        let cached = cached_node.and_then(|it| it.instance(&instance.service.id));
         if let Some(cached) = cached {
-            let other = &cached.service.name;
+            let cached_service = &cached.service.name;
             // A newer update has already assigned this instance ID to another service.
-            if other != self.name && self.views.index_of(other) > self.index {
+            if cached_service != self.name && self.views.index_of(cached_service) > self.index {
                 return;
             }
             // Skip unchanged instances: most updates change only a few.
-            if other == self.name && cached.is_same(instance) {
+            if cached_service == self.name && cached.is_same(instance) {
                 return;
             }
             // A registration only adds checks, so remove those that have disappeared.
@@ -275,9 +278,9 @@ impl ServiceDiff<'_> {
                 }
             }
         }
-        let id = Some(&instance.service.id);
+        let owner = Some(&instance.service.id);
         let checks = instance.checks.iter();
-        let checks = checks.filter(|it| !self.has_newer_owner(current, &it.check.id, id));
+        let checks = checks.filter(|it| !self.has_newer_owner(cached_node, &it.check.id, owner));
         let checks = checks.map(|it| it.check.clone()).collect();
         self.register(Registration {
             // `put_node` has already decided whether to update the node.
@@ -291,11 +294,13 @@ impl ServiceDiff<'_> {
     /// owner of a check is a service instance, or the node itself (`None`).
     fn has_newer_owner(
         &self,
-        current: Option<&Arc<NodeEntry>>,
+        cached_node: Option<&Arc<NodeEntry>>,
         id: &CheckId,
         owner: Option<&ServiceId>,
     ) -> bool {
-        let Some(entry) = current else { return false };
+        let Some(entry) = cached_node else {
+            return false;
+        };
         let Some(cached) = entry.check(id) else {
             return false;
         };
@@ -310,8 +315,12 @@ impl ServiceDiff<'_> {
     }
 
     /// Removes the instances missing from the update, and the nodes that no view needs afterwards.
-    /// `rows` holds the update's instances by node.
-    fn remove_missing(&mut self, update: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
+    /// `instances_by_node` holds the update's instances by node.
+    fn remove_missing(
+        &mut self,
+        update: &Catalog,
+        instances_by_node: &BTreeMap<&NodeName, Vec<&Instance>>,
+    ) {
         let mut removed: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in instances_of(self.before, self.name) {
             let updated_node = update.node(&instance.node);
@@ -326,7 +335,7 @@ impl ServiceDiff<'_> {
             let has_view = self.views.indexes_of(node).has_view;
             let has_other_instances = entry.is_some_and(|it| it.instances().count() > ids.len());
             // Removing the node removes its instances too.
-            if !has_view && !has_other_instances && !rows.contains_key(node) {
+            if !has_view && !has_other_instances && !instances_by_node.contains_key(node) {
                 self.remove(Deregistration::Node(node.clone()));
                 continue;
             }

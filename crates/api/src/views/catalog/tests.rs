@@ -332,7 +332,7 @@ fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let view = view.as_ref()?;
     // `eligible(false)` returns the instances that DNS answers with, including those with a
     // warning.
-    let mut seen: Vec<_> = view
+    let mut lines: Vec<_> = view
         .all
         .eligible(false)
         .instances()
@@ -345,13 +345,13 @@ fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
             )
         })
         .collect();
-    seen.sort();
-    seen.push(format!(
+    lines.sort();
+    lines.push(format!(
         "{} critical of {}",
         view.all.critical,
         view.all.registered()
     ));
-    Some(seen)
+    Some(lines)
 }
 
 proptest! {
@@ -412,7 +412,7 @@ fn older_update_does_not_overwrite_a_node() {
     world.deliver(&second);
     world.deliver(&first);
     for name in [first, second] {
-        let seen = dns_view(&world.reader, &name).unwrap();
-        assert_eq!(seen, ["1 critical of 1"], "{name:?}");
+        let lines = dns_view(&world.reader, &name).unwrap();
+        assert_eq!(lines, ["1 critical of 1"], "{name:?}");
     }
 }

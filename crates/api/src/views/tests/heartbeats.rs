@@ -8,15 +8,15 @@ use super::*;
 /// contact during the next minute.
 async fn count_calls_for_a_minute(world: &TestViews) -> [usize; 3] {
     let servers = &world.servers;
-    let take = || {
+    let take_counts = || {
         [&servers.heartbeats, &servers.watches, &world.contacts]
             .map(|count| count.swap(0, Ordering::Relaxed))
     };
     servers.changed.notify_waiters();
     advance(SECOND * 5).await;
-    take();
+    take_counts();
     advance(SECOND * 60).await;
-    take()
+    take_counts()
 }
 
 #[tokio::test(start_paused = true)]

@@ -94,7 +94,7 @@ impl FakeServers {
             &self.reads
         };
         count.fetch_add(1, Ordering::Relaxed);
-        let until = clock::now() + options.wait;
+        let deadline = clock::now() + options.wait;
         // Simulate the latency of a call.
         tokio::time::sleep(Duration::from_millis(1)).await;
         loop {
@@ -103,11 +103,11 @@ impl FakeServers {
             }
             let changed = self.changed.notified();
             let update = self.current_update(key);
-            let waits = options.index > Index::ZERO && update.index <= options.index;
-            if !waits || clock::now() >= until {
+            let should_block = options.index > Index::ZERO && update.index <= options.index;
+            if !should_block || clock::now() >= deadline {
                 return Ok(update);
             }
-            drop(tokio::time::timeout_at(until, changed).await);
+            drop(tokio::time::timeout_at(deadline, changed).await);
         }
     }
 }
@@ -128,15 +128,15 @@ impl ViewSource for FakeServers {
         _: Duration,
     ) -> BoxFuture<'_, Option<ViewUpdate>> {
         self.heartbeats.fetch_add(1, Ordering::Relaxed);
-        let until = clock::now() + wait;
+        let deadline = clock::now() + wait;
         Box::pin(async move {
             while !self.down.load(Ordering::Relaxed) && !self.is_consul.load(Ordering::Relaxed) {
                 let changed = self.changed.notified();
                 let update = self.current_update(&service("consul")).with_content(None);
-                if update.index > index || !update.has_leader || clock::now() >= until {
+                if update.index > index || !update.has_leader || clock::now() >= deadline {
                     return Some(update);
                 }
-                drop(tokio::time::timeout_at(until, changed).await);
+                drop(tokio::time::timeout_at(deadline, changed).await);
             }
             None
         })

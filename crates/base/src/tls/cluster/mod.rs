@@ -74,16 +74,16 @@ impl TlsConfig {
     /// Finds the first setting that requires another setting which is missing. Returns its name,
     /// and a description of what it requires.
     pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
-        let authorities = "ca_file or ca_path: peers are verified against these CAs";
+        let needs_ca = "ca_file or ca_path: peers are verified against these CAs";
         let identity = "cert_file and key_file: a server needs them to accept TLS";
         match (&self.cert_file, &self.key_file) {
             (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
             (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),
             (None, None) if self.verify_incoming => Some(("verify_incoming", identity)),
             _ if self.has_ca() => None,
-            _ if self.verify_incoming => Some(("verify_incoming", authorities)),
-            _ if self.verify_outgoing => Some(("verify_outgoing", authorities)),
-            _ if self.verify_server_hostname => Some(("verify_server_hostname", authorities)),
+            _ if self.verify_incoming => Some(("verify_incoming", needs_ca)),
+            _ if self.verify_outgoing => Some(("verify_outgoing", needs_ca)),
+            _ if self.verify_server_hostname => Some(("verify_server_hostname", needs_ca)),
             _ => None,
         }
     }

@@ -38,10 +38,10 @@ enum TagLabels<'n> {
 impl<'n> ServiceLabels<'n> {
     /// Parses `[<tag>.]<service>`.
     fn plain(name: &'n Name, labels: &Range<usize>) -> Self {
-        let service = labels.end.saturating_sub(1);
+        let service_index = labels.end.saturating_sub(1);
         Self {
-            service: name.label(service),
-            tags: TagLabels::Dotted(name.wire(labels.start, service)),
+            service: name.label(service_index),
+            tags: TagLabels::Dotted(name.wire(labels.start, service_index)),
         }
     }
 
@@ -198,12 +198,12 @@ impl<'v> Candidates<'v> {
         state: &mut WorkerState,
         kind: RecordKind,
     ) -> usize {
-        let shared = match kind {
+        let duplicates = match kind {
             // SRV records on a shared address still differ by port.
             RecordKind::Target | RecordKind::Host => 0,
             RecordKind::V4 | RecordKind::V6 | RecordKind::Any => self.eligible.duplicates(),
         };
-        self.count(context, state, kind).saturating_sub(shared)
+        self.count(context, state, kind).saturating_sub(duplicates)
     }
 }
 
@@ -353,7 +353,7 @@ fn resolve_prefixed<R>(
     let is_protocol = |label: &[u8]| matches!(label, b"_tcp" | b"_udp");
     let (first, second) = (name.label(0), name.label(1));
     if labels > 2 && first.starts_with(b"_") && is_protocol(second) {
-        let found = resolve_any_spelling(context, state, name, &(2..labels), |state, found| {
+        let outcome = resolve_any_spelling(context, state, name, &(2..labels), |state, found| {
             let mut found = ServiceMatch {
                 target_parent: Some(name.suffix(2)),
                 ..found
@@ -368,7 +368,7 @@ fn resolve_prefixed<R>(
             }
             on_match(state, found)
         });
-        match found {
+        match outcome {
             Ok(result) => return Ok(result),
             // Without the full scan the name might exist, so it must not be reported as missing.
             Err((NoMatch::TooExpensive, _)) => return Err(NoMatch::TooExpensive),
@@ -381,12 +381,12 @@ fn resolve_prefixed<R>(
     if ip.is_none() && !is_protocol(first) {
         return Err(NoMatch::Missing);
     }
-    let service = resolve_any_spelling(context, state, name, &(1..labels), |_, found| match ip {
+    let outcome = resolve_any_spelling(context, state, name, &(1..labels), |_, found| match ip {
         Some(ip) => found.candidates.find_address(ip, context.max_scan),
         // RFC 8020: the parent of existing names exists.
         None => NoMatch::EmptyNonTerminal,
     });
-    Err(match service {
+    Err(match outcome {
         Ok(no_match) => no_match,
         Err((NoMatch::TooExpensive, _)) => NoMatch::TooExpensive,
         Err(_) => NoMatch::Missing,
@@ -414,18 +414,18 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
             tag => view.tagged(tag),
         }
     {
-        let found = ServiceMatch {
+        let service_match = ServiceMatch {
             view,
             candidates: Candidates::new(context, subset, None),
             ttl,
             target_parent: None,
             form,
         };
-        return Ok(on_match(state, found));
+        return Ok(on_match(state, service_match));
     }
     let form = ServiceLabels::plain(name, labels);
-    let found = state.service(form.service, context.settings);
-    let Some((view, ttl)) = found
+    let cached_service = state.service(form.service, context.settings);
+    let Some((view, ttl)) = cached_service
         .as_ref()
         .and_then(|(guard, ttl)| Some((guard.as_deref()?, *ttl)))
     else {
@@ -448,14 +448,14 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         TagMatch::Subset(subset) => Candidates::new(context, subset, None),
         TagMatch::AllTags(subset, tags) => Candidates::new(context, subset, Some(tags)),
     };
-    let found = ServiceMatch {
+    let service_match = ServiceMatch {
         view,
         candidates,
         ttl,
         target_parent: None,
         form,
     };
-    Ok(on_match(state, found))
+    Ok(on_match(state, service_match))
 }
 
 /// Returns whether `label` can be the `_tag` in a `_service._tag` name (RFC 2782). That is the case

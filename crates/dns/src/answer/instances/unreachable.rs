@@ -22,7 +22,7 @@ pub(crate) fn prefer_reachable<'v>(
     };
     // `eligible_for` returns the group of reachable instances, unless only the group of unreachable
     // ones satisfies the closure.
-    let with_any = subset.eligible_for(|group| group.has(qualifies));
+    let preferred_group = subset.eligible_for(|group| group.has(qualifies));
     let has_address = |view: &InstanceView| qualifies(view) && view.family() != Family::Host;
     let has_queried_family = |view: &InstanceView| match context.qtype {
         rtype::A => view.v4.is_some(),
@@ -30,12 +30,12 @@ pub(crate) fn prefer_reachable<'v>(
     };
     // A CNAME covers all types, so it cannot be mixed with addresses from the other group
     // (RFC 2181 §10.1).
-    if matches!(context.qtype, rtype::A | rtype::AAAA) && with_any.has(has_address) {
-        let with_family = subset
+    if matches!(context.qtype, rtype::A | rtype::AAAA) && preferred_group.has(has_address) {
+        let group_with_family = subset
             .eligible_for(|group| group.has(|view| qualifies(view) && has_queried_family(view)));
-        if with_family.has(|view| qualifies(view) && has_queried_family(view)) {
-            return with_family;
+        if group_with_family.has(|view| qualifies(view) && has_queried_family(view)) {
+            return group_with_family;
         }
     }
-    with_any
+    preferred_group
 }

@@ -40,9 +40,9 @@ pub(crate) fn write_service_addresses(
     state: &mut WorkerState,
     message: &mut Message<'_>,
     destination: RecordTarget<'_>,
-    found: &ServiceMatch<'_>,
+    service_match: &ServiceMatch<'_>,
 ) -> AddressOutcome {
-    let candidates = found.candidates;
+    let candidates = service_match.candidates;
     let kind = match context.qtype {
         rtype::A => Some(RecordKind::V4),
         rtype::AAAA => Some(RecordKind::V6),
@@ -74,7 +74,7 @@ pub(crate) fn write_service_addresses(
                     limit,
                     remaining: message.remaining(),
                 };
-                partial::report(context, state, found, omission);
+                partial::report(context, state, service_match, omission);
             }
             // Do not set TC for `a_record_limit`: a retry over TCP would return no more records.
             let truncated = limit.is_some_and(|limit| limit != AnswerLimit::Addresses);

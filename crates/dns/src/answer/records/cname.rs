@@ -38,7 +38,7 @@ pub(crate) fn follow(
     let mut span = alias;
     // Assume that the chain stays unfinished; each exit that completes it clears `pending`.
     let (mut is_truncated, mut pending) = (false, Some(PendingAlias::Internal));
-    let start = message.mark();
+    let chain_start = message.mark();
     for depth in 0..MAX_DEPTH {
         let host = message.name_bytes(span);
         let mut earlier = followed.iter().flatten();
@@ -95,7 +95,7 @@ pub(crate) fn follow(
         Section::Answer if context.qtype != rtype::ANY => state.query.pending_alias = pending,
         // Drop an unresolved chain from the additional section. The client will query the target
         // itself.
-        Section::Additional if pending.is_some() => message.rewind(start),
+        Section::Additional if pending.is_some() => message.rewind(chain_start),
         _ => {}
     }
     is_truncated
@@ -145,8 +145,8 @@ fn resolve(
             let outcome = lookup::resolve(context, state, name, labels, |state, found| {
                 // Without an eligible instance the name may fail over to another datacenter, which
                 // is left to the slow path.
-                let is_served = found.candidates.count(context, state, RecordKind::Target) > 0;
-                is_served
+                let has_eligible = found.candidates.count(context, state, RecordKind::Target) > 0;
+                has_eligible
                     .then(|| write_service_addresses(context, state, message, destination, &found))
             });
             Some((outcome.ok()??, labels))

@@ -63,19 +63,19 @@ pub(crate) fn write_records(
     context: &Context<'_>,
     state: &mut WorkerState,
     message: &mut Message<'_>,
-    found: &ServiceMatch<'_>,
+    service_match: &ServiceMatch<'_>,
     implied: bool,
 ) -> bool {
     match context.qtype {
-        rtype::SRV => srv::write_answer(context, state, message, found),
+        rtype::SRV => srv::write_answer(context, state, message, service_match),
         _ if implied => false,
         _ => {
             let destination = RecordTarget {
                 section: Section::Answer,
                 owner: NameParts::Question,
-                ttl: found.ttl,
+                ttl: service_match.ttl,
             };
-            match write_service_addresses(context, state, message, destination, found) {
+            match write_service_addresses(context, state, message, destination, service_match) {
                 AddressOutcome::Done { truncated } => truncated,
                 AddressOutcome::Alias(span) => {
                     cname::follow(context, state, message, destination, span)

@@ -29,20 +29,20 @@ pub(crate) fn write_answer(
     context: &Context<'_>,
     state: &mut WorkerState,
     message: &mut Message<'_>,
-    found: &ServiceMatch<'_>,
+    service_match: &ServiceMatch<'_>,
 ) -> bool {
-    let (candidates, ttl) = (found.candidates, found.ttl);
+    let (candidates, ttl) = (service_match.candidates, service_match.ttl);
     // Move the scratch vector out, so that it can be used while the worker state is borrowed
     // mutably.
     let mut glue = std::mem::take(&mut state.glue);
     glue.clear();
-    let limit = write_srv_records(context, state, message, found, &mut glue);
+    let limit = write_srv_records(context, state, message, service_match, &mut glue);
     // A message that could not hold all SRV records has no space for additional ones.
     if limit != Some(AnswerLimit::MessageSize) {
-        let complete = write_glue(message, &glue, ttl)
+        let glue_result = write_glue(message, &glue, ttl)
             .and_then(|()| write_cname_chains(context, state, message, ttl, &glue));
         // Metadata is the least important, so it is added only if nothing else was omitted.
-        if complete.is_ok() && limit.is_none() && glue.iter().any(|glue| glue.has_txt) {
+        if glue_result.is_ok() && limit.is_none() && glue.iter().any(|glue| glue.has_txt) {
             let mark = message.mark();
             if write_metadata(message, candidates, ttl, &mut glue).is_err() {
                 message.rewind(mark); // Partial metadata would be mistaken for all of it.
@@ -58,29 +58,29 @@ fn write_srv_records(
     context: &Context<'_>,
     state: &mut WorkerState,
     message: &mut Message<'_>,
-    found: &ServiceMatch<'_>,
+    service_match: &ServiceMatch<'_>,
     glue: &mut Vec<Glue>,
 ) -> Option<AnswerLimit> {
-    let candidates = found.candidates;
-    let mut records = SrvWriter {
+    let candidates = service_match.candidates;
+    let mut writer = SrvWriter {
         context,
         message,
-        ttl: found.ttl,
-        target_parent: found.target_parent,
+        ttl: service_match.ttl,
+        target_parent: service_match.target_parent,
         glue,
         unencodable: 0,
     };
     // A single instance needs no shuffling.
     let truncated = if let Some(instance) = candidates.single(context, RecordKind::Target) {
-        records.write_instance(0, instance).is_break()
+        writer.write_instance(0, instance).is_break()
     } else {
-        let capacity = records.message.remaining() / MIN_SRV_RECORD_BYTES;
+        let capacity = writer.message.remaining() / MIN_SRV_RECORD_BYTES;
         let mut selection = candidates.select(context, state, RecordKind::Target, capacity);
-        selection.any(|(position, instance)| records.write_instance(position, instance).is_break())
+        selection.any(|(position, instance)| writer.write_instance(position, instance).is_break())
     };
     // Unencodable records are counted only now, because the selection borrowed `state` while the
     // records were written.
-    for _ in 0..records.unencodable {
+    for _ in 0..writer.unencodable {
         state.count_unencodable();
     }
     if !truncated {
@@ -98,7 +98,7 @@ fn write_srv_records(
         limit,
         remaining: message.remaining(),
     };
-    partial::report(context, state, found, omission);
+    partial::report(context, state, service_match, omission);
     Some(limit)
 }
 
@@ -157,18 +157,18 @@ fn target<'v>(
     instance: &'v InstanceView,
 ) -> (Option<UncompressedName<'v>>, [Option<IpAddr>; 2]) {
     let by_address = |ip: IpAddr| (Some(UncompressedName::Address(ip)), [Some(ip), None]);
-    let node = |node: &'v NodeView| {
+    let by_node = |node: &'v NodeView| {
         let name = node.labels.as_deref().map(UncompressedName::Node);
         (name, [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)])
     };
     match &instance.target {
         Target::V4(ip) => by_address((*ip).into()),
         Target::V6(ip) => by_address((*ip).into()),
-        Target::Node => node(&instance.node),
+        Target::Node => by_node(&instance.node),
         // An instance whose host name is the query name itself resolves to its node.
         Target::Host(host) if message.is_question(host) => match instance.node.alias() {
             Some(host) => (Some(UncompressedName::Host(host)), [None, None]),
-            None => node(&instance.node),
+            None => by_node(&instance.node),
         },
         Target::Host(host) => (Some(UncompressedName::Host(host)), [None, None]),
     }
@@ -252,9 +252,9 @@ fn write_metadata(
     // Group the records by node. Within a group, a record whose target is the node's name comes
     // first, so that the TXT records can use a compression pointer to that name.
     glue.sort_unstable_by_key(|glue| (glue.node, !glue.is_node));
-    let mut last = None;
+    let mut previous_node = None;
     for glue in glue {
-        if last.replace(glue.node) == Some(glue.node) {
+        if previous_node.replace(glue.node) == Some(glue.node) {
             continue;
         }
         if let Some(instance) = candidates.instance(glue.position) {

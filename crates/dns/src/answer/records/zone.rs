@@ -124,16 +124,16 @@ fn write_name_servers(
         };
         let target_name = NameParts::Node(label);
         match message.write_name_record(section, NameParts::Question, rtype::NS, ttl, target_name) {
-            Ok(entry) => *target = Some((entry, node)),
+            Ok(span) => *target = Some((span, node)),
             Err(WriteError::Full) => truncated = true,
             Err(WriteError::Unencodable) => state.count_unencodable(),
         }
     }
     // The glue (the targets' addresses) is written last, because sections must be in order. It is
     // optional, so errors are ignored.
-    for (entry, node) in targets.into_iter().flatten() {
+    for (span, node) in targets.into_iter().flatten() {
         for ip in addresses(node) {
-            let _ = message.write_address(Section::Additional, NameParts::Existing(entry), ttl, ip);
+            let _ = message.write_address(Section::Additional, NameParts::Existing(span), ttl, ip);
         }
     }
     truncated
@@ -210,8 +210,8 @@ pub(crate) fn answer_address(
         // apex if those labels are not the zone or `<datacenter>.<zone>`.
         let zone = message.zone;
         // In `<hex>.addr.<rest>`, `suffix(2)` is `<rest>`.
-        let is_known = [&*zone.wire, &*zone.name_suffix].contains(&name.suffix(2));
-        let owner = if is_known || name.label(1) != b"addr" {
+        let has_zone_suffix = [&*zone.wire, &*zone.name_suffix].contains(&name.suffix(2));
+        let owner = if has_zone_suffix || name.label(1) != b"addr" {
             NameParts::question_suffix(name, 1)
         } else {
             NameParts::Apex

@@ -193,12 +193,16 @@ impl Settings {
     /// would be too long.
     pub(crate) fn for_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
         let datacenter_label = encode_label(datacenter.as_str());
-        let zone = |zone: &Zone| {
+        let adapt_zone = |zone: &Zone| {
             let zone = Zone::catalog(zone.wire.clone(), &datacenter_label);
             (ADDRESS_LABELS_BYTES + zone.name_suffix.len() <= MAX_NAME_BYTES).then_some(zone)
         };
         Some(Self {
-            catalog_zones: self.catalog_zones.iter().map(zone).collect::<Option<_>>()?,
+            catalog_zones: self
+                .catalog_zones
+                .iter()
+                .map(adapt_zone)
+                .collect::<Option<_>>()?,
             datacenter: datacenter.clone(),
             is_remote: true,
             datacenter_label,
@@ -378,10 +382,10 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
     // The standard zones are always appended, so that every name below `arpa.` has an SOA owner.
     for text in texts.iter().map(String::as_str).chain(standard) {
         let wire = parse_zone("dns_config.reverse_zones", text, MAX_NAME_BYTES)?;
-        let within = text == "arpa."
+        let is_reverse_zone = text == "arpa."
             || wire.ends_with(b"\x07in-addr\x04arpa\0")
             || wire.ends_with(b"\x03ip6\x04arpa\0");
-        if !within {
+        if !is_reverse_zone {
             let zone = text.to_owned();
             return Err(SettingsError::ReverseZone { zone });
         }

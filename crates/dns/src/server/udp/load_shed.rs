@@ -126,13 +126,13 @@ impl LoadShedder {
             return Some(self.max_buffer_bytes);
         }
         // A window without batches says nothing, so the size stays.
-        let wait = window.sum.checked_div(window.batches)?;
+        let mean_wait = window.sum.checked_div(window.batches)?;
         // A shrunk buffer keeps waits short by itself. So while it is shrunk, only an empty queue
         // proves that the overload is over.
         self.is_standing = !window.emptied && (self.is_shrunk() || window.min_wait > self.target);
         match (self.is_standing, self.is_shrunk()) {
-            (true, true) => Some(self.adjust(wait)),
-            (true, false) => Some(self.shrink(wait)),
+            (true, true) => Some(self.adjust(mean_wait)),
+            (true, false) => Some(self.shrink(mean_wait)),
             (false, _) => Some(self.grow()),
         }
     }
@@ -158,9 +158,9 @@ impl LoadShedder {
     /// Returns the size at which a query would wait half the target, given that it waits `wait`
     /// now. Waiting time is proportional to the buffer size.
     fn shrink(&self, wait: Duration) -> usize {
-        let wanted =
+        let size_times_target =
             u128::try_from(self.buffer_bytes).unwrap_or(u128::MAX) * self.target.as_nanos();
-        let bytes = wanted / (2 * wait.as_nanos()).max(1);
+        let bytes = size_times_target / (2 * wait.as_nanos()).max(1);
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         bytes.clamp(MIN_BUFFER_BYTES.min(self.buffer_bytes), self.buffer_bytes)
     }

@@ -135,10 +135,10 @@ impl<A: AddressFamily> Headers<A> {
         };
         let mut targets: [Option<A>; BATCH_SIZE] = [None; BATCH_SIZE];
         let mut slices = [[IoSlice::new(&[])]; BATCH_SIZE];
-        let chosen = batch.entries().enumerate().skip(from);
-        let chosen = chosen.filter(|(_, (slot, _))| slot.reply_length > 0 && slot.local == local);
+        let replies = batch.entries().enumerate().skip(from);
+        let replies = replies.filter(|(_, (slot, _))| slot.reply_length > 0 && slot.local == local);
         let outputs = group.slots.iter_mut().zip(&mut targets).zip(&mut slices);
-        for ((index, (slot, bytes)), ((position, target), slice)) in chosen.zip(outputs) {
+        for ((index, (slot, bytes)), ((position, target), slice)) in replies.zip(outputs) {
             *position = index;
             *target = A::from_socket_addr(slot.source);
             let reply = bytes.get(..slot.reply_length).unwrap_or_default();
@@ -174,9 +174,9 @@ impl<A: AddressFamily> Headers<A> {
                 std::array::from_fn(|_| [IoSliceMut::new(buffers.next().unwrap_or_default())]);
             let fd = self.socket.socket().as_raw_fd();
             let messages = recvmmsg(fd, &mut self.incoming, slices.iter_mut(), flags, None)?;
-            let wildcard = self.socket.is_wildcard();
+            let is_wildcard = self.socket.is_wildcard();
             for (slot, message) in slots.iter_mut().zip(messages) {
-                has_all_control_messages &= fill_slot(slot, &message, wildcard);
+                has_all_control_messages &= fill_slot(slot, &message, is_wildcard);
                 filled += 1;
             }
         }
@@ -200,10 +200,10 @@ impl<A: AddressFamily> Headers<A> {
         // call. In practice a batch has only one local address.
         while let Some((first, local)) = next_pending(batch, &pending, from) {
             from = first;
-            let (group, sent) = self.send_group(batch, first, local);
+            let (group, sent_count) = self.send_group(batch, first, local);
             let tried = group.slots.iter().take(group.length);
             // Slots after the rejected one stay pending for the next call.
-            for (order, index) in tried.enumerate().take(sent + 1) {
+            for (order, index) in tried.enumerate().take(sent_count + 1) {
                 let (Some(pending), Some(slot)) =
                     (pending.get_mut(*index), batch.slots_mut().get_mut(*index))
                 else {
@@ -211,7 +211,7 @@ impl<A: AddressFamily> Headers<A> {
                 };
                 *pending = false;
                 // The call stops at the first datagram that the kernel rejects.
-                if order == sent {
+                if order == sent_count {
                     slot.reply_length = 0;
                     rejected += 1;
                 }
@@ -252,7 +252,7 @@ fn receive_headers<A: AddressFamily>(socket: &DnsSocket) -> MultiHeaders<A> {
 fn fill_slot<A: AddressFamily>(
     slot: &mut Slot,
     message: &RecvMsg<'_, '_, A>,
-    wildcard: bool,
+    is_wildcard: bool,
 ) -> bool {
     let source = message.address.map(A::to_socket_addr);
     // A datagram without a source cannot be answered. A length of 0 gets it dropped.
@@ -283,5 +283,5 @@ fn fill_slot<A: AddressFamily>(
             _ => {}
         }
     }
-    slot.received != Duration::MAX && (slot.local.is_some() || !wildcard)
+    slot.received != Duration::MAX && (slot.local.is_some() || !is_wildcard)
 }

@@ -127,13 +127,13 @@ impl<H: Handler> Worker<H> {
             Wait::No
         };
         while !self.stop.load(Ordering::Relaxed) {
-            let mut idle = true;
+            let mut is_idle = true;
             for entry in &mut entries {
-                idle &= worker.poll_socket(entry, &mut batch, wait_mode) == 0;
+                is_idle &= worker.poll_socket(entry, &mut batch, wait_mode) == 0;
             }
             // With several sockets no receive blocks, so sleep in `poll` once all of them are
             // empty.
-            if idle && wait_mode == Wait::No {
+            if is_idle && wait_mode == Wait::No {
                 // An error only means that the wait ended early.
                 let _ = poll(&mut ready, poll_timeout);
             }
@@ -151,15 +151,15 @@ impl<H: Handler> WorkerLoop<'_, H> {
         batch: &mut Batch,
         wait_mode: Wait,
     ) -> usize {
-        for done in 0..MAX_BATCHES_PER_POLL {
+        for batches_served in 0..MAX_BATCHES_PER_POLL {
             match entry.io.receive(batch, wait_mode) {
                 Ok(()) => self.serve_batch(entry, batch),
-                Err(error) if is_no_data(&error) => return done,
+                Err(error) if is_no_data(&error) => return batches_served,
                 Err(error) => {
                     // A bound UDP socket recovers from every known error, so back off and retry.
                     tracing::warn!(%error, "cannot receive DNS queries");
                     std::thread::sleep(POLL_TIMEOUT);
-                    return done;
+                    return batches_served;
                 }
             }
         }

@@ -136,11 +136,11 @@ impl Datacenters {
         let local = self.0.backend.get().map(|backend| backend.api.datacenter());
         let others = datacenters.into_iter().filter(|it| Some(it) != local);
         self.update(|list| {
-            let mut before = list.known.take().unwrap_or_default();
+            let mut old_entries = list.known.take().unwrap_or_default();
             // A datacenter that is still listed retains its running views.
-            let entry = |name| before.remove_entry(&name).unwrap_or((name, None));
+            let entry = |name| old_entries.remove_entry(&name).unwrap_or((name, None));
             list.known = Some(others.map(entry).collect());
-            for removed in before.into_values().flatten() {
+            for removed in old_entries.into_values().flatten() {
                 removed.stop();
             }
         });
@@ -200,7 +200,7 @@ impl Datacenters {
     /// Makes a client agent fetch the list of datacenters from its servers, unless it did so within
     /// `age`. Returns whether the list is current.
     pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
-        let refreshed = async {
+        let fetch_if_due = async {
             let api = &self.0.backend.get()?.api;
             // The lock is held during the fetch, so that concurrent callers share one request.
             let mut listed_at = self.0.listed_at.lock().await;
@@ -212,7 +212,7 @@ impl Datacenters {
             }
             Some(())
         };
-        let is_listed = matches!(timeout_at(deadline, refreshed).await, Ok(Some(())));
+        let is_listed = matches!(timeout_at(deadline, fetch_if_due).await, Ok(Some(())));
         self.0.listing_failed.store(!is_listed, Ordering::Relaxed);
         // The `maintenance` task retries in the background.
         if !is_listed {
@@ -309,10 +309,10 @@ impl Datacenters {
     /// makes the DNS worker threads drop their caches.
     fn update(&self, change: impl FnOnce(&mut DatacenterList)) {
         let _guard = self.0.update_lock.lock();
-        let before = self.0.list.load_full();
-        let mut list = DatacenterList::clone(&before);
+        let old_list = self.0.list.load_full();
+        let mut list = DatacenterList::clone(&old_list);
         change(&mut list);
-        if list.summary() != before.summary() {
+        if list.summary() != old_list.summary() {
             self.0.list.store(Arc::new(list));
             self.0.wake.notify_one();
         }

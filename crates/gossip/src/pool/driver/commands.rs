@@ -83,10 +83,10 @@ impl Driver {
 
     fn leave(&mut self, protocol: &mut Serf, reply: Sender<()>) {
         // Several callers may request a leave. They all wait for the same leave.
-        let first = self.leave_waiters.is_empty();
+        let is_first_request = self.leave_waiters.is_empty();
         self.leave_waiters.retain(|leave| !leave.is_closed());
         self.leave_waiters.push(reply);
-        if first {
+        if is_first_request {
             let _ = self.feed(protocol, Input::Leave);
             self.publish(protocol);
         }

@@ -153,13 +153,13 @@ impl Network {
         if !self.reaches(from, to) {
             return;
         }
-        let mut written = |at| {
+        let mut write_state = |at| {
             let mut bytes = Vec::new();
             let node: &mut Serf = self.nodes.get_mut(at).unwrap();
             node.write_push_pull(join, true, &mut bytes);
             bytes
         };
-        let (request, response) = (written(&from), written(&to));
+        let (request, response) = (write_state(&from), write_state(&to));
         for (at, other, bytes) in [(to, from, request), (from, to, response)] {
             let Ok(StreamMessage::PushPull(remote)) = StreamMessage::decode(&bytes) else {
                 panic!("{bytes:?}");

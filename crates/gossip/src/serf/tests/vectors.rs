@@ -98,7 +98,7 @@ fn collect_serf_messages<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>
 /// Returns the serf messages of all recorded UDP packets that are valid and have no memberlist
 /// label header.
 fn recorded() -> Vec<Recorded> {
-    let mut all = Vec::new();
+    let mut recorded = Vec::new();
     for vector in load_vectors() {
         if vector["transport"] != "udp" || vector["expect"]["decode"] != "ok" {
             continue;
@@ -116,7 +116,7 @@ fn recorded() -> Vec<Recorded> {
         for (message, tree) in messages.iter().zip(trees) {
             let Some(tree) = tree else { continue };
             assert_eq!(message[0], USER);
-            all.push(Recorded {
+            recorded.push(Recorded {
                 id: vector["id"].as_str().unwrap().to_owned(),
                 captured: vector["origin"] == "captured",
                 bytes: message[1..].to_vec(),
@@ -124,7 +124,7 @@ fn recorded() -> Vec<Recorded> {
             });
         }
     }
-    all
+    recorded
 }
 
 /// Returns a message's kind (as the reference decoder names it), its Lamport time, and the name of

@@ -181,7 +181,7 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
     // A dead message from the node itself is a leave.
     fixture.receive(Message::Dead(accusation("b", 1, "b")));
     // Queues a broadcast and ticks at `after` seconds. Returns the addresses that were sent to.
-    let mut broadcasts = |after: u64| {
+    let mut recipients_at = |after: u64| {
         fixture.now = Duration::from_secs(after);
         fixture
             .delegate
@@ -191,9 +191,9 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
         fixture.delegate.broadcasts.prune(0);
         fixture.sent().iter().map(|sent| sent.0).collect::<Vec<_>>()
     };
-    assert_eq!(broadcasts(2), [address_of("a")]);
-    assert_eq!(broadcasts(30), [address_of("a")]);
-    assert_eq!(broadcasts(31), []);
+    assert_eq!(recipients_at(2), [address_of("a")]);
+    assert_eq!(recipients_at(30), [address_of("a")]);
+    assert_eq!(recipients_at(31), []);
 }
 
 #[test]

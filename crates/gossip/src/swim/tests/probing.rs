@@ -82,7 +82,7 @@ fn only_consecutive_tcp_only_acks_are_counted() {
     let mut fixture = Fixture::with_peers(&["a"]);
     // Runs one probe that is acked over TCP (`stream`), over UDP (`packet`) or both. Returns the
     // count of consecutive TCP-only acks.
-    let mut acked = |stream: bool, packet: bool| {
+    let mut run_probe = |stream: bool, packet: bool| {
         let (_, sequence) = fixture.next_ping();
         if stream {
             fixture.handle(Input::StreamAck { sequence }).unwrap();
@@ -93,10 +93,10 @@ fn only_consecutive_tcp_only_acks_are_counted() {
         let (_, record) = fixture.swim.members.by_name("a").unwrap();
         record.tcp_only_acks
     };
-    assert_eq!((acked(true, false), acked(true, false)), (1, 2));
-    assert_eq!(acked(false, true), 0);
+    assert_eq!((run_probe(true, false), run_probe(true, false)), (1, 2));
+    assert_eq!(run_probe(false, true), 0);
     // A UDP ack that arrives after the TCP ack also resets the count.
-    assert_eq!((acked(true, true), acked(true, false)), (0, 1));
+    assert_eq!((run_probe(true, true), run_probe(true, false)), (0, 1));
 }
 
 #[test]

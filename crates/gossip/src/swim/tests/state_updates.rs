@@ -52,14 +52,14 @@ fn higher_incarnation_wins_and_accusations_win_ties() {
                 apply_update(&mut fixture, before, "a", 5);
             }
             fixture.take_broadcasts();
-            let known = fixture.state("a").unwrap();
+            let old_state = fixture.state("a").unwrap();
             apply_update(&mut fixture, update, "a", incarnation);
-            let found = fixture.state("a").unwrap();
-            assert_eq!(found, expected, "{before} {update} {incarnation}");
+            let new_state = fixture.state("a").unwrap();
+            assert_eq!(new_state, expected, "{before} {update} {incarnation}");
             // An update is rebroadcast only if it changed something.
             assert_eq!(
                 fixture.take_broadcasts().len(),
-                usize::from(found != known),
+                usize::from(new_state != old_state),
                 "{before} {update} {incarnation}"
             );
         }

@@ -29,11 +29,11 @@ fn assemble(
     bytes: &[u8],
     piece: usize,
 ) -> Result<Option<(Vec<u8>, usize)>, DropReason> {
-    let mut pushed = 0;
+    let mut fed_bytes = 0;
     for piece in bytes.chunks(piece) {
-        pushed += piece.len();
+        fed_bytes += piece.len();
         if let Some(plain) = assembler.push(piece)? {
-            return Ok(Some((plain.to_vec(), pushed)));
+            return Ok(Some((plain.to_vec(), fed_bytes)));
         }
     }
     Ok(None)

@@ -103,15 +103,15 @@ async fn set_maintenance(
     kind: ServiceMaintenance,
     reason: Option<&str>,
 ) -> ApiResult<CheckId> {
-    let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
+    let unknown_service = || ApiError::not_found(format!("No service registered with ID {id:?}"));
     // The maintenance check's ID is built from the service ID as it was registered, not as it is
     // written in the request.
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
-    let service = service.ok_or_else(unknown)?.id.clone();
+    let service = service.ok_or_else(unknown_service)?.id.clone();
     let change = app.local.set_service_maintenance(&service, kind, reason);
     change.await.map_err(|error| match error {
-        ChangeError::Rejected(MaintenanceError::Unknown(_)) => unknown(),
+        ChangeError::Rejected(MaintenanceError::Unknown(_)) => unknown_service(),
         ChangeError::Rejected(MaintenanceError::Id(error)) => {
             ApiError::bad_request(error.to_string())
         }

@@ -133,8 +133,8 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<()> {
 }
 
 async fn force_leave_pool(pool: &Pool, node: &str, prune: bool) -> ApiResult<()> {
-    let left = pool.force_leave(node, prune).await;
-    left.map_err(|error| force_leave_error(node, &error))
+    let result = pool.force_leave(node, prune).await;
+    result.map_err(|error| force_leave_error(node, &error))
 }
 
 fn force_leave_error(node: &str, error: &PoolError) -> ApiError {

@@ -44,10 +44,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// (`telemetry.prometheus_retention_time` is 0).
 async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
     let (app, query) = (&call.app, &call.query);
-    let open_metrics = accepts_open_metrics(&headers);
+    let wants_open_metrics = accepts_open_metrics(&headers);
     // Without `?format`, the `Accept` header of a Prometheus scrape selects the text format.
     let as_text = match query.get_non_empty("format") {
-        None => open_metrics,
+        None => wants_open_metrics,
         Some("prometheus") => true,
         Some(other) => {
             let other = quote_truncated(other);
@@ -66,7 +66,7 @@ async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         return Ok(Json(run_blocking(summarize).await?).into_response());
     }
     let render = move || {
-        if open_metrics {
+        if wants_open_metrics {
             (OPEN_METRICS_TEXT, registry.to_openmetrics())
         } else {
             (PROMETHEUS_TEXT, registry.to_prometheus())
@@ -132,7 +132,7 @@ struct SampleSum {
 impl Summary {
     fn new(families: &[Family], age: Duration) -> Self {
         // Avoid dividing by zero when computing rates.
-        let seconds = age.as_secs_f64().max(f64::MIN_POSITIVE);
+        let uptime_seconds = age.as_secs_f64().max(f64::MIN_POSITIVE);
         let mut summary = Self {
             timestamp: clock::Utc::new(clock::since_epoch()).to_go_string(),
             ..Self::default()
@@ -141,12 +141,13 @@ impl Summary {
             let samples = family.samples.iter();
             match family.kind {
                 Kind::Counter => {
-                    let summarize = |sample| SampleSum::from_counter(family, sample, seconds);
+                    let summarize =
+                        |sample| SampleSum::from_counter(family, sample, uptime_seconds);
                     summary.counters.extend(samples.map(summarize));
                 }
                 Kind::Histogram => summary
                     .samples
-                    .extend(SampleSum::from_histogram(family, seconds)),
+                    .extend(SampleSum::from_histogram(family, uptime_seconds)),
                 // Consul's JSON has no other kinds, so the rest are reported as gauges.
                 Kind::Gauge | Kind::Info | Kind::Unknown => {
                     summary.gauges.extend(samples.map(|sample| Gauge {

@@ -129,14 +129,14 @@ async fn agent_self(State(app): State<SharedApp>) -> Response {
 fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
     let state = app.local.state();
     let kinds = state.checks().map(|local| &local.definition.kind);
-    let ttls = kinds
+    let ttl_count = kinds
         .filter(|kind| matches!(kind, CheckKind::Ttl(_)))
         .count();
     let checks = state.checks().count();
     [
         // Consul's names: a monitor is any check that the agent runs itself.
-        ("check_monitors", checks - ttls),
-        ("check_ttls", ttls),
+        ("check_monitors", checks - ttl_count),
+        ("check_ttls", ttl_count),
         ("checks", checks),
         ("services", state.services().count()),
     ]
@@ -210,8 +210,8 @@ async fn service(call: Call) -> ApiResult<Response> {
         changed.mark_unchanged();
         let state = app.local.state();
         // An invalid ID cannot be registered, so it is reported as unknown.
-        let found = id.parse().ok().and_then(|id| state.service(&id).cloned());
-        let Some(service) = found else {
+        let registered = id.parse().ok().and_then(|id| state.service(&id).cloned());
+        let Some(service) = registered else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
         let mut response = AgentService::new(&service);
@@ -277,8 +277,8 @@ async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
         return Err(ApiError::bad_request("ServiceID missing"));
     }
     // An invalid ID cannot be registered, so it is reported as unknown.
-    let parsed = id.parse().map_err(|_| UnknownService { id })?;
-    call.app.local.deregister_service(&parsed).await?;
+    let service_id = id.parse().map_err(|_| UnknownService { id })?;
+    call.app.local.deregister_service(&service_id).await?;
     Ok(())
 }
 
@@ -316,8 +316,8 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
-    let parsed = id.parse().map_err(|_| UnknownCheck { id })?;
-    call.app.local.deregister_check(&parsed).await?;
+    let check_id = id.parse().map_err(|_| UnknownCheck { id })?;
+    call.app.local.deregister_check(&check_id).await?;
     Ok(())
 }
 

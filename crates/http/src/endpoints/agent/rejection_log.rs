@@ -86,16 +86,16 @@ impl RejectionLog {
             // The body could not be read, so there is no ID to log.
             Err(error) => return self.log_if_rejected(what, "", caller, Err(error)),
         };
-        let (result, unknown) = match decode_body_with_unknown(&bytes) {
-            Ok((body, unknown)) => (register(body).await, unknown),
+        let (result, unknown_field) = match decode_body_with_unknown(&bytes) {
+            Ok((body, unknown_field)) => (register(body).await, unknown_field),
             Err(error) => (Err(error), None),
         };
-        if result.is_ok() && unknown.is_none() {
+        if result.is_ok() && unknown_field.is_none() {
             return result;
         }
         // Parse the body a second time only when there is something to log.
         let id = registration_id(&bytes);
-        if let (Ok(_), Some(field)) = (&result, unknown)
+        if let (Ok(_), Some(field)) = (&result, unknown_field)
             && self.should_log_unknown_field(&escape_truncated(&id), &field)
         {
             let id = quote_truncated(&id);
@@ -107,14 +107,14 @@ impl RejectionLog {
     }
 
     fn should_log_rejection(&self, id: &str) -> bool {
-        let now = clock::now().saturating_duration_since(self.created_at);
-        self.rejections.lock().should_log(now, id)
+        let elapsed = clock::now().saturating_duration_since(self.created_at);
+        self.rejections.lock().should_log(elapsed, id)
     }
 
     fn should_log_unknown_field(&self, id: &str, field: &str) -> bool {
-        let now = clock::now().saturating_duration_since(self.created_at);
+        let elapsed = clock::now().saturating_duration_since(self.created_at);
         let mut unknown = self.unknown_fields.lock();
-        unknown.should_log(now, &format!("{field} {id}"))
+        unknown.should_log(elapsed, &format!("{field} {id}"))
     }
 }
 
@@ -126,8 +126,8 @@ fn registration_id(body: &[u8]) -> String {
         Value::Text(text) if !text.is_empty() => Some(text.clone()),
         _ => None,
     };
-    let found = ["Node", "ID", "Name"].into_iter().find_map(text);
-    found.unwrap_or_default()
+    let id = ["Node", "ID", "Name"].into_iter().find_map(text);
+    id.unwrap_or_default()
 }
 
 #[cfg(test)]

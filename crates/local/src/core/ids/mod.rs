@@ -31,11 +31,11 @@ pub(super) struct CheckMove {
 /// Returns the first free ID among `service:<id>:1`, `:2` …
 fn first_free_id(
     service: &ServiceId,
-    taken: impl Fn(&CheckId) -> bool,
+    is_taken: impl Fn(&CheckId) -> bool,
 ) -> Result<CheckId, NameError> {
     let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
     // An ID that is too long ends the search with an error.
-    let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&taken));
+    let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&is_taken));
     free.next().expect("there are fewer checks than u32 values")
 }
 
@@ -43,8 +43,8 @@ impl Core {
     /// Returns the moves that must precede adding `checks`: other services' checks give up the
     /// requested IDs, and checks that lost one of these IDs earlier get it back.
     pub(super) fn plan_moves(&self, checks: &Checks) -> Result<Vec<CheckMove>, NameError> {
-        let (mut moves, mut returning) = (Vec::new(), Vec::new());
-        let (mut reserved, displaced) = (BTreeSet::new(), self.moved_checks(checks));
+        let (mut moves, mut moves_back) = (Vec::new(), Vec::new());
+        let (mut reserved, substitute_ids) = (BTreeSet::new(), self.moved_checks(checks));
         for (id, check) in checks {
             let (existing, service) = (self.state.check(id), check.service_id.as_ref());
             let owner = existing.and_then(|existing| existing.check.service_id.as_ref());
@@ -64,14 +64,14 @@ impl Core {
                 moves.push(CheckMove { from, to });
             }
             // If the service lost this ID earlier, its check moves back.
-            let previous_id = service.and_then(|service| displaced.get(&(service, id)));
-            if let Some(from) = previous_id.filter(|from| !checks.contains_key(*from)) {
+            let substitute_id = service.and_then(|service| substitute_ids.get(&(service, id)));
+            if let Some(from) = substitute_id.filter(|from| !checks.contains_key(*from)) {
                 let (from, to) = (from.clone(), id.clone());
-                returning.push(CheckMove { from, to });
+                moves_back.push(CheckMove { from, to });
             }
         }
         // Checks that get their ID back move last, because that ID must be vacated first.
-        moves.extend(returning);
+        moves.extend(moves_back);
         Ok(moves)
     }
 
@@ -126,7 +126,7 @@ impl Core {
 
     /// Moves a check to another ID, keeping its status and output.
     pub(super) fn move_check(&mut self, now: Instant, CheckMove { from, to }: &CheckMove) {
-        let Some(before) = self.state.check(from).cloned() else {
+        let Some(old_check) = self.state.check(from).cloned() else {
             return;
         };
         // Take the state machine first, or `remove_check` would drop it with its TTL and counters.
@@ -135,11 +135,11 @@ impl Core {
         self.mark_check_dirty(from.clone());
         self.remove_check(now, to);
         self.files.move_check(from, to);
-        let definition = Arc::new(moved_definition(&before, from, to));
+        let definition = Arc::new(moved_definition(&old_check, from, to));
         // `definition.id` is `None` if the check is getting its requested ID back, which needs no
         // warning.
         if definition.id.is_some() {
-            let service = before.check.service_id.as_ref().map(ToString::to_string);
+            let service = old_check.check.service_id.as_ref().map(ToString::to_string);
             tracing::warn!(
                 service,
                 "another service registered check ID {from}: this service's check is now {to} and must be updated under that ID"
@@ -149,7 +149,7 @@ impl Core {
             self.machines.insert(to.clone(), machine);
         }
         self.aliases.add(to, &definition.kind);
-        let mut local = LocalCheck::clone(&before);
+        let mut local = LocalCheck::clone(&old_check);
         local.check.id = to.clone();
         local.definition = Arc::clone(&definition);
         self.state.put_check(Arc::new(local));
@@ -176,13 +176,14 @@ pub(super) struct CheckIdAllocator {
     /// The assigned IDs and their services; `None` for node checks.
     assigned: BTreeMap<CheckId, Option<ServiceId>>,
     /// For each pair of requested ID and service, the ID that the check got instead, if any.
-    requested: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
+    substitutes_by_request: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
 }
 
 impl CheckIdAllocator {
     /// Records that a check in the files requests `id`. A node check always gets it.
     pub(super) fn request(&mut self, id: &CheckId, service: Option<&ServiceId>) {
-        self.requested.insert((id.clone(), service.cloned()), None);
+        self.substitutes_by_request
+            .insert((id.clone(), service.cloned()), None);
         if service.is_none() {
             self.assigned.insert(id.clone(), None);
         }
@@ -200,20 +201,20 @@ impl CheckIdAllocator {
         let mut id = requested.clone();
         if self.is_taken(core, &requested, service) {
             let key = (requested.clone(), Some(service.clone()));
-            let assigned = self.requested.get(&key).cloned().flatten();
+            let substitute_in_this_load = self.substitutes_by_request.get(&key).cloned().flatten();
             // If an earlier load gave the check a substitute ID, reuse that ID, so that a reload
             // does not rename the check again.
-            let before = || {
-                let before = core.moved_check(service, &requested);
-                before.filter(|before| !self.is_wanted(before))
+            let substitute_from_earlier_load = || {
+                let current_id = core.moved_check(service, &requested);
+                current_id.filter(|id| !self.is_wanted(id))
             };
-            id = match assigned.or_else(before) {
-                Some(known) => known,
+            id = match substitute_in_this_load.or_else(substitute_from_earlier_load) {
+                Some(substitute) => substitute,
                 None => first_free_id(service, |id| {
                     self.is_wanted(id) || core.state.check(id).is_some()
                 })?,
             };
-            self.requested.insert(key, Some(id.clone()));
+            self.substitutes_by_request.insert(key, Some(id.clone()));
             tracing::warn!(%service, "check ID {requested} is already in use: this service's check gets the ID {id}");
             check.id = Some(requested);
         }
@@ -223,8 +224,13 @@ impl CheckIdAllocator {
 
     /// Returns whether a check in the files has or requests `id`.
     fn is_wanted(&self, id: &CheckId) -> bool {
-        let next = self.requested.range((id.clone(), None)..).next();
-        self.assigned.contains_key(id) || next.is_some_and(|((requested, _), _)| requested == id)
+        // `None` sorts first, so this finds a request for `id` from any owner, if there is one.
+        let first_request = self
+            .substitutes_by_request
+            .range((id.clone(), None)..)
+            .next();
+        self.assigned.contains_key(id)
+            || first_request.is_some_and(|((requested, _), _)| requested == id)
     }
 
     /// Returns whether `id` belongs to a check of the node or of another service, from these files
@@ -239,8 +245,14 @@ impl CheckIdAllocator {
             return core.unsaved.is_waiting_for_other(id, service);
         };
         let owner = &existing.check.service_id;
-        let stays = || self.requested.contains_key(&(id.clone(), owner.clone()));
-        owner.as_ref() != Some(service) && (!core.files.defines_check(id) || stays())
+        // A check from an earlier load keeps its ID only if the new files still request that ID for
+        // the same owner.
+        let is_from_http = !core.files.defines_check(id);
+        let owner_still_requests_id = || {
+            self.substitutes_by_request
+                .contains_key(&(id.clone(), owner.clone()))
+        };
+        owner.as_ref() != Some(service) && (is_from_http || owner_still_requests_id())
     }
 }
 

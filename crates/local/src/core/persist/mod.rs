@@ -312,16 +312,16 @@ impl Core {
         let replaced = self.state.checks_of(&service.id).into_iter();
         let replaced =
             replaced.filter(|id| is_removed_by_registration(id, &checks, replace_checks));
-        let before = self.state.service(&service.id).map(AsRef::as_ref);
-        let record = |id| {
-            if self.drain_survives(&id, before, &service) {
+        let old_service = self.state.service(&service.id).map(AsRef::as_ref);
+        let to_record = |id| {
+            if self.drain_survives(&id, old_service, &service) {
                 self.expiring_record(&id)
             } else {
                 Record::RemoveCheck(id)
             }
         };
         // Removals and moves come first, so that on replay the new checks overwrite them.
-        let mut records: Vec<_> = replaced.map(record).collect();
+        let mut records: Vec<_> = replaced.map(to_record).collect();
         records.extend(self.move_records(&self.plan_moves(&checks)?));
         records.push(Record::Service(Arc::new(service)));
         let checks = checks.into_iter();

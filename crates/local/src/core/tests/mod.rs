@@ -29,9 +29,9 @@ pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
     for record in records.chain(core.all_states(now, WALL)) {
         content.apply(record);
     }
-    let mut next = Core::new(Limits::default(), false, "n1".parse().unwrap(), 8);
-    next.restore(now, wall, content);
-    next
+    let mut new_core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 8);
+    new_core.restore(now, wall, content);
+    new_core
 }
 
 /// The core of a server agent with a fixed random seed, and a clock that the test advances.

@@ -49,15 +49,15 @@ impl Fixture {
     /// Advances time by `count` seconds, one at a time, and finishes each run as passing. Returns
     /// the seconds at which runs started.
     fn runs_in(&mut self, count: u64) -> Vec<u64> {
-        let mut at = Vec::new();
+        let mut start_times = Vec::new();
         for second in 1..=count {
             self.advance_secs(1);
             for (id, number) in self.take_runs() {
-                at.push(second);
+                start_times.push(second);
                 self.finish(&id, number, Status::Passing);
             }
         }
-        at
+        start_times
     }
 
     fn finish(&mut self, id: &str, number: u64, status: Status) {
@@ -161,18 +161,20 @@ fn runs_are_spread_over_the_interval() {
         }
     }
     for round in 1..3 {
-        let mut in_second = [0; 10];
-        for count in &mut in_second {
+        let mut runs_per_second = [0; 10];
+        for count in &mut runs_per_second {
             agent.advance_secs(1);
             for (id, number) in agent.take_runs() {
                 *count += 1;
                 agent.finish(&id, number, Status::Passing);
             }
         }
-        assert_eq!(in_second.iter().sum::<u32>(), 1_000, "round {round}");
+        assert_eq!(runs_per_second.iter().sum::<u32>(), 1_000, "round {round}");
         // About 100 runs are expected in each second.
-        let even = in_second.iter().all(|count| (60..=140).contains(count));
-        assert!(even, "round {round}: {in_second:?}");
+        let even = runs_per_second
+            .iter()
+            .all(|count| (60..=140).contains(count));
+        assert!(even, "round {round}: {runs_per_second:?}");
     }
 }
 
@@ -199,12 +201,12 @@ fn unchanged_check_keeps_its_schedule() {
         panic!("expected one run per interval: {first:?}");
     };
     // Register the same check again every second.
-    let mut again = Vec::new();
+    let mut later_run_times = Vec::new();
     for second in 1..=10 {
         agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
-        again.extend(agent.runs_in(1).iter().map(|_| second));
+        later_run_times.extend(agent.runs_in(1).iter().map(|_| second));
     }
-    assert_eq!(again, [run_time]);
+    assert_eq!(later_run_times, [run_time]);
 }
 
 #[test]

@@ -160,14 +160,14 @@ impl Batcher {
         forwarded: &mut mpsc::Receiver<ForwardedBatch>,
     ) {
         while batch.len() < self.max_batch_length
-            && let Ok(more) = forwarded.try_recv()
+            && let Ok(forwarded_batch) = forwarded.try_recv()
         {
-            batch.forwarded.push(more);
+            batch.forwarded.push(forwarded_batch);
         }
         while batch.len() < self.max_batch_length
-            && let Ok(more) = queued.try_recv()
+            && let Ok(command) = queued.try_recv()
         {
-            batch.local.push(more);
+            batch.local.push(command);
         }
     }
 }
@@ -175,11 +175,11 @@ impl Batcher {
 /// Returns outcomes to their callers, after waiting briefly for their writes to be readable
 /// locally.
 async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome, SubmitError>)>) {
-    let index = |(_, result): &(_, Result<Outcome, SubmitError>)| match result {
+    let applied_index = |(_, result): &(_, Result<Outcome, SubmitError>)| match result {
         Ok(Outcome::Applied { index, .. }) => Some(*index),
         _ => None,
     };
-    if let Some(last) = finished.iter().filter_map(index).max() {
+    if let Some(last) = finished.iter().filter_map(applied_index).max() {
         // The wait may time out. The write is committed anyway, and the caller only loses the
         // guarantee that it can read its own write on this server.
         drop(timeout(LOCAL_APPLY_TIMEOUT, core.wait_applied(last)).await);

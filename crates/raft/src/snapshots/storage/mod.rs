@@ -79,7 +79,7 @@ impl SnapshotStore {
         directory: Option<&Path>,
     ) -> Result<(Self, Option<LoadedSnapshot>), SnapshotStoreError> {
         let directory = directory.map(|directory| directory.join("snapshots"));
-        let found = match &directory {
+        let paths = match &directory {
             None => Vec::new(),
             Some(directory) => list_snapshots(directory).map_err(|source| SnapshotStoreError {
                 directory: directory.display().to_string(),
@@ -88,7 +88,7 @@ impl SnapshotStore {
         };
         let mut files = Files::default();
         let mut newest = None;
-        for path in found {
+        for path in paths {
             let image = SnapshotImage::Disk(Arc::new(path.clone()));
             // The files are listed newest first, so any beyond the retained number are left over
             // from a crash.
@@ -214,13 +214,16 @@ impl SnapshotStore {
         meta: &SnapshotMeta,
         image: &SnapshotImage,
     ) -> Result<(), SnapshotError> {
-        let (found, state) = image.read()?;
+        let (stored_meta, state) = image.read()?;
         let last = meta.last_log_id.map_or(0, |last| last.index);
         // The metadata came in a separate message, so it must agree with the file.
-        if found != *meta || state.applied().0 > last {
+        if stored_meta != *meta || state.applied().0 > last {
             return Err(SnapshotError::Mismatch);
         }
-        *self.0.verified.lock() = Some(LoadedSnapshot { meta: found, state });
+        *self.0.verified.lock() = Some(LoadedSnapshot {
+            meta: stored_meta,
+            state,
+        });
         Ok(())
     }
 
@@ -295,11 +298,11 @@ impl Files {
         }
         // Remove the file of an old snapshot only once no transfer to another server is using it.
         self.replaced.retain(|path| {
-            let used = Arc::strong_count(path) > 1;
-            if !used {
+            let is_in_use = Arc::strong_count(path) > 1;
+            if !is_in_use {
                 remove(path);
             }
-            used
+            is_in_use
         });
     }
 }
@@ -325,18 +328,18 @@ fn parse_file_name(path: &Path) -> Option<(u64, u64)> {
 /// Removes unfinished files from `directory`, and returns its snapshots, newest first.
 fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
     fs::create_dir_all(directory)?;
-    let mut found = Vec::new();
+    let mut snapshots = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         match parse_file_name(&path) {
-            Some(position) => found.push((position, path)),
+            Some(position) => snapshots.push((position, path)),
             None if is_partial(&path) => remove(&path),
             // Files that herald did not create are left alone.
             None => {}
         }
     }
-    found.sort_by(|one, other| other.cmp(one));
-    Ok(found.into_iter().map(|(_, path)| path).collect())
+    snapshots.sort_by(|one, other| other.cmp(one));
+    Ok(snapshots.into_iter().map(|(_, path)| path).collect())
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ fn rejected_count(listener: &TestListener, reason: RejectReason) -> u64 {
 #[tokio::test]
 async fn unsupported_protocols_are_closed_and_counted() {
     let listener = TestListener::start(config());
-    for (first, reason) in [
+    for (protocol_byte, reason) in [
         (protocol::CONSUL_RAFT, RejectReason::ForeignRaft),
         (0x02, RejectReason::ProtocolByte),
         (protocol::TLS, RejectReason::Tls),
@@ -29,15 +29,19 @@ async fn unsupported_protocols_are_closed_and_counted() {
         (0xff, RejectReason::ProtocolByte),
     ] {
         let before = rejected_count(&listener, reason);
-        let mut stream = listener.connect(&[first]).await;
+        let mut stream = listener.connect(&[protocol_byte]).await;
         assert_eq!(read_until_closed(&mut stream).await, b"");
-        assert_eq!(rejected_count(&listener, reason), before + 1, "{first}");
+        assert_eq!(
+            rejected_count(&listener, reason),
+            before + 1,
+            "{protocol_byte}"
+        );
     }
     let mut tls_only = config();
     tls_only.tls_only = true;
     let listener = TestListener::start(tls_only);
-    for first in [protocol::RPC, protocol::MUX, protocol::SNAPSHOT] {
-        let mut stream = listener.connect(&[first]).await;
+    for protocol_byte in [protocol::RPC, protocol::MUX, protocol::SNAPSHOT] {
+        let mut stream = listener.connect(&[protocol_byte]).await;
         assert_eq!(read_until_closed(&mut stream).await, b"");
     }
     assert_eq!(rejected_count(&listener, RejectReason::Plain), 3);

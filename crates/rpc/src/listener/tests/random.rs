@@ -6,7 +6,7 @@ use super::*;
 
 /// Generates a protocol byte followed by input that is often almost valid.
 fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
-    let first = prop_oneof![
+    let protocol_byte = prop_oneof![
         Just(protocol::RPC),
         Just(protocol::MUX),
         Just(protocol::SNAPSHOT),
@@ -31,7 +31,7 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
         )),
         prop::collection::vec(any::<u8>(), 0..8).prop_map(|body| request(1, "Test.Echo", &body)),
     ];
-    (first, prop::collection::vec(part, 0..6))
+    (protocol_byte, prop::collection::vec(part, 0..6))
 }
 
 #[test]

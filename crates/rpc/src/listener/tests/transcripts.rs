@@ -69,10 +69,10 @@ async fn replay(listener: &TestListener, name: &str, steps: &[(bool, String)]) {
         } else if CONSUL_BUGS.contains(&name) {
             // Ignore Consul's recorded reaction. herald's is checked after the loop.
         } else if hex.starts_with('<') {
-            let last = read_until_closed(&mut stream).await;
+            let final_bytes = read_until_closed(&mut stream).await;
             // A yamux GoAway frame is a 12-byte header with version 0 and type 3.
-            let go_away = last.get(..2) == Some(&[0, 3]) && last.len() == 12;
-            assert!(last.is_empty() || go_away, "{name}: {last:?}");
+            let go_away = final_bytes.get(..2) == Some(&[0, 3]) && final_bytes.len() == 12;
+            assert!(final_bytes.is_empty() || go_away, "{name}: {final_bytes:?}");
         } else {
             assert_receives(&mut stream, mux, &decode_hex(hex)).await;
         }

@@ -158,8 +158,8 @@ impl MuxState {
 
     fn remove(&mut self, stream: u32) {
         self.streams.remove(&stream);
-        let sparse = self.streams.len() < self.streams.capacity() / 8;
-        if sparse && self.streams.capacity() > MIN_SHRINK_CAPACITY {
+        let is_sparse = self.streams.len() < self.streams.capacity() / 8;
+        if is_sparse && self.streams.capacity() > MIN_SHRINK_CAPACITY {
             // Release the memory of a past burst, but leave capacity to grow.
             self.streams.shrink_to(2 * self.streams.len());
         }
@@ -254,13 +254,13 @@ impl MuxState {
 
     fn handle_data(&mut self, header: Header) -> Result<Option<Body>, Violation> {
         let is_reset = header.flags.has(Flags::RST);
-        let mut accept = false;
+        let mut accepts_payload = false;
         // Data for an unknown stream is discarded: it may have been in flight when we reset it.
         if let Some(entry) = self.streams.get_mut(&header.stream)
             && !is_reset
         {
             let was_lingering = entry.is_lingering();
-            accept = entry.on_data_header(header.length, &mut self.wakes)?;
+            accepts_payload = entry.on_data_header(header.length, &mut self.wakes)?;
             if was_lingering && !entry.is_lingering() {
                 self.forget_lingering(header.stream);
             }
@@ -271,7 +271,7 @@ impl MuxState {
             return Ok(None);
         }
         Ok(Some(Body {
-            stream: accept.then_some(header.stream),
+            stream: accepts_payload.then_some(header.stream),
             remaining: header.length,
             fin: header.flags.has(Flags::FIN) && !is_reset,
         }))

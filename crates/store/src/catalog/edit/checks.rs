@@ -41,8 +41,8 @@ impl Editor<'_> {
         // Passthrough fields are registration fields that herald stores without interpreting them.
         // They tend to be the same for all checks of an agent, so share their allocation.
         let sibling = old.as_ref().or_else(|| entry.checks().next());
-        let known = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
-        PassthroughFields::share(&mut check.passthrough, known);
+        let sibling_fields = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
+        PassthroughFields::share(&mut check.passthrough, sibling_fields);
         // `since` is the time of the last status change, so a new output alone does not reset it.
         let same_status = old.as_ref().filter(|old| old.check.status == check.status);
         let new = Arc::new(CheckEntry {
@@ -97,10 +97,10 @@ impl Editor<'_> {
         let (old_node_check, new_node_check) =
             (old.filter(is_node_check), new.filter(is_node_check));
         replace_in(&mut entry.own_checks, old_node_check, new_node_check);
-        let instances = entry.replace_in_instances(old, new)?;
+        let instance_changes = entry.replace_in_instances(old, new)?;
         self.touch_check_keys(node);
         // Each instance is also listed in its service's entry, which must point to the new copy.
-        for (old, new) in instances {
+        for (old, new) in instance_changes {
             self.replace_in_service(Some(&old), Some(&new), Affects::CHECKS)?;
         }
         if old_node_check.is_some() || new_node_check.is_some() {
@@ -140,15 +140,15 @@ impl NodeEntry {
         old: Option<&Arc<CheckEntry>>,
         new: Option<&Arc<CheckEntry>>,
     ) -> EditResult<Vec<InstanceChange>> {
-        let service = |check: &Arc<CheckEntry>| check.check.service_id.clone();
-        let (old_service, new_service) = (old.and_then(service), new.and_then(service));
+        let service_id_of = |check: &Arc<CheckEntry>| check.check.service_id.clone();
+        let (old_service, new_service) = (old.and_then(service_id_of), new.and_then(service_id_of));
         // A check can move to another instance. If it stays, one replacement is enough.
         let old_service =
             old_service.filter(|old_service| new_service.as_ref() != Some(old_service));
-        let lost = old_service.map(|id| (id, None));
-        let gained = new_service.map(|id| (id, new));
+        let losing_instance = old_service.map(|id| (id, None));
+        let gaining_instance = new_service.map(|id| (id, new));
         let mut replaced = Vec::with_capacity(1);
-        for (id, new) in lost.into_iter().chain(gained) {
+        for (id, new) in losing_instance.into_iter().chain(gaining_instance) {
             let before = self.instance(&id).cloned();
             let before = before.ok_or(InvariantViolation("a check's service is missing"))?;
             let after = with_check(&before, old, new);

@@ -27,13 +27,13 @@ impl Editor<'_> {
             return Ok(());
         }
         // Use the stored spelling of the node's name, not the caller's.
-        let name = entry.node.name.clone();
+        let node_name = entry.node.name.clone();
         if let Some(entry) = self.state.services.get(&service.name) {
             entry.intern(&mut service);
         }
         let previous = old.as_deref();
         let new = Arc::new(Instance {
-            node: name,
+            node: node_name,
             checks: previous.map_or_else(Box::default, |old| old.checks.clone()),
             create_index: previous.map_or(self.index, |old| old.create_index),
             modify_index: self.index,
@@ -42,9 +42,9 @@ impl Editor<'_> {
         // Reads of checks include the name and tags of the service, so those reads are affected if
         // the name or the tags change.
         let affects_checks = previous.is_some_and(|old| {
-            let same = old.service.name.same_spelling(&new.service.name)
+            let same_name_and_tags = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
-            !old.checks.is_empty() && !same
+            !old.checks.is_empty() && !same_name_and_tags
         });
         let affects = Affects::instances(affects_checks);
         if let Some(old) = &old {
@@ -174,8 +174,10 @@ impl Editor<'_> {
             totals.count_service(name, true);
             // Each service has a slot, a cell that holds the data from which DNS answers are built.
             // Reuse the slot from the last published state, because DNS workers may have cached it.
-            let known = published.services.get(name);
-            let slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
+            let published_entry = published.services.get(name);
+            let slot = published_entry.map_or_else(Arc::default, |published_entry| {
+                Arc::clone(&published_entry.slot)
+            });
             Arc::new(ServiceEntry::new(name.clone(), slot, index))
         });
         let entry = Arc::make_mut(entry);
@@ -210,14 +212,14 @@ impl Editor<'_> {
         let name = &old.service.name;
         let key = ByNodeAndId(Arc::clone(old));
         // If the key is the same, inserting the new instance has already replaced the old one.
-        let replaced =
+        let was_replaced =
             new.is_some_and(|new| new.service.name == *name && ByNodeAndId(Arc::clone(new)) == key);
-        if replaced && !affects.instances {
+        if was_replaced && !affects.instances {
             return Ok(());
         }
         let entry = self.state.services.get_mut(name).map(Arc::make_mut);
         let entry = entry.ok_or(InvariantViolation("an instance's service is missing"))?;
-        if !replaced && entry.instances.remove(&key).is_none() {
+        if !was_replaced && entry.instances.remove(&key).is_none() {
             let what = "an instance is missing from its service";
             return Err(InvariantViolation(what));
         }

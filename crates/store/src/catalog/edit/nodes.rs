@@ -36,11 +36,11 @@ impl Editor<'_> {
         if *entry.node == node {
             return Ok(());
         }
-        let (before, mut entry) = (Arc::clone(&entry.node), NodeEntry::clone(entry));
+        let (old_node, mut entry) = (Arc::clone(&entry.node), NodeEntry::clone(entry));
         self.unindex_node(&entry.node);
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
-        self.insert_node(Some(&before), entry);
+        self.insert_node(Some(&old_node), entry);
         // Reads of a service include the node's fields. Also, the DNS view of an instance (the data
         // from which its answers are built) points to the DNS view of its node.
         for instance in node_instances {
@@ -54,7 +54,7 @@ impl Editor<'_> {
     /// retained.
     pub(crate) fn rename_node(&mut self, old: &NodeName, node: Node) -> EditResult {
         let mut entry = NodeEntry::clone(self.node(old)?);
-        let (before, has_checks) = (Arc::clone(&entry.node), !entry.checks.is_empty());
+        let (old_node, has_checks) = (Arc::clone(&entry.node), !entry.checks.is_empty());
         let (name, name_changed) = (node.name.clone(), node.name != *old);
         self.state.nodes.remove(old);
         self.unindex_node(&entry.node);
@@ -79,11 +79,11 @@ impl Editor<'_> {
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         // Instances store their node's name, which is also part of their key in the service.
-        let moved = node_instances.iter().map(|old| with_node_name(old, &name));
-        let moved: Vec<_> = moved.collect();
-        entry.instances = moved.iter().cloned().map(ById).collect();
-        self.insert_node(Some(&before), entry);
-        for (old, new) in node_instances.iter().zip(&moved) {
+        let renamed_instances = node_instances.iter().map(|old| with_node_name(old, &name));
+        let renamed_instances: Vec<_> = renamed_instances.collect();
+        entry.instances = renamed_instances.iter().cloned().map(ById).collect();
+        self.insert_node(Some(&old_node), entry);
+        for (old, new) in node_instances.iter().zip(&renamed_instances) {
             let affects = Affects::instances(!old.checks.is_empty());
             self.replace_in_service(Some(old), Some(new), affects)?;
         }
@@ -149,8 +149,8 @@ impl Editor<'_> {
     /// Returns the published slot of a name, or a new slot. A slot is the cell that holds the
     /// node's DNS view.
     fn slot_of(&self, name: &NodeName) -> Arc<Slot<NodeView>> {
-        let known = self.published.nodes.get(name);
-        known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
+        let published_entry = self.published.nodes.get(name);
+        published_entry.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
 
     /// Stores `entry`, adds it to the lookup tables, and records the change. `before` is the node

@@ -174,7 +174,7 @@ fn attach_checks(
     instances: &[InstanceRow],
 ) -> Result<CheckLists, InvariantViolation> {
     let mut per_instance = vec![Vec::new(); instances.len()];
-    let mut all = Vec::with_capacity(checks.len());
+    let mut all_checks = Vec::with_capacity(checks.len());
     for mut entry in checks {
         let check = &mut entry.check;
         let mut instance_checks = None;
@@ -191,14 +191,15 @@ fn attach_checks(
         }
         // Passthrough fields are registration fields that herald stores without interpreting them.
         // They tend to be the same for all checks of an agent, so share their allocation.
-        let previous = all.last();
-        let known = previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
-        PassthroughFields::share(&mut check.passthrough, known);
+        let previous = all_checks.last();
+        let previous_fields =
+            previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
+        PassthroughFields::share(&mut check.passthrough, previous_fields);
         let entry = Arc::new(entry);
         if let Some(instance_checks) = instance_checks {
             instance_checks.push(Arc::clone(&entry));
         }
-        all.push(entry);
+        all_checks.push(entry);
     }
-    Ok((all, per_instance))
+    Ok((all_checks, per_instance))
 }

@@ -93,19 +93,19 @@ impl ServiceBuilders {
         state.totals.add(self.totals);
         // Building the lookup table by address is one large sort, so it runs on another thread
         // while the instance set of each service is built.
-        let (addresses, sets) = thread::scope(|scope| {
+        let (addresses, instance_sets) = thread::scope(|scope| {
             let build_addresses = || Multiset::from_sorted(addresses(&self.all));
             let spawned = thread::Builder::new().spawn_scoped(scope, build_addresses);
-            let sets = parallel::map(&self.all, ServiceBuilder::instance_set);
+            let instance_sets = parallel::map(&self.all, ServiceBuilder::instance_set);
             // If the thread could not be spawned, do its work here.
             let addresses = match spawned {
                 Ok(handle) => handle.join().unwrap_or_else(|panic| resume_unwind(panic)),
                 Err(_) => Multiset::from_sorted(addresses(&self.all)),
             };
-            (addresses, sets)
+            (addresses, instance_sets)
         });
         state.service_addresses = addresses;
-        for (builder, instances) in self.all.into_iter().zip(sets) {
+        for (builder, instances) in self.all.into_iter().zip(instance_sets) {
             let mut entry = builder.entry;
             entry.instances = instances;
             state.services.insert(entry.name.clone(), Arc::new(entry));
@@ -115,10 +115,10 @@ impl ServiceBuilders {
 }
 
 /// Returns the addresses of all instances, sorted.
-fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
-    let count = all.iter().map(|builder| builder.instances.len()).sum();
+fn addresses(builders: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
+    let count = builders.iter().map(|builder| builder.instances.len()).sum();
     let mut addresses = Vec::with_capacity(count);
-    for builder in all {
+    for builder in builders {
         let (name, instances) = (&builder.entry.name, builder.instances.iter());
         let ips = instances.filter_map(|instance| instance.service.address.ip());
         addresses.extend(ips.map(|ip| AddressEntry::new(ip, name.clone())));
@@ -132,10 +132,10 @@ impl ServiceBuilder {
     /// service are added to `catalog_tags`.
     fn count_tags(&mut self, catalog_tags: &mut Multiset<Arc<str>>, totals: &mut Totals) {
         let times = std::mem::take(&mut self.uncounted);
-        let Some(last) = self.instances.last().filter(|_| times > 0) else {
+        let Some(last_instance) = self.instances.last().filter(|_| times > 0) else {
             return;
         };
-        for tag in distinct_tags(&last.service.tags) {
+        for tag in distinct_tags(&last_instance.service.tags) {
             if self.entry.tags.add_times(Arc::clone(tag), times) {
                 catalog_tags.add(tag.to_ascii_lowercase().into());
                 totals.count_tag(tag, true);

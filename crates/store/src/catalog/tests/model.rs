@@ -80,8 +80,8 @@ impl Model {
 
     fn register(&mut self, registration: &Registration) -> bool {
         let Registration { node, .. } = registration;
-        let existing = registration.skip_node_update && self.0.contains_key(&node.name);
-        if !existing && !self.put_node(node) {
+        let keeps_node = registration.skip_node_update && self.0.contains_key(&node.name);
+        if !keeps_node && !self.put_node(node) {
             return false;
         }
         let entry = self.0.get_mut(&node.name).unwrap();
@@ -194,8 +194,8 @@ impl Model {
     /// Returns the name of the first node with this address.
     fn owner_of(&self, ip: IpAddr) -> Option<NodeName> {
         let nodes = self.0.values();
-        let mut named = nodes.filter(|entry| entry.node.address.ip() == Some(ip));
-        named.next().map(|entry| entry.node.name.clone())
+        let mut at_address = nodes.filter(|entry| entry.node.address.ip() == Some(ip));
+        at_address.next().map(|entry| entry.node.name.clone())
     }
 
     fn services(&self) -> impl Iterator<Item = &Service> {
@@ -566,9 +566,9 @@ fn check_subset(subset: &Subset) {
     for family in [Family::V4, Family::Both, Family::V6, Family::Host] {
         for warning in [false, true] {
             let range = subset.eligible(false).range(family, warning);
-            let inside = |v: &InstanceView| v.family() == family && v.warning == warning;
+            let is_in_group = |v: &InstanceView| v.family() == family && v.warning == warning;
             for (position, view) in all.iter().enumerate() {
-                assert_eq!(range.contains(&position), inside(view));
+                assert_eq!(range.contains(&position), is_in_group(view));
             }
         }
     }

@@ -182,16 +182,16 @@ proptest! {
 fn fix_checksums(bytes: &mut [u8]) {
     // Skip the 10-byte file header. Each chunk has an 8-byte header, a payload and a 4-byte
     // checksum.
-    let mut at = 10;
-    while let Some(head) = bytes.get(at..at + 8) {
+    let mut offset = 10;
+    while let Some(head) = bytes.get(offset..offset + 8) {
         let length = u32::from_le_bytes(head[4..].try_into().unwrap());
-        let end = at + 8 + length as usize;
+        let end = offset + 8 + length as usize;
         if bytes.len() < end + 4 {
             return;
         }
-        let checksum = crc32c::crc32c(&bytes[at..end]).to_le_bytes();
+        let checksum = crc32c::crc32c(&bytes[offset..end]).to_le_bytes();
         bytes[end..end + 4].copy_from_slice(&checksum);
-        at = end + 4;
+        offset = end + 4;
     }
 }
 
@@ -303,11 +303,11 @@ fn entries_longer_than_a_chunk_are_split_and_rejoined() {
     let bytes = snapshot_bytes(&state);
     // Walk the chunks after the 10-byte file header: none may exceed 1 MiB. Each has 12 bytes of
     // header and checksum.
-    let mut at = 10;
-    while at < bytes.len() {
-        let length = u32::from_le_bytes(bytes[at + 4..at + 8].try_into().unwrap());
+    let mut offset = 10;
+    while offset < bytes.len() {
+        let length = u32::from_le_bytes(bytes[offset + 4..offset + 8].try_into().unwrap());
         assert!(length <= 1 << 20);
-        at += 12 + length as usize;
+        offset += 12 + length as usize;
     }
     assert_eq!(restored(&bytes).digest(), state.digest());
     assert_eq!(

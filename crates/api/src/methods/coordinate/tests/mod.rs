@@ -83,10 +83,10 @@ async fn reads_match_the_recordings() {
         let response = fixture.call(&call.method, &call.request).await.unwrap();
         // The recorded Raft index comes from Consul's log, so it differs. Everything else must
         // match.
-        let mut found: LocationsReply<'_> = from_msgpack(&response);
-        assert!(found.meta.index > 0);
-        found.meta.index = expected.meta.index;
-        assert_eq!(to_msgpack(&found), call.response, "{}", call.method);
+        let mut actual: LocationsReply<'_> = from_msgpack(&response);
+        assert!(actual.meta.index > 0);
+        actual.meta.index = expected.meta.index;
+        assert_eq!(to_msgpack(&actual), call.response, "{}", call.method);
         compared += 1;
     }
     assert_eq!(compared, 8);

@@ -40,7 +40,7 @@ fn keyring_request<'a>(operation: &'a str, key: &'a str) -> KeyringRequest<'a> {
 async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
     let fixture = Fixture::new().await;
     // Returns, for each pool that responded, whether it is the WAN pool.
-    let pools = async |request: KeyringRequest<'_>| {
+    let wan_flags = async |request: KeyringRequest<'_>| {
         let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
         let reply: KeyringReply<'_> = from_msgpack(&reply);
         reply
@@ -50,10 +50,10 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
             .collect::<Vec<_>>()
     };
     let list = || keyring_request("list", "");
-    assert_eq!(pools(list()).await, [true, false]);
+    assert_eq!(wan_flags(list()).await, [true, false]);
     let local_only = true;
     assert_eq!(
-        pools(KeyringRequest {
+        wan_flags(KeyringRequest {
             local_only,
             ..list()
         })
@@ -62,7 +62,7 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
     );
     let forwarded = true;
     assert_eq!(
-        pools(KeyringRequest {
+        wan_flags(KeyringRequest {
             forwarded,
             ..list()
         })

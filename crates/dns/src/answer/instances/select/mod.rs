@@ -97,8 +97,8 @@ impl Spans {
 
     fn add(&mut self, slot: usize, range: Range<usize>) {
         self.total += range.len();
-        if let Some(index) = self.list.get_mut(slot) {
-            *index = range;
+        if let Some(entry) = self.list.get_mut(slot) {
+            *entry = range;
         }
     }
 
@@ -267,8 +267,9 @@ impl<'v, 't> Selection<'v, 't> {
         random: &'t mut Random,
     ) -> Self {
         let instances = eligible.instances();
-        let fits = |at: &usize| instances.get(*at).is_some_and(|it| kind.is_produced_by(it));
-        scratch.listed = positions.iter().copied().filter(fits).collect();
+        let produces_record =
+            |at: &usize| instances.get(*at).is_some_and(|it| kind.is_produced_by(it));
+        scratch.listed = positions.iter().copied().filter(produces_record).collect();
         scratch.seen_many.clear();
         Self {
             method: DrawMethod::InOrder,
@@ -323,7 +324,7 @@ impl<'v, 't> Selection<'v, 't> {
 
     fn draw_few(&mut self) -> Option<usize> {
         let mut number = self.random.below(self.remaining);
-        let mut index = 0;
+        let mut intervals_below = 0;
         // `number` is a rank among the undrawn indexes. Convert it to an index by skipping each
         // drawn interval that starts at or below it.
         for (start, length) in &self.scratch.drawn {
@@ -331,7 +332,7 @@ impl<'v, 't> Selection<'v, 't> {
                 break;
             }
             number += length;
-            index += 1;
+            intervals_below += 1;
         }
         let run = if self.may_repeat {
             self.run(number)?
@@ -341,7 +342,9 @@ impl<'v, 't> Selection<'v, 't> {
         self.remaining -= run.len();
         // After the last draw the list is never read again.
         if self.remaining > 0 {
-            self.scratch.drawn.insert(index, (run.start, run.len()));
+            self.scratch
+                .drawn
+                .insert(intervals_below, (run.start, run.len()));
         }
         Some(number)
     }
@@ -401,20 +404,20 @@ impl<'v, 't> Selection<'v, 't> {
         let Some(instance) = self.instance(number) else {
             return 0;
         };
-        let equal = |step: usize| {
+        let is_equal_at = |step: usize| {
             let other = self.instance(index_at(step));
             other.is_some_and(|other| is_same_run(self.kind, instance, other))
         };
         // Most runs are short, so doubling finds a bound sooner than bisecting the whole range.
         let (mut low, mut step) = (0, 1);
-        while step <= limit && equal(step) {
+        while step <= limit && is_equal_at(step) {
             low = step;
             step *= 2;
         }
         let mut high = step.min(limit + 1);
         while low + 1 < high {
             let middle = low.midpoint(high);
-            if equal(middle) {
+            if is_equal_at(middle) {
                 low = middle;
             } else {
                 high = middle;
