@@ -137,9 +137,7 @@ pub(super) async fn start(
         partial_answer_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
-    // Pass a factory, because each worker needs its own responder and caches.
-    let new_responder = move || dns::Responder::new(sources.clone());
-    let handle = dns::start(listen, slow_path_sources, new_responder, metrics, tasks)?;
+    let handle = dns::start_responders(listen, slow_path_sources, sources, metrics, tasks)?;
     Ok(Some(DnsHandles {
         handle,
         settings: active,

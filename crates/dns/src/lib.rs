@@ -62,7 +62,7 @@ pub use self::server::config::Config;
 pub use self::server::metrics::DatagramTotals;
 pub use self::server::slow_path::SlowPathSources;
 pub use self::server::socket::BindError;
-pub use self::server::{Handle, StartError, start};
+pub use self::server::{Handle, StartError, start, start_responders};
 pub use self::upstream::freshness::Freshness;
 pub use self::upstream::remote_dc::Datacenters;
 pub use self::upstream::{LookupMiss, PreparedQueryLimiter, Upstream, UpstreamResults};

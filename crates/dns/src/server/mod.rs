@@ -31,6 +31,7 @@ use self::slow_path::{SlowPath, SlowPathSources};
 use self::socket::{BindError, BoundSockets, DnsSocket};
 use self::udp::Worker;
 use super::handler::{Handler, HandlerFactory};
+use crate::answer::{Responder, Sources};
 use crate::upstream::freshness::Freshness;
 
 /// Maximum time that workers wait for the catalog to be loaded before they start answering.
@@ -73,6 +74,24 @@ impl Handle {
     pub fn totals(&self) -> DatagramTotals {
         self.metrics.totals()
     }
+}
+
+/// Like [`start`], with a [`Responder`] for `sources` as each handler.
+///
+/// This function is not generic, so the worker loop is compiled in this crate and optimised for
+/// speed, even if the caller's crate is optimised for size.
+///
+/// # Errors
+/// The same as [`start`].
+pub fn start_responders(
+    config: &Config,
+    slow_path_sources: SlowPathSources,
+    sources: Sources,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<Handle, StartError> {
+    let responders = move || Responder::new(sources.clone());
+    start(config, slow_path_sources, responders, metrics, tasks)
 }
 
 /// Binds the sockets and starts answering. `handlers` is called to create a handler for each UDP
