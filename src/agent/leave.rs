@@ -135,13 +135,12 @@ impl LeaveCoordinator {
     /// Gives up leadership, leaves the pools, and then waits for the other servers to remove this
     /// server from the Raft configuration, for which they may need its vote.
     ///
-    /// The agent leaves the WAN pool first, so that meanwhile the other members of its LAN pool
-    /// still know it and can be queried about it.
+    /// The agent leaves the WAN pool first, and stays in the LAN pool until that is done.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {
-            // The leader will learn of the leave through gossip, and will then ask this server to
-            // confirm it.
-            raft_membership.raft.announce_leave();
+            // The leader hears of the leave through gossip, and then asks this server to confirm
+            // it. The mark makes this server confirm.
+            raft_membership.raft.mark_as_leaving();
             raft_membership.transfer_leadership().await;
         }
         let wan = self.membership.wan.as_ref();

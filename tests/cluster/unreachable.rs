@@ -215,8 +215,8 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
             .await;
         let log_length = isolated.log().len();
         network.partition(leader, partition);
-        // Wait until gossip has declared the four other members dead. By then the server has
-        // finished probing them.
+        // Wait until gossip has declared the four other members dead. By then the server's fast
+        // probe, which decides whether to mark a node unreachable, has finished for each of them.
         wait_until(async || {
             assert_eq!(isolated.addresses("web").await.len(), 2, "{partition:?}");
             let members = isolated.get("/v1/agent/members").await.unwrap();

@@ -220,6 +220,8 @@ async fn cname_chain_may_lead_to_a_recursor_or_from_a_recursor_into_the_catalog(
     let cases = [
         ("out.corp A", "NOERROR 1 192.0.2.7"),
         ("shop.example A", "NOERROR 1 10.0.0.1"),
+        // `child.corp` is delegated, so names below it go to the recursor. `below.corp` is a CNAME
+        // to such a name.
         ("www.child.corp A", "NOERROR 0 192.0.2.7"),
         ("below.corp A", "NOERROR 1 192.0.2.7"),
     ];

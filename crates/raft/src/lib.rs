@@ -392,7 +392,7 @@ impl Raft {
 
     /// Marks this server as leaving the cluster permanently. The leader learns this the next time
     /// that it requests this server's identity.
-    pub fn announce_leave(&self) {
+    pub fn mark_as_leaving(&self) {
         self.node.core.leaving.store(true, Ordering::Relaxed);
     }
 

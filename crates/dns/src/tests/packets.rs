@@ -189,8 +189,8 @@ fn record_pointers_must_point_backwards() {
             "{owner:02x?}"
         );
     }
-    // Valid owners: a pointer to the question, a label and a pointer into the question, and the
-    // root.
+    // Valid owners: a pointer to the question; the label `a` followed by a pointer into the
+    // question; the root.
     for owner in [&b"\xc0\x0c"[..], b"\x01a\xc0\x0f", b"\0"] {
         assert_eq!(
             outcome(&mut fixture, &with_owner(owner)).0,

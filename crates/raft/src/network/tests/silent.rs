@@ -35,6 +35,7 @@ fn chunk() -> Request {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
+    // Both servers have the same cluster ID.
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = connect_in_memory(&fixture, Purpose::Snapshot).await;
     let begun = call(&mut connection, 1, Request::SnapshotBegin).await;
@@ -121,7 +122,8 @@ async fn pings_alone_do_not_keep_a_connection_open() {
         bytes
     };
     let start = clock::now();
-    // Always send the start of the next ping too, so that the reader is never between messages.
+    // Always send the start of the next ping too, so that the server always holds a partial
+    // message. It must close the connection anyway.
     let mut rest = ping(1);
     for number in 2_u64.. {
         let next = ping(number);
@@ -135,6 +137,6 @@ async fn pings_alone_do_not_keep_a_connection_open() {
         tokio::time::sleep(SECOND).await;
     }
     let elapsed = start.elapsed();
-    // The 10 s timeout for the first request closed the connection.
+    // Pings do not count as the first request, so the 10 s timeout for that request has expired.
     assert!((10 * SECOND..13 * SECOND).contains(&elapsed), "{elapsed:?}");
 }
