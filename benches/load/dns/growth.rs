@@ -39,7 +39,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
     let (few, many) = (start(1, 10).await?, start(1, instances).await?);
     let (small, large) = (start(100, 10).await?, start(services, 10).await?);
-    let catalogs = format!("catalogs of {} and 1000 instances, one name", services * 10);
+    let catalogs = format!(
+        "catalogs of {} and 1000 instances, querying one service",
+        services * 10
+    );
     // Each comparison has a title, two sides and a target ratio. A side is an engine and the number
     // of distinct services to query.
     let comparisons = [
@@ -50,7 +53,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         ),
         (catalogs, [(&large, 1), (&small, 1)], "<= 1.1"),
         (
-            "the same catalogs, random names".to_owned(),
+            "the same catalogs, querying random services".to_owned(),
             [(&large, services), (&small, 100)],
             "<= 1.3",
         ),

@@ -87,9 +87,9 @@ keys! {
         listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
             => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(as_tcp_url).collect()),
         /// Additional names accepted in the `Host` header of requests that arrive on a loopback
-        /// address. This machine's own names are always accepted. In addition, a browser may send
-        /// writes on behalf of web pages from the listed hosts, whichever address the request
-        /// arrives on.
+        /// address. This machine's own names are always accepted. The agent also rejects cross-site
+        /// writes from browsers on all of its addresses, unless the web page comes from one of the
+        /// listed hosts.
         allowed_hosts: Vec<String>
             => key_with("http_config.allowed_hosts", |all| all.list(domain)),
         /// Serves the web console at `/ui/`. `ui_config.enabled` is an alias.

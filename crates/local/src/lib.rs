@@ -21,9 +21,9 @@
 //! for `check_update_interval`.
 //!
 //! Maintenance mode and drains are implemented as critical checks. A drain is a maintenance that
-//! ends when the instance registers again. The catalog sync sends removals of checks last, so the
-//! drain's check stays in the catalog until the instance's new address is there, and the old
-//! address is never served.
+//! ends when the instance registers again. A drained instance may register again with a new
+//! address. The catalog sync sends that address before it removes the drain's check, so the old
+//! address never becomes healthy again.
 //!
 //! `Local::load` reconciles the definitions from configuration files, all or nothing, and leaves
 //! HTTP registrations alone. `events` retains the latest user events whose filters match this node.
@@ -143,7 +143,7 @@ pub fn start(
 /// # Errors
 /// [`StartError::Zero`].
 pub fn start_with_storage(
-    Storage(files): Storage,
+    Storage(journal): Storage,
     config: Config,
     api: Api,
     metrics: &Metrics,
@@ -151,10 +151,10 @@ pub fn start_with_storage(
 ) -> Result<Local, StartError> {
     config.validate()?;
     let shared = Arc::new(Shared::new(&config, metrics));
-    let journal_queue = files.map(|(files, content)| {
+    let journal_queue = journal.map(|(journal_files, content)| {
         let wall_time = clock::since_epoch();
         shared.change(|core, now| core.restore(now, wall_time, content));
-        JournalWriter::start(Arc::clone(&shared), files, metrics, tasks)
+        JournalWriter::start(Arc::clone(&shared), journal_files, metrics, tasks)
     });
     let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));
     runner.set_allowed_networks(config.limits.check_allowed_networks.clone());
@@ -282,11 +282,11 @@ impl Local {
     /// # Errors
     /// [`ReportError`]: nothing changed.
     pub async fn update_ttl(&self, id: &CheckId, report: CheckResult) -> Result<(), ReportError> {
-        let report = |core: &mut Core, now| {
+        let apply_report = |core: &mut Core, now| {
             let result = core.update_ttl(now, id, report);
             result.map(|()| core.state_change_count())
         };
-        let (result, generation) = self.shared.change(report);
+        let (result, generation) = self.shared.change(apply_report);
         let state_changes = result?;
         tokio::join!(
             self.wait_until_synced(generation),

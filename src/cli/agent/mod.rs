@@ -77,12 +77,11 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     // Later settings win, so flags override the environment variables.
     let mut settings = interface_settings(|name| std::env::var(name).ok())?;
     settings.extend(options::settings(&matches)?);
-    // `environment::variable` looks for the given name with the prefix `HERALD_`, and then with
-    // `CONSUL_`.
     Ok(Flags {
         development: options.dev,
         files: files.into_iter().map(|(_, path)| path).collect(),
         format: options.config_format,
+        // JSON configuration from `HERALD_LOCAL_CONFIG`, or else `CONSUL_LOCAL_CONFIG`.
         variable: environment::variable("LOCAL_CONFIG"),
         fragments: options.hcl,
         settings,
@@ -92,9 +91,8 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
 /// Environment variables, as used by container images, that name a network interface. The agent
 /// binds to that interface's first IPv4 address.
 ///
-/// Each entry is a setting and its two variables. The first variable that is set wins, and a
-/// command-line flag overrides both. Each variable is paired with the text that error messages show
-/// in place of a flag name.
+/// Each entry is `(setting, [(variable, label in error messages); 2])`. The first variable that is
+/// set wins, and a flag overrides both.
 const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "bind_addr",

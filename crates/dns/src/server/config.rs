@@ -28,8 +28,8 @@ keys! {
         /// Size of a UDP socket's receive buffer, as the kernel accounts for it (a small query
         /// counts as about 400 bytes).
         receive_buffer_bytes: usize = 4 * 1024 * 1024,
-        /// How long the queue of UDP queries may stay non-empty. After that the agent considers
-        /// itself overloaded and drops queries that have waited too long.
+        /// If the queue of UDP queries has not been empty for this long, the agent counts as
+        /// overloaded, and drops queries that have waited more than 5 ms.
         queue_deadline: Duration = Duration::from_millis(100)
             => key("dns_config.queueing_deadline"),
         /// During overload, queries that have waited longer than this are shed.

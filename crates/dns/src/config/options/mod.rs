@@ -91,8 +91,9 @@ keys! {
                 .reloads(),
         /// The networks of this machine's interfaces.
         local_networks: Vec<Network> => derived().reloads(),
-        /// Reverse zones, below `in-addr.arpa.` or `ip6.arpa.`. When an answer for a name in such a
-        /// zone includes an SOA record, that record carries the zone's name.
+        /// Reverse zones, such as `10.in-addr.arpa`, in which the agent answers for partial
+        /// addresses itself instead of asking a recursor. SOA records in answers carry the name of
+        /// the zone.
         reverse_zones: Vec<String>
             => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
         /// The EDNS size that herald advertises, 512 to 65,535 bytes. It applies only to what

@@ -177,6 +177,7 @@ fn instance_without_address_uses_node_address() {
     // `target` is what the instance's SRV record points to.
     assert_eq!(instance.target, Target::Node);
     assert_eq!(instance.v4, Some([10, 0, 0, 1].into()));
+    // `any` is the address for ANY queries and for the additional records of SRV answers.
     assert_eq!(instance.any(), Some([10, 0, 0, 1].into()));
     let web = view(&store_with_instance("", &[], "host.example"), "web");
     let instance = &web.all.eligible(false).instances()[0];
@@ -194,6 +195,7 @@ fn tagged_addresses_override_the_address() {
     let web = view(&store_with_instance("10.0.0.1", &tagged, "10.0.0.9"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.v4, Some([10, 0, 0, 4].into()));
+    // The SRV target is `lan_ipv6`, else `lan_ipv4`, else the instance's own address.
     assert_eq!(instance.target, Target::V6("2001:db8::6".parse().unwrap()));
     assert_eq!(instance.v6, Some("2001:db8::6".parse().unwrap()));
     // With only `lan_ipv4` tagged, the instance's own IPv6 address remains.
@@ -281,6 +283,7 @@ fn node_view_includes_metadata_and_follows_changes_of_the_node() {
     let first = slot.load().clone().unwrap();
     assert_eq!(first.labels.as_deref(), Some(&b"\x02N1"[..]));
     assert_eq!(*first.txt, [Box::from(&b"\x03k=v"[..])]);
+    // ANY queries get `lan_ipv6`, else `lan_ipv4`, else the node's own address.
     assert_eq!(first.any, Some("2001:db8::1".parse().unwrap()));
     assert_eq!(first.v4, Some([10, 0, 0, 1].into()));
     catalog.apply_ok([registration(node("N1", "10.0.0.2"), None, vec![])]);
