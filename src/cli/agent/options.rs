@@ -80,7 +80,7 @@ flags! {
     "bind" Text("address") => "bind_addr",
     /// Bootstrap a cluster with this server as its first member.
     "bootstrap" Boolean => "bootstrap",
-    /// Number of servers to wait for before bootstrapping; must be the same on all of them.
+    /// Number of servers to wait for before bootstrapping. Servers that set it must agree on it.
     "bootstrap-expect" Number("count") => "bootstrap_expect",
     /// Space-separated addresses or address templates for HTTP and DNS. Also
     /// `HERALD_CLIENT_INTERFACE` or `CONSUL_CLIENT_INTERFACE`, which take an interface name.

@@ -25,9 +25,9 @@ const UNKNOWN_INSTANCE: &str = "No service registered";
 ///
 /// Run this command before stopping the instance. The removal, called a drain, lasts until you run
 /// the command with -undo, or until the instance is registered again over HTTP. If the new
-/// registration has the same address and port, the drain ends no sooner than the agent's
-/// `drain_hold_time` after it began. The exit code is 2 if a server does not confirm in time; the
-/// change still reaches that server later.
+/// registration has the same address and port, the drain still lasts at least as long as the
+/// agent's `drain_hold_time` setting, counted from the start of the drain. The exit code is 2 if a
+/// server does not confirm in time; the change still reaches that server later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
