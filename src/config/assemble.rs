@@ -107,7 +107,7 @@ fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
         // A TLS setting has several spellings. Report the one that the operator used, so that the
         // error has a file and line.
         Err(TlsError::MissingSetting { setting, lacking }) => {
-            let key = tls::configured_key(tree, setting);
+            let key = tls::setting_as_written(tree, setting);
             Err(tree.problem(&key, &format!("needs {lacking}")).into())
         }
         loaded => Ok(Some(loaded?)),

@@ -52,8 +52,7 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
-    // Deleting a service needs only its ID. The catalog's Raft index then grows by exactly one,
-    // which shows that the read-only transaction above added no Raft log entry.
+    // Deleting a service needs only its ID.
     let removals = [
         service_op("delete", &json!({"ID": "s"})),
         node_op("delete-cas", index),
@@ -62,6 +61,7 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
         transact(address, &removals).await.text(),
         r#"{"Results":[],"Errors":null}"#
     );
+    // The removals account for one Raft log entry, so the read-only transaction added none.
     assert_eq!(
         send(address, "GET catalog/nodes", "").await.index(),
         index + 1

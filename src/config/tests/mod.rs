@@ -454,6 +454,7 @@ fn unsupported_settings_are_rejected_unless_off() {
     assert!(load_error(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
     assert!(load_error(r#"{"disable_update_check": false}"#).contains("not supported yet"));
     assert!(load_error(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
+    // Each value here is off or the default. That is accepted for any setting, supported or not.
     let all_disabled = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
         "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
         "ui_content_path": "/ui/", "discovery_max_stale": "0s", "ports": {"https": -1}, "encrypt_verify_incoming": null}"#;

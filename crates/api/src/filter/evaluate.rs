@@ -70,7 +70,7 @@ impl FieldPart {
             Self::Whole => Some(value),
             Self::Key(key) => match value {
                 Value::Meta(meta) => meta.get(key).map(Value::String),
-                Value::Tags(tags) => tags.get(&**key).map(|text| Value::String(text)),
+                Value::MemberTags(tags) => tags.get(&**key).map(|text| Value::String(text)),
                 Value::Addresses(addresses) => addresses.get(key).map(Into::into),
                 _ => None,
             },
@@ -117,7 +117,7 @@ fn contains(value: &Value<'_>, expected: &str) -> bool {
     match value {
         Value::StringList(strings) => strings.iter().any(|text| **text == *expected),
         Value::Meta(meta) => meta.get(expected).is_some(),
-        Value::Tags(tags) => tags.contains_key(expected),
+        Value::MemberTags(tags) => tags.contains_key(expected),
         Value::Addresses(addresses) => addresses.contains_key(expected),
         Value::TaggedAddresses(addresses) => addresses.contains_key(expected),
         value => as_str(value).is_some_and(|text| text.contains(expected)),
@@ -128,7 +128,7 @@ fn is_empty(value: &Value<'_>) -> bool {
     match value {
         Value::StringList(strings) => strings.is_empty(),
         Value::Meta(meta) => meta.is_empty(),
-        Value::Tags(tags) => tags.is_empty(),
+        Value::MemberTags(tags) => tags.is_empty(),
         Value::Addresses(addresses) => addresses.is_empty(),
         Value::TaggedAddresses(addresses) => addresses.is_empty(),
         Value::List { is_empty } => *is_empty,

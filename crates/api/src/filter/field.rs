@@ -172,7 +172,7 @@ fields!(Check: CheckField of row: CheckRow {
 fields!(Member: MemberField of row: MemberRow {
     Name "Name": String = Value::String(&row.0.name),
     Port "Port": Number = Value::Number(row.0.port.into()),
-    Tags "Tags": StringMap = Value::Tags(&row.0.tags),
+    Tags "Tags": StringMap = Value::MemberTags(&row.0.tags),
     Status "Status": Number = Value::Number(row.0.status as i64),
     ProtocolMin "ProtocolMin": Number = Value::Number(row.0.versions[0].into()),
     ProtocolMax "ProtocolMax": Number = Value::Number(row.0.versions[1].into()),

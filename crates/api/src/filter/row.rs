@@ -26,7 +26,7 @@ pub enum Value<'a> {
     /// Metadata.
     Meta(&'a Meta),
     /// The gossip tags of a member.
-    Tags(&'a BTreeMap<String, String>),
+    MemberTags(&'a BTreeMap<String, String>),
     /// Addresses by label.
     Addresses(&'a BTreeMap<Box<str>, Address>),
     /// Addresses with ports by label.

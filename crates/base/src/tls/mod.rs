@@ -14,5 +14,5 @@ pub use self::client::{TlsClient, TlsSettings};
 pub use self::cluster::{Tls, TlsConfig};
 pub use self::credentials::CredentialsError;
 pub use self::error::{TlsError, explain_handshake_error};
-pub use self::settings::configured_key;
+pub use self::settings::setting_as_written;
 pub use self::trust::{Trust, system_roots};

@@ -56,9 +56,9 @@ fn from_sections<T: FromField + PartialEq>(
     section_value.or(top)
 }
 
-/// Returns the spelling of the key `name` that the configuration `tree` uses, such as
+/// Returns the spelling of the setting `name` that the configuration `tree` uses, such as
 /// `tls.defaults.ca_file` for `ca_file`.
-pub fn configured_key(tree: &Node, name: &str) -> String {
+pub fn setting_as_written(tree: &Node, name: &str) -> String {
     let keys = SECTIONS.map(|section| format!("{section}.{name}"));
     let mut keys = keys.into_iter().chain([format!("{name}_rpc")]);
     let written = keys.find(|key| tree.find(key).is_some());

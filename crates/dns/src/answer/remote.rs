@@ -49,13 +49,13 @@ impl Exchange<'_> {
             // A name like `web.consul` most likely comes from a resolver's search list. SERVFAIL
             // would end the search, and a timeout would delay it. So while no server responds, rely
             // on the last known list of datacenters.
-            RemoteLookup::Unknown | RemoteLookup::NotListed
+            RemoteLookup::Unknown | RemoteLookup::ListPending
                 if query_name == QueryName::EmptyNonTerminal
                     && state.datacenters.listing_failed() =>
             {
                 return self.answer_local(state, buffer, zone, QueryName::Missing);
             }
-            RemoteLookup::Unknown | RemoteLookup::NotListed => {
+            RemoteLookup::Unknown | RemoteLookup::ListPending => {
                 return self.answer_unknown_datacenter(state, buffer, zone);
             }
         };
@@ -167,7 +167,7 @@ impl Exchange<'_> {
                 }
                 // A failover list may name a datacenter that does not exist.
                 RemoteLookup::Unknown => continue,
-                RemoteLookup::NotListed => {
+                RemoteLookup::ListPending => {
                     state.query.miss = Some(LookupMiss::Datacenters);
                     return Action::SlowPath;
                 }

@@ -1,8 +1,8 @@
 //! DNS metrics, laid out so that no two workers write to the same cache line.
 //!
-//! The counters are grouped into rows ([`MetricsRow`]). Each worker is the only writer of its own
-//! row. TCP and the slow path (the tasks for queries that memory cannot answer) each have one
-//! shared row. The rows are summed when the metrics are read.
+//! The counters are grouped into shards ([`MetricsShard`]). Each worker is the only writer of its
+//! own shard. TCP and the slow path (the tasks for queries that memory cannot answer) each have one
+//! shard that several threads write. The shards are summed when the metrics are read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,42 +35,42 @@ const RCODES: usize = 16;
 
 /// A counter with a cheap increment for a single writer.
 #[derive(Debug, Default)]
-pub(crate) struct RowCounter(AtomicU64);
+pub(crate) struct ShardCounter(AtomicU64);
 
-/// The counters of one writer. The struct is aligned so that no two rows share a cache line, or a
+/// The counters of one writer. The struct is aligned so that no two shards share a cache line, or a
 /// pair of lines that the processor prefetches together.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-pub(crate) struct MetricsRow {
+pub(crate) struct MetricsShard {
     /// Messages received.
-    pub(crate) received: RowCounter,
+    pub(crate) received: ShardCounter,
     /// Queries shed (discarded under overload) because they had waited too long.
-    pub(crate) shed: RowCounter,
+    pub(crate) shed: ShardCounter,
     /// Messages that were responses or too short, and queries left unanswered because of a bug.
-    pub(crate) dropped: RowCounter,
+    pub(crate) dropped: ShardCounter,
     /// Replies that the kernel failed to send.
-    pub(crate) send_errors: RowCounter,
+    pub(crate) send_errors: ShardCounter,
     /// Queries passed to the slow path.
-    pub(crate) slow: RowCounter,
+    pub(crate) slow: ShardCounter,
     /// Queries whose handler panicked. They also count as dropped.
-    pub(crate) panics: RowCounter,
+    pub(crate) panics: ShardCounter,
     /// Batches received.
-    pub(crate) batches: RowCounter,
+    pub(crate) batches: ShardCounter,
     /// Answers marked as stale.
-    pub(crate) stale: RowCounter,
+    pub(crate) stale: ShardCounter,
     /// Answers that omit instances.
-    pub(crate) partial: RowCounter,
+    pub(crate) partial: ShardCounter,
     /// Answers that failed over to another datacenter.
-    pub(crate) failed_over: RowCounter,
-    questions: [RowCounter; TYPES.len()],
-    answers: [RowCounter; RCODES],
-    latency_buckets: [RowCounter; BUCKETS],
+    pub(crate) failed_over: ShardCounter,
+    questions: [ShardCounter; TYPES.len()],
+    answers: [ShardCounter; RCODES],
+    latency_buckets: [ShardCounter; BUCKETS],
     /// The sum of all latencies.
-    nanoseconds: RowCounter,
+    nanoseconds: ShardCounter,
 }
 
 metrics! {
-    /// The metrics that are not on the hot path, and therefore need no rows.
+    /// The metrics that are not on the hot path, and therefore need no shards.
     pub(crate) struct EngineMetrics {
         pub(crate) connections: Gauge = "dns_tcp_connections", "Open TCP connections";
         pub(crate) tcp_rejected: Counter
@@ -87,11 +87,11 @@ metrics! {
 /// All metrics of one DNS engine: its UDP workers, TCP server and slow path.
 #[derive(Debug)]
 pub(crate) struct DnsMetrics {
-    workers: Vec<MetricsRow>,
+    workers: Vec<MetricsShard>,
     /// Datagrams answered by the slow path.
-    pub(crate) slow: MetricsRow,
+    pub(crate) slow: MetricsShard,
     /// Queries over TCP, including those that the slow path answers.
-    pub(crate) tcp: MetricsRow,
+    pub(crate) tcp: MetricsShard,
     pub(crate) engine: EngineMetrics,
     sockets: Vec<Arc<DnsSocket>>,
 }
@@ -117,7 +117,7 @@ pub struct DatagramTotals {
     pub batches: u64,
 }
 
-impl RowCounter {
+impl ShardCounter {
     /// Adds without a locked instruction. Only the counter's single writer may call this.
     pub(crate) fn add(&self, amount: u64) {
         let value = self.0.load(Ordering::Relaxed);
@@ -125,7 +125,7 @@ impl RowCounter {
     }
 
     /// Adds atomically, for counters that several threads write.
-    pub(crate) fn add_shared(&self, amount: u64) {
+    pub(crate) fn add_atomic(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
@@ -134,10 +134,10 @@ impl RowCounter {
     }
 }
 
-impl MetricsRow {
+impl MetricsShard {
     /// Records the query type, and whether the answer was stale, omitted instances or failed over.
-    /// `add` is [`RowCounter::add`] on a worker's row, and [`RowCounter::add_shared`] otherwise.
-    pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&RowCounter, u64)) {
+    /// `add` is [`ShardCounter::add`] on a worker's shard, else [`ShardCounter::add_atomic`].
+    pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&ShardCounter, u64)) {
         if let Some(count) = summary
             .qtype
             .and_then(|it| self.questions.get(type_index(it)))
@@ -155,12 +155,12 @@ impl MetricsRow {
         }
     }
 
-    /// Records an answer's RCODE and latency. `add` is as for [`MetricsRow::record_query`].
+    /// Records an answer's RCODE and latency. `add` is as for [`MetricsShard::record_query`].
     pub(crate) fn record_answer(
         &self,
         message: &[u8],
         time: Duration,
-        add: impl Fn(&RowCounter, u64),
+        add: impl Fn(&ShardCounter, u64),
     ) {
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         if let Some(count) = self.answers.get(rcode(message)) {
@@ -173,7 +173,7 @@ impl MetricsRow {
     }
 
     fn answered(&self) -> u64 {
-        self.answers.iter().map(RowCounter::get).sum()
+        self.answers.iter().map(ShardCounter::get).sum()
     }
 }
 
@@ -214,9 +214,9 @@ impl DnsMetrics {
         metrics: &Metrics,
     ) -> Arc<Self> {
         let dns_metrics = Arc::new(Self {
-            workers: (0..workers).map(|_| MetricsRow::default()).collect(),
-            slow: MetricsRow::default(),
-            tcp: MetricsRow::default(),
+            workers: (0..workers).map(|_| MetricsShard::default()).collect(),
+            slow: MetricsShard::default(),
+            tcp: MetricsShard::default(),
             engine: EngineMetrics::new(metrics),
             sockets,
         });
@@ -229,59 +229,59 @@ impl DnsMetrics {
             let counters = Arc::clone(self);
             metrics.register(name, help, SumMetric { counters, kind });
         };
-        let register_sum = |name, help, pick: fn(&MetricsRow) -> &RowCounter| {
+        let register_sum = |name, help, pick: fn(&MetricsShard) -> &ShardCounter| {
             register(name, help, MetricKind::Sum(pick));
         };
-        register_sum("dns_queries", "Messages received", |row| &row.received);
+        register_sum("dns_queries", "Messages received", |shard| &shard.received);
         register("dns_questions", "Questions, by type", MetricKind::Questions);
         register("dns_answers", "Answers sent, by RCODE", MetricKind::Answers);
         let help = "Answers that may be older than the leader's state";
-        register_sum("dns_stale_answers", help, |row| &row.stale);
+        register_sum("dns_stale_answers", help, |shard| &shard.stale);
         let help = "Answers that omit some instances of a service because of a limit";
-        register_sum("dns_partial_answers", help, |row| &row.partial);
+        register_sum("dns_partial_answers", help, |shard| &shard.partial);
         let help = "Answers that failed over to a datacenter in a service's dns-failover metadata";
-        register_sum("dns_failover_answers", help, |row| &row.failed_over);
+        register_sum("dns_failover_answers", help, |shard| &shard.failed_over);
         let help = "Queries dropped during overload because they had waited too long";
-        register_sum("dns_shed", help, |row| &row.shed);
+        register_sum("dns_shed", help, |shard| &shard.shed);
         let help = "Messages dropped because they are not queries";
-        register_sum("dns_dropped", help, |row| &row.dropped);
+        register_sum("dns_dropped", help, |shard| &shard.dropped);
         let help = "Answers that the kernel failed to send";
-        register_sum("dns_send_errors", help, |row| &row.send_errors);
+        register_sum("dns_send_errors", help, |shard| &shard.send_errors);
         let help = "Queries handed to the slow path, a task pool for answers not held in memory";
-        register_sum("dns_slow_path_queries", help, |row| &row.slow);
+        register_sum("dns_slow_path_queries", help, |shard| &shard.slow);
         let help = "Queries dropped because answering them panicked, which indicates a bug";
-        register_sum("dns_panics", help, |row| &row.panics);
+        register_sum("dns_panics", help, |shard| &shard.panics);
         let help = "Datagrams that the kernel dropped before the agent could read them";
         register("dns_kernel_drops", help, MetricKind::KernelDrops);
         let help = "Time from receiving a query to sending its answer";
         register("dns_query_seconds", help, MetricKind::Latency);
     }
 
-    /// Returns the row of one worker.
-    pub(crate) fn worker(&self, worker: usize) -> Option<&MetricsRow> {
+    /// Returns the shard of one worker.
+    pub(crate) fn worker(&self, worker: usize) -> Option<&MetricsShard> {
         self.workers.get(worker)
     }
 
     /// Returns the datagram totals by outcome.
     pub(crate) fn totals(&self) -> DatagramTotals {
-        let sum = |pick: fn(&MetricsRow) -> &RowCounter| {
-            self.workers.iter().map(pick).map(RowCounter::get).sum()
+        let sum = |pick: fn(&MetricsShard) -> &ShardCounter| {
+            self.workers.iter().map(pick).map(ShardCounter::get).sum()
         };
-        let answered_by_workers: u64 = self.workers.iter().map(MetricsRow::answered).sum();
-        let refused: u64 = sum(|row| &row.send_errors);
+        let answered_by_workers: u64 = self.workers.iter().map(MetricsShard::answered).sum();
+        let refused: u64 = sum(|shard| &shard.send_errors);
         DatagramTotals {
-            received: sum(|row| &row.received),
+            received: sum(|shard| &shard.received),
             answered: answered_by_workers + self.slow.answered(),
-            shed: sum(|row| &row.shed),
-            dropped: sum(|row| &row.dropped),
+            shed: sum(|shard| &shard.shed),
+            dropped: sum(|shard| &shard.dropped),
             refused: refused + self.slow.send_errors.get(),
             kernel_dropped: socket::kernel_drops(&self.sockets),
-            batches: sum(|row| &row.batches),
+            batches: sum(|shard| &shard.batches),
         }
     }
 
-    /// Sums the value that `pick` reads over all rows of `transport`.
-    fn sum(&self, transport: Transport, pick: impl Fn(&MetricsRow) -> u64) -> u64 {
+    /// Sums the value that `pick` reads over all shards of `transport`.
+    fn sum(&self, transport: Transport, pick: impl Fn(&MetricsShard) -> u64) -> u64 {
         match transport {
             Transport::Udp => self.workers.iter().chain([&self.slow]).map(pick).sum(),
             Transport::Tcp => pick(&self.tcp),
@@ -292,15 +292,15 @@ impl DnsMetrics {
 /// Selects which of the engine's metrics to encode.
 #[derive(Clone, Copy, Debug)]
 enum MetricKind {
-    /// One counter of each row, summed by transport.
-    Sum(fn(&MetricsRow) -> &RowCounter),
+    /// One counter of each shard, summed by transport.
+    Sum(fn(&MetricsShard) -> &ShardCounter),
     Questions,
     Answers,
     KernelDrops,
     Latency,
 }
 
-/// A metric that sums the rows when it is scraped.
+/// A metric that sums the shards when it is scraped.
 #[derive(Clone, Debug)]
 struct SumMetric {
     counters: Arc<DnsMetrics>,
@@ -311,11 +311,11 @@ impl SumMetric {
     fn encode_sum(
         &self,
         mut encoder: MetricEncoder<'_>,
-        pick: fn(&MetricsRow) -> &RowCounter,
+        pick: fn(&MetricsShard) -> &ShardCounter,
     ) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
-            let value = self.counters.sum(transport, |row| pick(row).get());
+            let value = self.counters.sum(transport, |shard| pick(shard).get());
             encoder
                 .encode_family(&labels)?
                 .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
@@ -329,11 +329,12 @@ impl SumMetric {
         mut encoder: MetricEncoder<'_>,
         label: &str,
         names: impl Fn(usize) -> String,
-        pick: fn(&MetricsRow) -> &[RowCounter; N],
+        pick: fn(&MetricsShard) -> &[ShardCounter; N],
     ) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             for index in 0..N {
-                let count = |row: &MetricsRow| pick(row).get(index).map_or(0, RowCounter::get);
+                let count =
+                    |shard: &MetricsShard| pick(shard).get(index).map_or(0, ShardCounter::get);
                 let value = self.counters.sum(transport, count);
                 if value > 0 {
                     let labels = [("transport", transport.to_string()), (label, names(index))];
@@ -350,14 +351,19 @@ impl SumMetric {
     fn encode_latency(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
-            let total = |pick: &dyn Fn(&MetricsRow) -> u64| self.counters.sum(transport, pick);
+            let total = |pick: &dyn Fn(&MetricsShard) -> u64| self.counters.sum(transport, pick);
             let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
             let counts = (0..BUCKETS).map(|index| {
-                total(&|row| row.latency_buckets.get(index).map_or(0, RowCounter::get))
+                total(&|shard| {
+                    shard
+                        .latency_buckets
+                        .get(index)
+                        .map_or(0, ShardCounter::get)
+                })
             });
             // The encoder writes a bound of `f64::MAX` as `+Inf`.
             let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
-            let seconds = total(&|row| row.nanoseconds.get()) as f64 / 1e9;
+            let seconds = total(&|shard| shard.nanoseconds.get()) as f64 / 1e9;
             let count = buckets.iter().map(|(_, count)| count).sum();
             encoder
                 .encode_family(&labels)?
@@ -372,11 +378,14 @@ impl EncodeMetric for SumMetric {
         match self.kind {
             MetricKind::Questions => {
                 let name = |index: usize| TYPES.get(index).copied().unwrap_or_default().to_owned();
-                self.encode_labeled(encoder, "type", name, |row| &row.questions)
+                self.encode_labeled(encoder, "type", name, |shard| &shard.questions)
             }
-            MetricKind::Answers => {
-                self.encode_labeled(encoder, "rcode", |it| it.to_string(), |row| &row.answers)
-            }
+            MetricKind::Answers => self.encode_labeled(
+                encoder,
+                "rcode",
+                |it| it.to_string(),
+                |shard| &shard.answers,
+            ),
             MetricKind::Sum(pick) => self.encode_sum(encoder, pick),
             MetricKind::Latency => self.encode_latency(encoder),
             MetricKind::KernelDrops => {
@@ -405,32 +414,32 @@ mod tests {
         // The start of a header: id 0, the QR flag, and RCODE 3.
         let nxdomain = [0, 0, 0x80, 3];
         for worker in 0..2 {
-            let row = counters.worker(worker).unwrap();
-            row.received.add(5);
-            row.record_answer(&nxdomain, Duration::from_micros(3), RowCounter::add);
-            row.record_query(
+            let shard = counters.worker(worker).unwrap();
+            shard.received.add(5);
+            shard.record_answer(&nxdomain, Duration::from_micros(3), ShardCounter::add);
+            shard.record_query(
                 QuerySummary {
                     qtype: Some(rtype::SRV),
                     stale: true,
                     partial: true,
                     failed_over: true,
                 },
-                RowCounter::add,
+                ShardCounter::add,
             );
             // 65,280 is a private-use type, so it counts as "other".
-            row.record_query(
+            shard.record_query(
                 QuerySummary {
                     qtype: Some(65_280),
                     ..QuerySummary::default()
                 },
-                RowCounter::add,
+                ShardCounter::add,
             );
             // A message without a question is not counted under any type.
-            row.record_query(QuerySummary::default(), RowCounter::add);
+            shard.record_query(QuerySummary::default(), ShardCounter::add);
         }
         counters
             .tcp
-            .record_answer(&nxdomain, Duration::from_secs(9), RowCounter::add_shared);
+            .record_answer(&nxdomain, Duration::from_secs(9), ShardCounter::add_atomic);
         let text = metrics.to_openmetrics();
         for line in [
             "herald_dns_queries_total{transport=\"udp\"} 10",

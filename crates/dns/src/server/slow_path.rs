@@ -29,7 +29,7 @@ use herald_store as store;
 
 use super::config::SlowPathConfig;
 use super::handler_pool::InMemoryResolver;
-use super::metrics::{DnsMetrics, RowCounter};
+use super::metrics::{DnsMetrics, ShardCounter};
 use super::socket::{DnsSocket, LocalAddress};
 use crate::config::options::Options;
 use crate::config::settings::Settings;
@@ -256,8 +256,8 @@ impl Pool {
             job.permit = self.try_acquire(job.action);
         }
 
-        // Only UDP transfers get here, and a datagram holds a single message. A TCP connection
-        // streams its transfers itself.
+        // A TCP connection streams its zone transfers itself, so this transfer was requested over
+        // UDP. Only its first message is sent, because the answer is a single datagram.
         if job.action == Action::Transfer {
             let mut messages = self.sources.transfer(&job.message, &job.received).await;
             let answer = messages.recv().await;
@@ -281,10 +281,10 @@ impl Pool {
             // A closed connection needs no answer.
             ReplyTarget::Connection(sender) => drop(sender.send(answer)),
             ReplyTarget::Datagram(socket, local) => {
-                let (row, add) = (&self.metrics.slow, RowCounter::add_shared);
+                let (shard, add) = (&self.metrics.slow, ShardCounter::add_atomic);
                 match socket.send(&answer, job.received.source, local) {
-                    Ok(_) => row.record_answer(&answer, clock::now() - job.started, add),
-                    Err(_) => row.send_errors.add_shared(1),
+                    Ok(_) => shard.record_answer(&answer, clock::now() - job.started, add),
+                    Err(_) => shard.send_errors.add_atomic(1),
                 }
             }
         }
@@ -319,13 +319,13 @@ impl Pool {
         let (action, message, summary) = resolved.await?;
         // The worker or TCP connection has already counted the query, so only the properties of the
         // answer are counted here.
-        let row = match job.received.transport {
+        let shard = match job.received.transport {
             Transport::Udp => &self.metrics.slow,
             Transport::Tcp => &self.metrics.tcp,
         };
-        row.stale.add_shared(u64::from(summary.stale));
-        row.partial.add_shared(u64::from(summary.partial));
-        row.failed_over.add_shared(u64::from(summary.failed_over));
+        shard.stale.add_atomic(u64::from(summary.stale));
+        shard.partial.add_atomic(u64::from(summary.partial));
+        shard.failed_over.add_atomic(u64::from(summary.failed_over));
         Ok((action, message))
     }
 

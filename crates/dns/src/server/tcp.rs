@@ -30,7 +30,7 @@ use herald_base::task::Tasks;
 
 use super::config::TcpLimits;
 use super::handler_pool::HandlerPool;
-use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
+use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::wire::encode::rtype;
@@ -266,9 +266,9 @@ impl<H: Handler> Connection<H> {
     /// Answers the query at `range` of `incoming`. Returns whether it has or will get an answer.
     async fn answer(&mut self, range: std::ops::Range<usize>) -> Result<bool, CloseReason> {
         let server = Arc::clone(&self.server);
-        let row = &server.metrics.tcp;
+        let shard = &server.metrics.tcp;
         let start = clock::now();
-        row.received.add_shared(1);
+        shard.received.add_atomic(1);
         let query = self.incoming.get(range).unwrap_or_default();
         let received = ReceivedQuery {
             length: query.len(),
@@ -278,16 +278,16 @@ impl<H: Handler> Connection<H> {
         let next_step = server.handlers.with_handler(query, |handler, buffer| {
             let action = handler.handle(&received, buffer);
             let summary = handler.summary();
-            row.record_query(summary, RowCounter::add_shared);
+            shard.record_query(summary, ShardCounter::add_atomic);
             let bytes = match action {
                 Action::Send(bytes) => bytes,
                 Action::Drop => {
-                    row.dropped.add_shared(1);
+                    shard.dropped.add_atomic(1);
                     return NextStep::Nothing;
                 }
                 Action::Transfer => return NextStep::Transfer(query.to_vec()),
                 Action::SlowPath | Action::FailOver | Action::Forward | Action::Alias { .. } => {
-                    row.slow.add_shared(1);
+                    shard.slow.add_atomic(1);
                     let (sender, answer) = oneshot::channel();
                     let reply_to = || ReplyTarget::Connection(sender);
                     // `submit` returns 0 if no answer is to be sent now, or else the length of a
@@ -305,7 +305,7 @@ impl<H: Handler> Connection<H> {
                 }
             };
             let answer = buffer.get(..bytes).unwrap_or_default();
-            push(&mut self.outgoing, answer, row, start);
+            push(&mut self.outgoing, answer, shard, start);
             NextStep::Answered
         });
         match next_step {
@@ -387,9 +387,9 @@ fn missing_bytes(bytes: &[u8]) -> usize {
 }
 
 /// Appends an answer and records it in the metrics.
-fn push(outgoing: &mut Vec<u8>, answer: &[u8], row: &MetricsRow, start: Instant) {
+fn push(outgoing: &mut Vec<u8>, answer: &[u8], shard: &MetricsShard, start: Instant) {
     frame(outgoing, answer);
-    row.record_answer(answer, clock::now() - start, RowCounter::add_shared);
+    shard.record_answer(answer, clock::now() - start, ShardCounter::add_atomic);
 }
 
 /// Appends a message with its length prefix.

@@ -357,8 +357,9 @@ fn rejects_other_cluster_with_same_datacenter_name() {
         (&*error, rules.merge_blockers(&all)),
         (expected, vec![1, 2])
     );
-    // A new server of this cluster may join the WAN pool before the LAN pool, so a merge accepts
-    // the unknown herald server. It still rejects the Consul server.
+    // `check_join` above applies when this server joins others, and `check_merge` when others join
+    // this server. The latter accepts the unknown herald server, which may be a new server of this
+    // cluster that has not reached the LAN pool yet. It still rejects the Consul server.
     assert_eq!(rules.check_merge(&all[..2]), Ok(()));
     assert!(rules.check_merge(&all).is_err());
     // A dead server of another cluster does not block a join.

@@ -1,4 +1,7 @@
 //! Timing and limits of the serf layer.
+//!
+//! A setting declared as `a|b` is named `a` for the LAN pool and `b` for the WAN pool. In the name
+//! that `/v1/agent/self` shows, `*` is replaced with `LAN` or `WAN`.
 
 use std::time::Duration;
 

@@ -122,7 +122,8 @@ impl Swim {
     /// about five new nodes, so gossip alone takes a minute when hundreds start together.
     pub(super) fn hasten_push_pull(&mut self, now: Time) {
         let (nodes, schedule) = (self.len(), &mut self.schedule);
-        if nodes.saturating_sub(schedule.nodes) >= MIN_FAST_GROWTH.max(nodes / FAST_GROWTH_DIVISOR)
+        if nodes.saturating_sub(schedule.last_pool_size)
+            >= MIN_FAST_GROWTH.max(nodes / FAST_GROWTH_DIVISOR)
         {
             schedule.early_push_pulls = EARLY_PUSH_PULLS;
         }
@@ -144,7 +145,7 @@ impl Swim {
     pub(super) fn push_pull(&mut self, step: &mut StepContext<'_>) {
         let interval = self.config.scaled_push_pull_interval(self.len());
         self.schedule.push_pull = interval.map(|interval| step.now + interval);
-        self.schedule.nodes = self.len();
+        self.schedule.last_pool_size = self.len();
         self.schedule.early_push_pulls = self.schedule.early_push_pulls.saturating_sub(1);
         self.choose_alive(step.now, 1, None);
         let chosen = self.buffers.chosen.first();

@@ -180,7 +180,7 @@ struct Schedule {
     gossip: Time,
     push_pull: Option<Time>,
     /// Number of known nodes at this node's last push/pull.
-    nodes: usize,
+    last_pool_size: usize,
     /// Number of remaining push/pulls that run early because the pool has grown quickly.
     early_push_pulls: u32,
 }
@@ -254,7 +254,7 @@ impl Swim {
             gossip: stagger(config.gossip_interval),
             push_pull: (!config.push_pull_interval.is_zero())
                 .then(|| stagger(config.push_pull_interval)),
-            nodes: 1,
+            last_pool_size: 1,
             early_push_pulls: 0,
         };
         let mut swim = Self {
@@ -295,7 +295,7 @@ impl Swim {
         }
         // `new` queued this node's alive message, which a converged pool does not need.
         self.queue.prune(0);
-        self.schedule.nodes = self.len();
+        self.schedule.last_pool_size = self.len();
         let interval = self.config.scaled_push_pull_interval(self.len());
         self.schedule.push_pull =
             interval.map(|interval| now + interval.mul_f64(self.random.random()));

@@ -183,7 +183,7 @@ impl Disk {
         Ok(std::mem::replace(&mut open.database, database))
     }
 
-    /// Closes the file and releases its lock, so that it can be reopened.
+    /// Closes the file and releases its lock, so that [`Disk::open`] can open it again.
     pub(super) fn close(&self) {
         *self.open.write() = None;
     }

@@ -99,9 +99,11 @@ impl ApplyProgress {
         }
     }
 
-    /// Locks the tracker of applied bytes, which says whether a snapshot is due. Callers must ask
-    /// it again at every `compaction_check` notification, since openraft ignores a request for a
-    /// snapshot while it is already taking one.
+    /// Locks the tracker of applied bytes, which says whether a snapshot is due.
+    ///
+    /// openraft drops a request for a snapshot while it is already taking one. The caller must
+    /// therefore consult the tracker at every `compaction_check` notification, and repeat its
+    /// request for as long as a snapshot is due.
     pub(super) fn applied_bytes(&self) -> MutexGuard<'_, AppliedBytes> {
         self.applied_bytes.lock()
     }

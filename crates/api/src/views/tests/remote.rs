@@ -22,8 +22,8 @@ async fn watched_name_stays_missing_without_further_fetches() {
     }
     assert_eq!(world.reads(), 1);
     world.servers.set("web", None);
-    // Wait longer than the ten minutes after which an unused view is evicted. Only the view of
-    // `consul` remains.
+    // Wait longer than the ten minutes after which an unused view is evicted. One view remains:
+    // every agent permanently watches `consul`, the service that lists the servers.
     advance(700 * SECOND).await;
     assert_eq!(
         (world.views.count(), is_absent()),

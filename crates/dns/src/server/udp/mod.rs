@@ -29,7 +29,7 @@ use herald_base::clock;
 use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
 use super::config::Config;
-use super::metrics::{DnsMetrics, MetricsRow, RowCounter};
+use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use super::socket::{DnsSocket, POLL_TIMEOUT};
 use crate::handler::{Action, Handler, HandlerFactory, ReceivedQuery, Transport};
@@ -81,7 +81,7 @@ struct WorkerLoop<'a, H> {
     handler: H,
     slow_path: SlowPath,
     /// This worker's own counters.
-    row: &'a MetricsRow,
+    shard: &'a MetricsShard,
 }
 
 impl<H: Handler> Worker<H> {
@@ -100,14 +100,14 @@ impl<H: Handler> Worker<H> {
     }
 
     fn serve<L: BatchIo>(self, config: &Config, make_io: impl Fn(Arc<DnsSocket>) -> L) {
-        let Some(row) = self.metrics.worker(self.index) else {
+        let Some(shard) = self.metrics.worker(self.index) else {
             return;
         };
         let mut worker = WorkerLoop {
             handler: (self.handler_factory)(),
             handler_factory: self.handler_factory,
             slow_path: self.slow_path,
-            row,
+            shard,
         };
         let (deadline, target) = (config.queue_deadline, config.queue_target);
         let entry = |socket: &Arc<DnsSocket>| WorkerSocket {
@@ -186,17 +186,17 @@ impl<H: Handler> WorkerLoop<'_, H> {
         // Datagrams are in arrival order, so the first has waited longest.
         let oldest = batch.slots().first().map_or(now, |slot| slot.received);
         let decision = entry.shedder.observe(now, now.saturating_sub(oldest));
-        self.row.batches.add(1);
-        self.row.received.add(to_u64(batch.slots().len()));
+        self.shard.batches.add(1);
+        self.shard.received.add(to_u64(batch.slots().len()));
         let shed_before = decision.max_wait.map(|wait| now.saturating_sub(wait));
         let shed = self.answer_batch(&entry.socket, batch, shed_before.unwrap_or_default());
-        self.row.shed.add(shed);
+        self.shard.shed.add(shed);
         let end = clock::since_epoch();
-        self.row.send_errors.add(entry.io.send(batch));
+        self.shard.send_errors.add(entry.io.send(batch));
         // Record after sending, which zeroes the length of each reply that the kernel rejected.
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
-            self.row
-                .record_answer(bytes, end.saturating_sub(slot.received), RowCounter::add);
+            self.shard
+                .record_answer(bytes, end.saturating_sub(slot.received), ShardCounter::add);
         }
         if let Some(bytes) = decision.resize
             && let Err(error) = entry.socket.set_receive_buffer(bytes)
@@ -223,8 +223,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
             if catch_unwind(answer).is_ok() {
                 return progress.shed;
             }
-            self.row.panics.add(1);
-            self.row.dropped.add(1);
+            self.shard.panics.add(1);
+            self.shard.dropped.add(1);
             tracing::error!("a DNS query was dropped: answering it panicked, which is a bug");
             self.handler = (self.handler_factory)();
         }
@@ -244,7 +244,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
             if slot.received < earliest {
                 progress.shed += 1;
             } else if slot.length < HEADER_BYTES {
-                self.row.dropped.add(1);
+                self.shard.dropped.add(1);
             } else {
                 slot.reply_length = self.answer(socket, slot, buffer);
             }
@@ -259,16 +259,16 @@ impl<H: Handler> WorkerLoop<'_, H> {
             source: slot.source,
         };
         let action = self.handler.handle(&received, buffer);
-        self.row
-            .record_query(self.handler.summary(), RowCounter::add);
+        self.shard
+            .record_query(self.handler.summary(), ShardCounter::add);
         match action {
             Action::Send(bytes) => bytes,
             Action::Drop => {
-                self.row.dropped.add(1);
+                self.shard.dropped.add(1);
                 0
             }
             _ => {
-                self.row.slow.add(1);
+                self.shard.slow.add(1);
                 // The reply target is built lazily, so that a rejected query does not touch the
                 // socket's reference count.
                 let reply_to = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);

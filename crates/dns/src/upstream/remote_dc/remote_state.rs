@@ -39,7 +39,7 @@ pub(crate) enum RemoteLookup<'a> {
     /// No datacenter has this label.
     Unknown,
     /// This client agent has not fetched the list of datacenters yet.
-    NotListed,
+    ListPending,
 }
 
 impl RemoteStates {
@@ -93,7 +93,7 @@ impl RemoteStates {
             // A client agent that has not fetched the list yet does not know whether the datacenter
             // exists. (`is_partial` is true on a client agent.)
             None if self.list.known.is_none() && self.datacenters.is_partial() => {
-                return RemoteLookup::NotListed;
+                return RemoteLookup::ListPending;
             }
             None => return RemoteLookup::Unknown,
             Some((datacenter, None)) if may_start => self.datacenters.watch(datacenter),
