@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
+use herald_base::clock;
 use herald_client::dig;
 use herald_client::dns::Answer;
 
@@ -258,9 +259,11 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    // Flood until there have been more NXDOMAIN responses than the negative cache holds.
-    let mut nxdomain_count = 0;
-    for batch in 0..1_000 {
+    // Flood until there have been more NXDOMAIN responses than the negative cache holds. The agent
+    // looks up at most 500 new names per second, so this takes a certain time rather than a certain
+    // number of queries.
+    let (start, mut nxdomain_count) = (clock::monotonic(), 0);
+    for batch in (0_u32..).take_while(|_| start.elapsed() < Duration::from_mins(2)) {
         let names: Vec<_> = (0..40)
             .map(|number| format!("x{batch}-{number}.service.consul A"))
             .collect();
