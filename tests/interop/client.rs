@@ -16,7 +16,12 @@ async fn pair() -> (HttpAgent, HttpAgent) {
     let joined = client.join(server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     wait_for_status(&server, "h", "alive").await;
-    eventually(async || client.get("/v1/catalog/node/h").await.status == 200).await;
+    // An unknown node is a successful response too, with the body `null`.
+    eventually(async || {
+        let node = client.get("/v1/catalog/node/h").await;
+        node.status == 200 && node.json()["Node"]["TaggedAddresses"].is_object()
+    })
+    .await;
     (server, client)
 }
 
@@ -112,12 +117,20 @@ async fn herald_client_registrations_reach_a_consul_server() {
 #[ignore = "needs Consul"]
 async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server() {
     let (server, client) = pair().await;
-    let first = client.get("/v1/health/service/db").await;
-    let path = format!("/v1/health/service/db?index={}&wait=60s", first.index());
-    let mut waiting = std::pin::pin!(client.get(&path));
-    let limit = std::time::Duration::from_millis(500);
-    let early = tokio::time::timeout(limit, waiting.as_mut()).await;
-    assert!(early.is_err(), "the query did not block");
+    let mut first = client.get("/v1/health/service/db").await;
+    // Consul gives a missing service the index of the whole catalog, which rises until both agents
+    // have registered themselves. So the query may return early, but only with a higher index.
+    let waiting = loop {
+        let path = format!("/v1/health/service/db?index={}&wait=60s", first.index());
+        let client = &client;
+        let mut waiting = Box::pin(async move { client.get(&path).await });
+        let limit = std::time::Duration::from_millis(500);
+        let Ok(early) = tokio::time::timeout(limit, waiting.as_mut()).await else {
+            break waiting;
+        };
+        assert!(early.index() > first.index(), "the query did not block");
+        first = early;
+    };
     let body = json!({
         "Node": "x", "Address": "10.0.0.1", "Service": {"Service": "db", "Port": 5432}
     });
