@@ -194,9 +194,12 @@ pub(crate) async fn count_addresses(dns: SocketAddr, service: &str) -> Result<us
 }
 
 /// Opens `count` connections, spread evenly over `agents`.
-pub(crate) async fn connect(agents: &[Agent], count: usize) -> Result<Vec<Connection>> {
+pub(crate) async fn connect<'a>(
+    agents: impl IntoIterator<Item = &'a Agent, IntoIter: Clone>,
+    count: usize,
+) -> Result<Vec<Connection>> {
     let mut connections = Vec::new();
-    let targets: Vec<_> = agents.iter().cycle().take(count).collect();
+    let targets: Vec<_> = agents.into_iter().cycle().take(count).collect();
     // Connect in batches. Too many simultaneous attempts could overflow a listen backlog, and a
     // dropped attempt is only retried after a second.
     for batch in targets.chunks(64) {

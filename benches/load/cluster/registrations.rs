@@ -138,9 +138,10 @@ pub(super) async fn measure_cluster(
     connections: usize,
     prefix: &str,
 ) -> Result<Sample> {
-    // Wait until the cluster has a leader.
-    cluster.leader().await?;
-    let connections = connect(&cluster.servers, connections).await?;
+    // The first connection goes to the leader. Forwarding from a follower costs time, so otherwise
+    // the outcome of the election would decide a comparison over few connections.
+    let (before, from_leader) = cluster.servers.split_at(cluster.leader_index().await?);
+    let connections = connect(from_leader.iter().chain(before), connections).await?;
     let cpu_before = wait_until_idle(&cluster.servers).await?;
     let (load, acknowledged) = register(cluster, connections, prefix, during(time)).await?;
     let total_cpu = wait_until_idle(&cluster.servers)
