@@ -263,7 +263,7 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     // looks up at most 500 new names per second, so this takes a certain time rather than a certain
     // number of queries.
     let (start, mut nxdomain_count) = (clock::monotonic(), 0);
-    for batch in (0_u32..).take_while(|_| start.elapsed() < Duration::from_mins(2)) {
+    for batch in (0_u32..).take_while(|_| start.elapsed() < Duration::from_secs(120)) {
         let names: Vec<_> = (0..40)
             .map(|number| format!("x{batch}-{number}.service.consul A"))
             .collect();
