@@ -16,3 +16,4 @@ mod http;
 mod interop;
 mod kv;
 mod support;
+mod tls;

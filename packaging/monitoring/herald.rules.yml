@@ -97,3 +97,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded and is dropping DNS queries."
+
+      - alert: HeraldCertificateExpiring
+        expr: herald_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.protocol }} certificate of {{ $labels.instance }} expires within 14 days, or has expired."
+
+      - alert: HeraldCertificateRenewalFailed
+        expr: increase(herald_tls_renewals_failed_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its changed TLS files for {{ $labels.protocol }}, and would not restart with them."

@@ -15,13 +15,18 @@ pub const GREETING: &str = "==> Starting herald agent...";
 
 /// Formats the identity and addresses of a running agent, followed by an empty line.
 pub fn banner(config: &Config, agent: &Agent) -> String {
-    let (identity, tls) = (&config.identity, &config.tls);
+    let (identity, tls) = (&config.identity, config.tls.rpc());
     // As in Consul, -1 stands for a disabled port.
     let port = |address: Option<&SocketAddr>| address.map_or(-1, |it| i32::from(it.port()));
     let http = port(agent.http_addresses().first());
     let dns = port(agent.dns_addresses().first());
     let client = identity.client_addresses.iter().join(" ");
-    let client = format!("[{client}] (HTTP: {http}, HTTPS: -1, gRPC: -1, DNS: {dns})");
+    let https = port(agent.https_addresses().first());
+    // Consul's banner has no such field, so it appears only if the listener is enabled.
+    let dns_tls = agent.dns_tls_addresses().first();
+    let dns_tls = dns_tls.map_or(String::new(), |it| format!(", DNS-TLS: {}", it.port()));
+    let client =
+        format!("[{client}] (HTTP: {http}, HTTPS: {https}, gRPC: -1, DNS: {dns}{dns_tls})");
 
     let segment = if identity.server { "<all>" } else { "" };
     let datacenter = format!("'{}' (Segment: '{segment}')", identity.datacenter);
@@ -57,12 +62,14 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
 
 /// Returns the URL of the web console, if the agent serves it.
 fn console_url(config: &Config, agent: &Agent) -> Option<String> {
-    let mut address = *agent.http_addresses().first().filter(|_| config.http.ui)?;
+    let http = agent.http_addresses().first().map(|it| ("http", *it));
+    let https = agent.https_addresses().first().map(|it| ("https", *it));
+    let (scheme, mut address) = http.or(https).filter(|_| config.http.ui)?;
     // Browsers reject a wildcard address.
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
         _ => {}
     }
-    Some(format!("http://{address}{}", config.http.console.path))
+    Some(format!("{scheme}://{address}{}", config.http.console.path))
 }

@@ -3,8 +3,8 @@
 //!
 //! This module owns only what concerns the agent as a whole: queries about the agent itself
 //! (`control`), its gossip pools, joining and leaving (`pools`, `join`, `leave`), configuration
-//! reloads (`reload`), the log (`logging`), the startup banner, the PID file, and each component's
-//! share of the file descriptors (`descriptors`).
+//! reloads (`reload`), renewed TLS files (`certificates`), the log (`logging`), the startup
+//! banner, the PID file, and each component's share of the file descriptors (`descriptors`).
 //!
 //! # Startup
 //!
@@ -37,6 +37,7 @@
 //! This file is long because the start order and its errors are best read in one place.
 
 mod banner;
+mod certificates;
 mod client;
 mod control;
 mod datacenters;
@@ -229,6 +230,16 @@ impl Agent {
         self.http.addresses()
     }
 
+    /// Returns the addresses on which HTTPS is served.
+    pub fn https_addresses(&self) -> &[SocketAddr] {
+        self.http.tls_addresses()
+    }
+
+    /// Returns the addresses on which DNS over TLS is served.
+    pub fn dns_tls_addresses(&self) -> &[SocketAddr] {
+        self.dns.as_ref().map_or(&[], dns::Handle::tls_addresses)
+    }
+
     /// Returns the addresses on which DNS is served, over UDP and TCP.
     pub fn dns_addresses(&self) -> &[SocketAddr] {
         self.dns.as_ref().map_or(&[], |handle| handle.addresses())
@@ -364,6 +375,7 @@ async fn start_components(
         reloader: Arc::clone(&reloader),
     });
     networks::watch_interfaces(&reloader, middle);
+    certificates::start(config, lan, &metrics, middle);
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
     let handlers = rpc::Handlers {
         service: Arc::new(RpcService::new(api.clone(), membership.clone())),

@@ -17,6 +17,7 @@ use herald_gossip::wire;
 use herald_store as store;
 
 use super::VERSION;
+use super::certificates::tls_mode;
 use super::keyring_file::{self, KeyringFileError};
 use crate::config::{self, Config, Gossip, Identity};
 
@@ -60,7 +61,7 @@ pub(super) fn start(
         let started = Pool::start(config, admission, metrics, tasks);
         started.map_err(|source| PoolsError::Pool { pool, source })
     };
-    let mut agent = agent_tags(identity, config.tls.advertises_tls());
+    let mut agent = agent_tags(identity, config.tls.rpc().advertises_tls());
     let wan = match (wan_setup, agent.wan_tags()) {
         (Some((wan_config, keys)), Some(tags)) => {
             let node = LocalNode {
@@ -81,7 +82,7 @@ pub(super) fn start(
     let node = LocalNode {
         name: Name::from(agent.node.as_str()),
         address: gossip.lan.advertise,
-        tags: agent.lan_tags(),
+        tags: tls_mode(config).add_to(agent.lan_tags()),
     };
     let config = pool_config(Scope::Lan, gossip, &gossip.lan, node, lan_keys);
     let lan = start_pool("LAN", config, Arc::new(lan_rules))?;

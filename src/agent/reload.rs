@@ -1,5 +1,5 @@
-//! Configuration reload: services, checks, node metadata, DNS settings, watches, limits and log
-//! level.
+//! Configuration reload: services, checks, node metadata, DNS settings, TLS files, watches, limits
+//! and log level.
 //!
 //! **Invariant**: a configuration is applied completely or not at all. Every step that can fail
 //! runs before the first change. Settings that need a restart are logged and stay unchanged.
@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, Semaphore, oneshot};
 
 use herald_api::Capacity;
 use herald_base::task::Tasks;
+use herald_base::tls::TlsError;
 use herald_dns as dns;
 use herald_http as http;
 use herald_http::control::{ReloadError, ReloadFuture};
@@ -69,6 +70,8 @@ enum ReloadFailure {
     Definitions(#[from] FilesError),
     #[error(transparent)]
     DnsSettings(#[from] dns::SettingsError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     #[error("the agent is still starting")]
     Starting,
     #[error("reading the configuration was aborted")]
@@ -155,6 +158,11 @@ impl Reloader {
         let active_dns = self.targets.dns_settings.as_ref();
         let dns_settings = active_dns.map(|active| active.prepare(&effective.dns_options));
         let dns_settings = dns_settings.transpose()?;
+        let in_use = running.certificates.clone();
+        let read = move || in_use.iter().map(|(_, tls)| tls.read_again()).collect();
+        let renewals = tokio::task::spawn_blocking(read).await;
+        let renewals: Result<Vec<_>, _> = renewals.map_err(|_| ReloadFailure::Aborted)?;
+        let renewals = renewals?;
         let limits = effective.local.limits.clone();
         // This is the last step that can fail, and the first that changes anything.
         self.targets
@@ -164,6 +172,9 @@ impl Reloader {
         // Nothing below can fail, so the reload applies completely from here on.
         if let (Some(active), Some(settings)) = (active_dns, dns_settings) {
             active.apply(settings);
+        }
+        for renewal in renewals {
+            renewal.apply();
         }
         super::state::apply_memory_limits(&self.targets.capacity, &effective);
         http.set_max_connections_per_client(effective.http.max_connections_per_client);

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
+use itertools::Itertools as _;
 use serde::Deserialize;
 
 use herald_client::address::Target;
 use herald_client::http::encode;
+use herald_gossip::tags;
 
 use super::connection::ConnectionFlags;
 use super::table::{row, table};
@@ -80,6 +82,13 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     }
     print(&table(&rows));
     Ok(())
+}
+
+/// Describes each of the alive `members` whose TLS settings keep it from calling a server.
+pub(super) fn tls_mismatches(members: &[Member]) -> Vec<String> {
+    let alive = members.iter().filter(|member| member.status() == "alive");
+    let found = tags::tls_mismatches(alive.map(|member| (member.name.as_str(), &member.tags)));
+    found.iter().map(ToString::to_string).sorted().collect()
 }
 
 impl Member {

@@ -41,6 +41,7 @@ mod status;
 mod suggestion;
 mod table;
 mod text;
+mod tls;
 mod tree;
 mod unsupported;
 mod validate;
@@ -125,7 +126,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 30] = commands! {
+const COMMANDS: [Command; 31] = commands! {
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog."]:
         "Shows datacenters, nodes and services",
@@ -158,6 +159,8 @@ const COMMANDS: [Command; 30] = commands! {
     "services" => [services::COMMANDS, "Registers, drains and deregisters services with an agent."]:
         "Registers and deregisters services with an agent",
     "status" => status::run(status::Options): "Shows what is down, why, and since when",
+    "tls" => [tls::COMMANDS, "Creates a certificate authority and certificates."]:
+        "Creates a certificate authority and certificates",
     "validate" => validate::run(validate::Options): "Validates configuration files",
     "version" => {version::run, version::Options}: "Prints the version",
     "watch" => watch::run(watch::Options):

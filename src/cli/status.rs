@@ -12,6 +12,7 @@ use herald_client::http::{HttpClient, Method, RequestError};
 
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
+use super::members::{self, Member};
 use super::table::{row, table};
 use super::text::{Format, escape, format_since, truncate_to_seconds};
 use super::{Exit, block_on, print};
@@ -21,12 +22,15 @@ use super::{Exit, block_on, print};
 const WATCH_WAIT: &str = "3s";
 /// Minimum interval between reads with `-watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of TLS mismatches that are listed.
+const MAX_TLS_MISMATCHES: usize = 10;
 
 /// Shows what is down, why and since when, and whether the servers have a quorum.
 ///
 /// The exit code is 0 if everything is healthy, 1 if the agent or its servers cannot be queried, 2
 /// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
-/// that there is no leader, or that Raft has stopped on a server.
+/// that there is no leader, or that Raft has stopped on a server. Agents whose TLS settings keep
+/// them from calling a server are listed on standard error, and count as degraded.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -109,15 +113,32 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     if options.watch {
         return Ok(block_on(watch(&client, options.format))??);
     }
+    // This comes first, because a mismatch can be the reason why the overview cannot be read.
+    let has_mismatches = block_on(report_tls_mismatches(&client))?;
     let (_, response) =
         block_on(fetch_overview(&client, 0))?.context("Error reading the status")?;
     let (overview, text) = describe(&response, options.format)?;
     print(&text);
     match overview.status.as_str() {
-        "passing" => Ok(()),
-        "warning" => Err(Exit::Code(2)),
+        "passing" if !has_mismatches => Ok(()),
+        "passing" | "warning" => Err(Exit::Code(2)),
         _ => Err(Exit::Code(3)),
     }
+}
+
+/// Prints the agents whose TLS settings keep them from calling a server, and returns whether there
+/// are any. Gossip carries these settings, so this works even if no call does.
+async fn report_tls_mismatches(client: &HttpClient) -> bool {
+    // If the agent cannot be queried, reading the overview reports that.
+    let members: Vec<Member> = client.get("/v1/agent/members").await.unwrap_or_default();
+    let mismatches = members::tls_mismatches(&members);
+    for text in mismatches.iter().take(MAX_TLS_MISMATCHES) {
+        eprintln!("TLS: {}", escape(text));
+    }
+    if let more @ 1.. = mismatches.len().saturating_sub(MAX_TLS_MISMATCHES) {
+        eprintln!("TLS: {more} more agents cannot call a server");
+    }
+    !mismatches.is_empty()
 }
 
 /// Fetches the overview and its `X-Consul-Index`, with a blocking query on `index` unless that
@@ -133,6 +154,7 @@ async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value),
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
     let watch_loop = async {
+        report_tls_mismatches(client).await;
         // The first read is not retried: if it fails, the command line is most likely wrong.
         let first = fetch_overview(client, 0).await;
         let mut response = Ok(first.context("Error reading the status")?);

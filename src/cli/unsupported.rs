@@ -15,7 +15,6 @@ pub(super) fn rejection(name: &str) -> Option<Exit> {
         "debug" => "not supported: use `herald info` and `herald monitor` to inspect an agent",
         "intention" => "not supported: intentions need a service mesh, and herald has none",
         "peering" => "not supported: herald has no cluster peering",
-        "tls" => "not supported: create certificates with a dedicated tool, such as openssl",
         "troubleshoot" => "not supported: it examines a service mesh, and herald has none",
         _ => return None,
     };

@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 
 use herald_base::document::keys::{Keys as _, Setter, Source};
 use herald_base::document::{self, Dialect, Node, Problem};
-use herald_base::tls::{self, Tls, TlsConfig, TlsError};
 use herald_dns as dns;
 
 use super::error::ConfigError;
 use super::identity::{HostSettings, Identity};
 use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
-use super::{Config, Flags, recursors, unsupported};
+use super::{Config, Flags, certificates, recursors, unsupported};
 
 /// The validated values of all settings. Each `Setter` is a function that overwrites the defaults
 /// in a struct with the configured values. The setters are applied in this order, because the
@@ -74,44 +73,15 @@ pub(super) fn assemble(
     // Build the DNS settings only to validate them, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;
 
-    let certificates = load_tls(&config, tree)?;
-    if let Some(rpc) = &mut config.rpc {
-        rpc.tls = certificates.clone().filter(|_| config.tls.accepts_tls());
-        rpc.tls_only = config.tls.verify_incoming;
-    }
+    certificates::load(&mut config, tree)?;
     // Connect from the bind address, so that servers see the same address for this agent as in
     // gossip.
     config.rpc_pool.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
-    config.rpc_pool.tls = certificates.filter(|_| config.tls.verifies_servers());
-    // Raft connects to other servers with the same TLS settings as RPC.
-    config.raft.tls.clone_from(&config.rpc_pool.tls);
 
     config.flags = flags.clone();
     config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
     config.warnings = warnings(load_warnings, tree, &config);
     Ok(config)
-}
-
-/// Loads the TLS files, if any are configured.
-fn load_tls(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
-    let (mut settings, identity) = (config.tls.clone(), &config.identity);
-    // A client agent accepts no incoming RPC connections.
-    settings.verify_incoming &= identity.server;
-    if settings == TlsConfig::default() {
-        return Ok(None);
-    }
-    // Consul's convention for the name in a server's certificate.
-    let domain = &config.dns_options.domain;
-    let server_name = format!("server.{}.{domain}", identity.datacenter);
-    match Tls::load(&settings, &server_name) {
-        // A TLS setting has several spellings. Report the one that the operator used, so that the
-        // error has a file and line.
-        Err(TlsError::MissingSetting { setting, lacking }) => {
-            let key = tls::setting_as_written(tree, setting);
-            Err(tree.problem(&key, &format!("needs {lacking}")).into())
-        }
-        loaded => Ok(Some(loaded?)),
-    }
 }
 
 /// Rejects a recursor that is this agent itself, because every external query would loop.

@@ -52,6 +52,11 @@ keys! {
         dns_addresses: Option<Vec<IpAddr>> => key_with("addresses.dns", |it| Some(ip_list(it))),
         /// Addresses or address templates on which HTTP listens. Default: `client_addr`.
         http_addresses: Option<Vec<IpAddr>> => key_with("addresses.http", |it| Some(ip_list(it))),
+        /// Addresses or address templates on which HTTPS listens. Default: `client_addr`.
+        https_addresses: Option<Vec<IpAddr>> => key_with("addresses.https", |it| Some(ip_list(it))),
+        /// Addresses or address templates on which DNS over TLS listens. Default: `client_addr`.
+        dns_tls_addresses: Option<Vec<IpAddr>>
+            => key_with("addresses.dns_tls", |it| Some(ip_list(it))),
         /// Port on which a server accepts RPCs from agents and other servers.
         server_port: Option<u16> = Some(8300) => port("ports.server"),
         /// Port for LAN gossip. It cannot be disabled.
@@ -62,6 +67,12 @@ keys! {
         http_port: Option<u16> = Some(8500) => port("ports.http"),
         /// Port for DNS; -1 disables DNS, and 0 lets the system choose.
         dns_port: Option<u16> = Some(8600) => port("ports.dns"),
+        /// Port for HTTPS, usually 8501; -1 disables HTTPS, and 0 lets the system choose. Requires
+        /// `cert_file` and `key_file`. Default: -1.
+        https_port: Option<u16> => port("ports.https"),
+        /// Port for DNS over TLS, usually 8853; -1 disables it, and 0 lets the system choose.
+        /// Requires `cert_file` and `key_file`. Default: -1.
+        dns_tls_port: Option<u16> => port("ports.dns_tls"),
     }
 }
 
@@ -138,17 +149,16 @@ impl HostSettings {
         Some(dns::Config {
             addresses: addresses.unwrap_or(&identity.client_addresses).clone(),
             port: self.dns_port?,
+            listen_tls: identity.endpoints(self.dns_tls_addresses.as_deref(), self.dns_tls_port),
             ..dns::Config::default()
         })
     }
 
     /// Returns the default HTTP configuration.
     pub(super) fn http(&self, identity: &Identity) -> http::Config {
-        let addresses = self.http_addresses.as_ref();
-        let addresses = addresses.unwrap_or(&identity.client_addresses);
-        let with_port = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
         http::Config {
-            listen: addresses.iter().filter_map(with_port).collect(),
+            listen: identity.endpoints(self.http_addresses.as_deref(), self.http_port),
+            listen_tls: identity.endpoints(self.https_addresses.as_deref(), self.https_port),
             ..http::Config::default()
         }
     }
@@ -194,10 +204,22 @@ impl Identity {
             let text = "cannot be disabled on a server, because agents connect to it";
             return reject("ports.server", text);
         }
+        if host.dns_tls_port.is_some() && host.dns_port.is_none() {
+            return reject("ports.dns_tls", "needs ports.dns, which is disabled");
+        }
         if expect == 1 {
             (self.bootstrap, self.bootstrap_expect) = (true, 0);
         }
         Ok(())
+    }
+
+    /// Combines `port` with each of `addresses`, or else with each client address. The result is
+    /// empty if the port is disabled.
+    fn endpoints(&self, addresses: Option<&[IpAddr]>, port: Option<u16>) -> Vec<SocketAddr> {
+        let addresses = addresses.unwrap_or(&self.client_addresses).iter();
+        addresses
+            .filter_map(|ip| Some((*ip, port?).into()))
+            .collect()
     }
 
     /// Returns this node's catalog entry.

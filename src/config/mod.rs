@@ -53,6 +53,7 @@
 mod addresses;
 mod advertise;
 mod assemble;
+mod certificates;
 mod deprecated;
 mod error;
 mod hcl;
@@ -79,7 +80,7 @@ use herald_base::document::keys;
 use herald_base::document::keys::Keys as _;
 use herald_base::log::FileConfig;
 use herald_base::metrics;
-use herald_base::tls::TlsConfig;
+use herald_base::tls::{AgentTlsConfig, Protocol, Tls};
 use herald_dns as dns;
 use herald_http as http;
 use herald_leader as leader;
@@ -128,8 +129,10 @@ keys! {
         rpc: Option<RpcConfig> = host.rpc(identity) => nested(),
         /// The connection pool for RPCs to servers.
         rpc_pool: herald_rpc::PoolConfig,
-        /// TLS certificates for RPC, and which peers must present one. Default: no TLS.
-        tls: TlsConfig => nested(),
+        /// TLS certificates, and which peers must present one. Default: no TLS.
+        tls: AgentTlsConfig => nested(),
+        /// The loaded certificates of each protocol that uses TLS. The components share them.
+        certificates: Vec<(Protocol, Tls)>,
         /// Raft settings of a server.
         raft: herald_raft::Config = identity.raft() => nested(),
         /// The rules by which the leader manages voters.
@@ -270,8 +273,10 @@ impl Config {
             "GRPCPort": -1,
             "DNSAddrs": self.dns_addresses().iter().map(keys::as_tcp_url).collect::<Vec<_>>(),
             "DNSPort": self.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
-            "VerifyIncomingRPC": self.tls.verify_incoming,
-            "VerifyOutgoing": self.tls.verifies_servers(),
+            "HTTPSPort": self.http.listen_tls.first().map_or(-1, |it| i32::from(it.port())),
+            "VerifyIncomingHTTPS": self.tls.select(Protocol::Https).verify_incoming,
+            "VerifyIncomingRPC": self.tls.rpc().verify_incoming,
+            "VerifyOutgoing": self.tls.rpc().verifies_servers(),
             "Version": env!("CARGO_PKG_VERSION"),
         });
         if let Some(rpc) = &self.rpc {
@@ -290,7 +295,9 @@ impl Config {
     pub fn adopt_sockets(&mut self, mut sockets: InheritedSockets) {
         // DNS listens on both UDP and TCP; HTTP only on TCP.
         let udp_addresses = self.dns_addresses();
-        let tcp_addresses = [udp_addresses.as_slice(), &self.http.listen].concat();
+        let dns_tls = self.dns.as_ref().map_or(&[][..], |dns| &dns.listen_tls);
+        let http = &self.http;
+        let tcp_addresses = [&udp_addresses, dns_tls, &http.listen, &http.listen_tls].concat();
         let workers = self.dns.as_ref().map_or(0, dns::Config::worker_count);
         sockets.retain_configured(&udp_addresses, &tcp_addresses, workers);
         if let Some(dns) = &mut self.dns {

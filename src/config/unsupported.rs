@@ -6,13 +6,12 @@ use herald_base::document::keys::{UNSUPPORTED, is_no_op};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
 
 /// The unsupported settings, by section.
-const UNSUPPORTED_KEYS: [(&str, &[&str]); 12] = [
+const UNSUPPORTED_KEYS: [(&str, &[&str]); 13] = [
     ("", &TOP_LEVEL),
-    ("addresses", &["https", "grpc", "grpc_tls"]),
+    ("addresses", &["grpc", "grpc_tls"]),
     (
         "ports",
         &[
-            "https",
             "grpc",
             "grpc_tls",
             "sidecar_min_port",
@@ -24,7 +23,6 @@ const UNSUPPORTED_KEYS: [(&str, &[&str]); 12] = [
     (
         "limits",
         &[
-            "https_handshake_timeout",
             "request_limits",
             "rpc_client_timeout",
             "rpc_max_burst",
@@ -58,8 +56,9 @@ const UNSUPPORTED_KEYS: [(&str, &[&str]); 12] = [
         ],
     ),
     ("telemetry", &TELEMETRY),
-    // herald has no HTTPS or gRPC listener.
-    ("tls", &["grpc", "https"]),
+    // herald has no gRPC listener.
+    ("tls", &["grpc"]),
+    ("tls.https", &TLS),
     ("tls.defaults", &TLS),
     ("tls.internal_rpc", &TLS),
     (
@@ -136,9 +135,9 @@ const TELEMETRY: [&str; 22] = [
     "statsite_address",
 ];
 
-const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
+const TLS: [&str; 1] = ["tls_cipher_suites"];
 
-const TOP_LEVEL: [&str; 59] = [
+const TOP_LEVEL: [&str; 57] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -194,10 +193,8 @@ const TOP_LEVEL: [&str; 59] = [
     "syslog_facility",
     "tagged_addresses",
     "tls_cipher_suites",
-    "tls_min_version",
     "ui_dir",
     "unix_sockets",
-    "verify_incoming_https",
 ];
 
 /// Removes all unsupported and ignored settings from `fields`, so that they do not count as

@@ -7,8 +7,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::time::Duration;
 
+use itertools::Itertools as _;
+
+use herald_base::clock;
 use herald_base::document::{Node, Problem, Value};
+use herald_base::tls::Protocol;
 use herald_local::FileDefinitions;
 use herald_types::is_dns_label;
 
@@ -25,8 +30,11 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(unprotected_cluster(config));
     warnings.extend(unverified_server_hostname(config));
     warnings.extend(exposed_gossip_key(tree));
-    let key = config.tls.key_file.as_deref();
-    warnings.extend(key.and_then(|path| exposed_file(path, "this agent's TLS private key")));
+    let protocols = config.certificates.iter().map(|(protocol, _)| *protocol);
+    let keys = protocols.filter_map(|protocol| config.tls.select(protocol).key_file);
+    let keys = keys.unique();
+    warnings.extend(keys.filter_map(|path| exposed_file(&path, "this agent's TLS private key")));
+    warnings.extend(expired_certificates(config));
     warnings
 }
 
@@ -84,7 +92,11 @@ fn invalid_server_name(identity: &Identity) -> Option<String> {
 /// Warns if other machines can register script checks.
 fn exposed_script_checks(config: &Config) -> Option<String> {
     let is_exposed = |address: &&SocketAddr| !address.ip().is_loopback();
-    let address = config.http.listen.iter().find(is_exposed)?;
+    // Only holders of a certificate can use HTTPS if the agent verifies its clients.
+    let is_verified = config.tls.select(Protocol::Https).verify_incoming;
+    let https = config.http.listen_tls.iter().filter(|_| !is_verified);
+    let mut listeners = config.http.listen.iter().chain(https);
+    let address = listeners.find(is_exposed)?;
     config.local.limits.enable_script_checks.then(|| {
         format!(
             "enable_script_checks is on and HTTP listens on {address}: any machine that can reach \
@@ -109,7 +121,8 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
     let is_reachable = !(lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback());
     // A saved keyring encrypts gossip even without the `encrypt` setting.
     let has_keys = || lan.keyring_file.as_deref().is_some_and(Path::exists);
-    let is_protected = config.tls.verify_incoming || config.gossip.encrypt.is_some() || has_keys();
+    let is_protected =
+        config.tls.rpc().verify_incoming || config.gossip.encrypt.is_some() || has_keys();
     (config.identity.server && is_reachable && !is_protected).then(|| {
         format!(
             "This server has neither a gossip key nor verify_incoming: any machine that can reach \
@@ -122,12 +135,26 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
 
 /// Warns if certificates are verified, but `verify_server_hostname` is off.
 fn unverified_server_hostname(config: &Config) -> Option<String> {
-    let tls = &config.tls;
+    let tls = config.tls.rpc();
     (tls.verify_incoming && !tls.verify_server_hostname).then(|| {
         "verify_incoming is on without verify_server_hostname: an agent with any certificate from \
          the CA can impersonate a server."
             .to_owned()
     })
+}
+
+/// Warns about each of the agent's own certificates that has expired. The agent starts anyway,
+/// because it picks up a renewed certificate without a restart.
+fn expired_certificates(config: &Config) -> impl Iterator<Item = String> {
+    let warnings = config.certificates.iter().filter_map(|(protocol, tls)| {
+        let expiry = Duration::from_secs(tls.expiry()?.try_into().unwrap_or(0));
+        let path = config.tls.select(*protocol).cert_file?;
+        (expiry < clock::since_epoch()).then(|| {
+            let (path, time) = (path.display(), clock::Utc::new(expiry));
+            format!("The certificate in {path} expired at {time}: peers reject it.")
+        })
+    });
+    warnings.unique()
 }
 
 /// Warns if every user of the machine can read the gossip key.

@@ -352,7 +352,7 @@ fn start_in(directory: &Directory, program: &Path, arguments: &[impl AsRef<OsStr
 }
 
 /// Returns the path of Consul, where `.ci/run install` puts it.
-pub(super) fn consul() -> PathBuf {
+pub(crate) fn consul() -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/peers/usr/bin/consul");
     assert!(path.is_file(), "run .ci/fetch-consul target/peers");
     path

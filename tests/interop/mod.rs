@@ -2,7 +2,7 @@
 //!
 //! `.ci/run install` installs both: serf from its package, and Consul in `target/peers`.
 
-mod agents;
+pub(crate) mod agents;
 mod client;
 mod cluster;
 mod consul;

@@ -130,6 +130,11 @@ impl Load {
             .load(Ordering::SeqCst)
     }
 
+    /// Returns how many registrations have failed so far.
+    pub(crate) fn rejected(&self) -> u64 {
+        self.shared.rejected.load(Ordering::SeqCst)
+    }
+
     /// Waits until each of these servers has acknowledged five more registrations, and checks the
     /// invariants. `server_indexes` are positions in `cluster.servers` at the time the load
     /// started.

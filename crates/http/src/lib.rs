@@ -8,7 +8,8 @@
 //! # Life of a request
 //!
 //! 1. `server` accepts the connection if the total and per-address limits allow it (otherwise 503
-//!    or 429), and enforces the idle, header and write timeouts.
+//!    or 429), and enforces the idle, header and write timeouts. On the HTTPS port it first
+//!    completes the TLS handshake, which selects HTTP/1.1 or HTTP/2.
 //! 2. `server` checks `Host` and `Origin` against DNS rebinding and cross-site writes, redirects a
 //!    path that has empty, `.` or `..` segments, and calls the router. A path without a route goes
 //!    to `unsupported`.
@@ -46,6 +47,7 @@ use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
 use herald_base::document::{domain, keys};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
+use herald_base::tls::Tls;
 use herald_client::http::HttpClient;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
@@ -86,6 +88,15 @@ keys! {
         /// picks a free port; see [`Handle::addresses`].
         listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
             => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(as_tcp_url).collect()),
+        /// Addresses to listen on for HTTPS (`addresses.https` and `ports.https`).
+        listen_tls: Vec<SocketAddr>
+            => derived::<Vec<_>>().shown_as("HTTPSAddrs", |all| all.iter().map(as_tcp_url).collect()),
+        /// The certificate for `listen_tls`. Without one, those addresses are not bound.
+        tls: Option<Tls>,
+        /// Time allowed for the TLS handshake of an HTTPS connection.
+        handshake_timeout: Duration = Duration::from_secs(5)
+            => duration_within("limits.https_handshake_timeout", Duration::from_millis(1)..=Duration::from_secs(3_600))
+                .shown_as("HTTPSHandshakeTimeout", as_go_duration),
         /// Additional names accepted in the `Host` header of requests that arrive on a loopback
         /// address. This machine's own names are always accepted. The agent also rejects cross-site
         /// writes from browsers on all of its addresses, unless the web page comes from one of the
@@ -175,6 +186,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
+    tls_addresses: Vec<SocketAddr>,
     /// The limiter that enforces the connection limits, overall and per client address.
     clients: Arc<ConnectionLimiter>,
     client: HttpClient,
@@ -184,6 +196,11 @@ impl Handle {
     /// Returns the bound addresses with their actual ports, in the order of [`Config::listen`].
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
+    }
+
+    /// Returns the bound HTTPS addresses, in the order of [`Config::listen_tls`].
+    pub fn tls_addresses(&self) -> &[SocketAddr] {
+        &self.tls_addresses
     }
 
     /// Returns the in-process client for other components of this agent. It needs no port and is
@@ -211,7 +228,10 @@ pub async fn start(
     let http_metrics = HttpMetrics::new(metrics);
     // Bind before spawning anything, so that a failure leaves no task running.
     let listeners = server::listen(&config.listen, &config.sockets).await?;
-    let addresses = listeners.iter().map(|(address, _)| *address).collect();
+    let listen_tls = config.tls.as_ref().map_or(&[][..], |_| &config.listen_tls);
+    let tls_listeners = server::listen(listen_tls, &config.sockets).await?;
+    let [addresses, tls_addresses] =
+        [&listeners, &tls_listeners].map(|all| all.iter().map(|(address, _)| *address).collect());
     let subscribers_per_address = Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into());
     let app = Arc::new(App {
         api: dependencies.api,
@@ -239,9 +259,17 @@ pub async fn start(
         .into_router(endpoints::GROUPS, app);
     // The agent's own watches use the same router, so they see exactly what an HTTP client sees.
     let client = in_process::serve(router.clone(), tasks);
-    let clients = server::serve(config, listeners, router, http_metrics, tasks);
+    let clients = server::serve(
+        config,
+        listeners,
+        tls_listeners,
+        router,
+        http_metrics,
+        tasks,
+    );
     Ok(Handle {
         addresses,
+        tls_addresses,
         clients,
         client,
     })

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use herald_base::clock;
 use herald_base::conn_limit::quota::{Quota, QuotaPool};
+use herald_base::log::OncePerAddress;
 use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
@@ -34,6 +35,7 @@ pub(super) struct Server {
     pub(super) metrics: RpcMetrics,
     pub(super) tls: Option<Tls>,
     pub(super) tls_only: bool,
+    pub(super) rejection_log: OncePerAddress,
     pub(super) handshake_timeout: Duration,
     pub(super) mux: yamux::Settings,
     /// Memory quota for requests, across all connections.
@@ -59,7 +61,12 @@ impl Server {
         let deadline = clock::now() + self.handshake_timeout;
         let result = match read_protocol_byte(&mut connection, deadline).await {
             Ok(protocol::TLS) => self.serve_tls(connection, peer, deadline).await,
-            Ok(_) if self.tls_only => Err(RejectReason::Plain),
+            Ok(_) if self.tls_only => {
+                let reason = "it does not use TLS, which verify_incoming requires; that agent \
+                              needs verify_outgoing, cert_file and key_file";
+                self.warn_rejected(peer, reason);
+                Err(RejectReason::Plain)
+            }
             Ok(protocol_byte) => self.dispatch(protocol_byte, connection, peer, false).await,
             Err(reason) => Err(reason),
         };
@@ -76,11 +83,15 @@ impl Server {
         peer: SocketAddr,
         deadline: Instant,
     ) -> Result<(), RejectReason> {
-        let tls = self.tls.as_ref().ok_or(RejectReason::Tls)?;
+        let Some(tls) = &self.tls else {
+            let reason = "it requests TLS, but this server has no cert_file and key_file";
+            self.warn_rejected(peer, reason);
+            return Err(RejectReason::Tls);
+        };
         let mut tls_stream = match timeout_at(deadline, tls.accept(connection)).await {
             Ok(Ok(tls_stream)) => tls_stream,
             Ok(Err(error)) => {
-                tracing::debug!("TLS with {peer} failed: {error}");
+                self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
                 return Err(RejectReason::Tls);
             }
             Err(_) => return Err(RejectReason::Silent),
@@ -90,7 +101,7 @@ impl Server {
         if protocol_byte == protocol::RAFT
             && let Err(error) = tls.verify_peer_is_server(&tls_stream)
         {
-            tracing::warn!("{peer} may not take part in Raft: {error}");
+            self.warn_rejected(peer, &format!("it may not take part in Raft: {error}"));
             return Err(RejectReason::Role);
         }
         let verified = Tls::is_verified(&tls_stream);
@@ -202,6 +213,13 @@ impl Server {
                 () = broken => {}
             }
         }));
+    }
+
+    /// Logs a rejection that only the operator can resolve, at most once a minute for each address.
+    fn warn_rejected(&self, peer: SocketAddr, reason: &str) {
+        if self.rejection_log.should_log(peer.ip()) {
+            tracing::warn!("rejected an RPC connection from {}: {reason}", peer.ip());
+        }
     }
 
     fn notify_disconnect(&self, peer: SocketAddr) {

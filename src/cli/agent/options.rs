@@ -109,6 +109,9 @@ flags! {
     "encrypt" Text("@path") => "encrypt",
     /// Port for HTTP; -1 disables it, 0 lets the system choose. Default 8500.
     "http-port" Number("port") => "ports.http",
+    /// Port for HTTPS, usually 8501; needs `cert_file` and `key_file`. Default -1, which disables
+    /// it.
+    "https-port" Number("port") => "ports.https",
     /// Agent to join at startup: a name or address with an optional port; may be repeated. Startup
     /// fails if none of them is reachable.
     "join" Item("address") => "start_join",
@@ -195,8 +198,6 @@ flags! {
     "grpc-port" Number("port") => "ports.grpc" hidden,
     /// Port for gRPC with TLS; only -1 (disabled) is accepted.
     "grpc-tls-port" Number("port") => "ports.grpc_tls" hidden,
-    /// Port for HTTPS; only -1 (disabled) is accepted.
-    "https-port" Number("port") => "ports.https" hidden,
     /// Run as a non-voting server; only false is accepted.
     "non-voting-server" Boolean => "non_voting_server" hidden,
     /// Gateway to another datacenter.

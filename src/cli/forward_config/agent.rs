@@ -26,6 +26,12 @@ pub(super) struct AgentSelf {
 struct DnsSettings {
     #[serde(rename = "DNSAddrs")]
     urls: Vec<String>,
+    #[serde(rename = "DNSTLSAddrs", default)]
+    tls_urls: Vec<String>,
+    #[serde(rename = "Datacenter")]
+    datacenter: String,
+    #[serde(rename = "ServerMode")]
+    is_server: bool,
     #[serde(rename = "DNSDomain")]
     domain: String,
     #[serde(rename = "DNSAltDomain")]
@@ -47,10 +53,15 @@ pub(super) fn fetch(connection: &ConnectionFlags) -> Result<AgentSelf> {
 }
 
 impl AgentSelf {
-    /// Returns one DNS address of the agent that this machine can reach.
-    pub(super) fn reachable_address(&self, connection: &ConnectionFlags) -> Result<SocketAddr> {
+    /// Returns one address of the agent that this machine can reach, for plain DNS or for DNS over
+    /// TLS.
+    pub(super) fn reachable_address(
+        &self,
+        connection: &ConnectionFlags,
+        tls: bool,
+    ) -> Result<SocketAddr> {
         let remote = remote_address(&connection.address()?, self.member.advertised);
-        let server = choose_listener(&self.listeners()?, remote)?;
+        let server = self.listener(tls, remote)?;
         if remote.is_some() && server.ip().is_loopback() {
             eprintln!(
                 "The agent serves DNS only on {server}: use these settings on its own machine."
@@ -62,7 +73,7 @@ impl AgentSelf {
     /// Returns the address of each server in the datacenter, with this agent's DNS port.
     pub(super) fn servers(&self, connection: &ConnectionFlags) -> Result<Vec<SocketAddr>> {
         // Other servers' DNS ports are unknown, so assume that they match this agent's.
-        let listener = choose_listener(&self.listeners()?, Some(self.member.advertised))?;
+        let listener = self.listener(false, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
         if peers.is_empty() {
@@ -92,12 +103,38 @@ impl AgentSelf {
         self.dns.key_name.as_deref().map(validate_name).transpose()
     }
 
-    fn listeners(&self) -> Result<Vec<SocketAddr>> {
-        let listeners = self.dns.urls.iter().map(|url| {
+    /// Returns the name that `herald tls cert create` gives the certificate of this agent.
+    pub(super) fn certificate_name(&self) -> Result<String> {
+        let DnsSettings {
+            datacenter, domain, ..
+        } = &self.dns;
+        let role = if self.dns.is_server {
+            "server"
+        } else {
+            "client"
+        };
+        validate_name(&format!("{role}.{datacenter}.{domain}"))
+    }
+
+    fn listener(&self, tls: bool, remote: Option<IpAddr>) -> Result<SocketAddr> {
+        let (urls, protocol, setting) = if tls {
+            (&self.dns.tls_urls, "DNS over TLS", "ports.dns_tls")
+        } else {
+            (&self.dns.urls, "DNS", "ports.dns")
+        };
+        let listeners = urls.iter().map(|url| {
             let address = url.split_once("://").and_then(|(_, it)| it.parse().ok());
             address.with_context(|| format!("The agent reports an invalid DNS address: {url:?}"))
         });
-        listeners.collect()
+        let listeners: Vec<_> = listeners.try_collect()?;
+        let listener = choose_listener(&listeners, remote)?.with_context(|| {
+            format!("{protocol} is disabled on this agent: set {setting}, or select another agent with -dns-addr")
+        })?;
+        ensure!(
+            listener.port() != 0,
+            "The agent picks a new DNS port at each start: set {setting}, or use -dns-addr"
+        );
+        Ok(listener)
     }
 }
 
@@ -120,19 +157,13 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
 
 /// Picks one of the agent's DNS listen addresses, and replaces a wildcard with a concrete address.
 /// `remote` is the agent's address as seen from this machine, or `None` if the agent runs on this
-/// machine.
-fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
+/// machine. Returns `None` if there is no listener.
+fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<Option<SocketAddr>> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     // Fall back to a loopback listener; the caller warns about that.
     let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {
-        bail!(
-            "DNS is disabled on this agent: set ports.dns, or select another agent with -dns-addr"
-        );
+        return Ok(None);
     };
-    ensure!(
-        listener.port() != 0,
-        "The agent picks a new DNS port at each start: set ports.dns, or use -dns-addr"
-    );
     let ip = match (listener.ip(), remote) {
         (ip, _) if !ip.is_unspecified() => ip,
         (IpAddr::V4(_), None) => Ipv4Addr::LOCALHOST.into(),
@@ -140,7 +171,7 @@ fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<S
         (_, Some(ip)) if ip.is_ipv4() || listeners.iter().any(SocketAddr::is_ipv6) => ip,
         (_, Some(ip)) => bail!("The agent serves DNS only over IPv4, not on {ip}: use -dns-addr"),
     };
-    Ok(SocketAddr::new(ip, listener.port()))
+    Ok(Some(SocketAddr::new(ip, listener.port())))
 }
 
 #[cfg(test)]
@@ -152,7 +183,7 @@ mod tests {
     fn chosen(listeners: &str, http: &str) -> Result<String> {
         let listeners: Vec<_> = listeners.split(' ').map(|it| it.parse().unwrap()).collect();
         let remote = remote_address(&http.parse().unwrap(), [10, 0, 0, 9].into());
-        Ok(choose_listener(&listeners, remote)?.to_string())
+        Ok(choose_listener(&listeners, remote)?.unwrap().to_string())
     }
 
     #[test]

@@ -24,12 +24,14 @@ use herald_base::document::{parse_domain, parse_name_server, parse_tsig_secret};
 use herald_types::Network;
 
 use self::secondary::{Key, Primaries, Secondary};
-use self::snippets::{Forwarding, Resolver};
+use self::snippets::{Forwarding, Resolver, Tls};
 use super::connection::ConnectionFlags;
 use super::print;
 
 /// The default port for `-dns-addr`.
 const DEFAULT_DNS_PORT: u16 = 8600;
+/// The default port for `-dns-addr` with `-tls`.
+const DEFAULT_DNS_TLS_PORT: u16 = 8853;
 /// The domain to use if neither a flag nor an agent supplies one.
 const DEFAULT_DOMAIN: &str = "consul";
 
@@ -42,10 +44,10 @@ const DEFAULT_DOMAIN: &str = "consul";
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// DNS address of an agent: IP or IP:port, default port 8600; may be repeated. With this flag
-    /// the command does not query an agent.
-    #[arg(long, value_name = "address", value_parser = parse_server)]
-    dns_addr: Vec<SocketAddr>,
+    /// DNS address of an agent: IP or IP:port, default port 8600, or 8853 with -tls; may be
+    /// repeated. With this flag the command does not query an agent.
+    #[arg(long, value_name = "address", value_parser = validate_server)]
+    dns_addr: Vec<String>,
     /// Domain to forward; may be repeated. Default: `domain` and `alt_domain` of the agent, or
     /// `consul` if -dns-addr is given.
     #[arg(long, value_name = "name", value_parser = parse_domain)]
@@ -54,6 +56,18 @@ pub(super) struct Options {
     /// none.
     #[arg(long, value_name = "network", value_parser = reverse::parse_network)]
     reverse: Vec<Network>,
+    /// Forward with DNS over TLS, which systemd-resolved, unbound and knot-resolver support. The
+    /// agent needs `ports.dns_tls`.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    tls: bool,
+    /// Name that the resolver expects in the agent's certificate, for -tls. Default: the name that
+    /// `herald tls cert create` gives this agent, such as `server.dc1.consul`.
+    #[arg(long, value_name = "name", value_parser = parse_domain)]
+    tls_name: Option<String>,
+    /// Absolute path at which the resolver finds the CA's certificate, for -tls. Default: the
+    /// resolver trusts the system's CAs.
+    #[arg(long, value_name = "path", value_parser = parse_ca_path)]
+    tls_ca: Option<String>,
     /// Secondary name server to print settings for, instead of a resolver: bind, knot, nsd or
     /// powerdns. The secondary transfers the zone from the -dns-addr addresses. Without -dns-addr,
     /// it transfers the zone from the herald servers, which are assumed to use the same DNS port as
@@ -93,13 +107,28 @@ impl Options {
         if self.key_name.is_some() || self.key_file.is_some() {
             bail!("-key-name and -key-file need -secondary");
         }
-        let (servers, default_domains) = if self.dns_addr.is_empty() {
+        if !self.tls && (self.tls_name.is_some() || self.tls_ca.is_some()) {
+            bail!("-tls-name and -tls-ca need -tls");
+        }
+        let (servers, default_domains, default_name) = if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
-            let server = agent.reachable_address(&self.connection)?;
-            (vec![server], agent.domains()?)
+            let server = agent.reachable_address(&self.connection, self.tls)?;
+            (
+                vec![server],
+                agent.domains()?,
+                Some(agent.certificate_name()?),
+            )
         } else {
-            (self.dns_addr.clone(), vec![DEFAULT_DOMAIN.to_owned()])
+            (self.servers(), vec![DEFAULT_DOMAIN.to_owned()], None)
         };
+        let tls = self.tls.then(|| {
+            let name = self.tls_name.clone().or(default_name);
+            anyhow::Ok(Tls {
+                name: name
+                    .context("-tls with -dns-addr needs -tls-name, such as server.dc1.consul")?,
+                ca_file: self.tls_ca.clone(),
+            })
+        });
         let domains = if self.domain.is_empty() {
             default_domains
         } else {
@@ -110,7 +139,19 @@ impl Options {
             servers: servers.into_iter().unique().collect(),
             domains: domains.into_iter().unique().collect(),
             reverse_zones: reverse_zones.unique().collect(),
+            tls: tls.transpose()?,
         })
+    }
+
+    /// Returns the addresses of `-dns-addr`, whose default port depends on `-tls`.
+    fn servers(&self) -> Vec<SocketAddr> {
+        let port = if self.tls {
+            DEFAULT_DNS_TLS_PORT
+        } else {
+            DEFAULT_DNS_PORT
+        };
+        let parsed = self.dns_addr.iter().map(|it| parse_name_server(it, port));
+        parsed.flatten().collect()
     }
 
     /// Collects the zone and its primaries from the flags, and from the agent unless `-dns-addr` is
@@ -119,12 +160,15 @@ impl Options {
         if self.resolver.is_some() || !self.reverse.is_empty() || self.domain.len() > 1 {
             bail!("-secondary accepts at most one -domain, and no resolver or -reverse");
         }
+        if self.tls || self.tls_name.is_some() || self.tls_ca.is_some() {
+            bail!("-secondary does not support -tls");
+        }
         let (servers, domains, key_name) = if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
             let servers = agent.servers(&self.connection)?;
             (servers, agent.domains()?, agent.key_name()?)
         } else {
-            (self.dns_addr.clone(), Vec::new(), None)
+            (self.servers(), Vec::new(), None)
         };
         let key = match (self.key_name.clone().or(key_name), &self.key_file) {
             (None, None) => None,
@@ -151,6 +195,14 @@ impl Options {
     }
 }
 
-fn parse_server(text: &str) -> Result<SocketAddr, &'static str> {
-    parse_name_server(text, DEFAULT_DNS_PORT)
+fn validate_server(text: &str) -> Result<String, &'static str> {
+    parse_name_server(text, DEFAULT_DNS_PORT).map(|_| text.to_owned())
+}
+
+/// Accepts a path that every resolver's syntax can quote without escapes.
+fn parse_ca_path(text: &str) -> Result<String, &'static str> {
+    let needs_escape = |it: char| it.is_control() || ['"', '\'', '\\'].contains(&it);
+    let is_valid = text.starts_with('/') && !text.contains(needs_escape);
+    let path = is_valid.then(|| text.to_owned());
+    path.ok_or("expected an absolute path without quotes or backslashes")
 }

@@ -36,14 +36,30 @@ pub(super) struct Forwarding {
     pub(super) servers: Vec<SocketAddr>,
     pub(super) domains: Vec<String>,
     pub(super) reverse_zones: Vec<String>,
+    /// Set if the resolver is to use DNS over TLS.
+    pub(super) tls: Option<Tls>,
+}
+
+/// How a resolver verifies the agents' certificates.
+#[derive(Debug)]
+pub(super) struct Tls {
+    /// The name that each certificate must have.
+    pub(super) name: String,
+    /// The CA's certificate, or `None` for the system's CAs.
+    pub(super) ca_file: Option<String>,
 }
 
 impl Resolver {
     /// Renders the settings.
     ///
     /// # Errors
-    /// The resolver does not support that many servers, or their port.
+    /// The resolver does not support that many servers, their port, or TLS.
     pub(super) fn snippet(self, forwarding: &Forwarding) -> Result<String> {
+        ensure!(
+            forwarding.tls.is_none()
+                || matches!(self, Self::SystemdResolved | Self::Unbound | Self::Knot),
+            "-tls works with systemd-resolved, unbound and knot-resolver"
+        );
         match self {
             Self::SystemdResolved => Ok(systemd_resolved(forwarding)),
             Self::Dnsmasq => Ok(dnsmasq(forwarding)),
@@ -69,6 +85,13 @@ impl Forwarding {
         self.servers.iter().map(write).join(separator)
     }
 
+    /// Returns the suffix that adds the certificate's name to an address, or an empty string without
+    /// TLS. systemd-resolved and Unbound share this syntax.
+    fn name_suffix(&self) -> String {
+        let tls = self.tls.as_ref();
+        tls.map(|tls| format!("#{}", tls.name)).unwrap_or_default()
+    }
+
     fn validate_server_count(&self, resolver: &str, max: usize) -> Result<()> {
         let count = self.servers.len();
         ensure!(
@@ -80,8 +103,20 @@ impl Forwarding {
 }
 
 fn systemd_resolved(forwarding: &Forwarding) -> String {
-    let servers = forwarding.each_server(" ", SocketAddr::to_string);
+    let name = forwarding.name_suffix();
+    let servers = forwarding.each_server(" ", |it| format!("{it}{name}"));
     let zones = forwarding.each_zone(" ", |zone| format!("~{zone}"));
+    let tls = forwarding.tls.as_ref().map_or(String::new(), |tls| {
+        let ca_file = tls.ca_file.as_deref().unwrap_or("your CA's certificate");
+        format!(
+            "\
+# systemd-resolved trusts only the system's CAs: copy {ca_file} to
+# /usr/local/share/ca-certificates/herald.crt and run update-ca-certificates.
+# This setting is also the default for links: set DNSOverTLS=no on those whose servers lack TLS.
+DNSOverTLS=yes
+"
+        )
+    });
     format!(
         "\
 # Save as /etc/systemd/resolved.conf.d/herald.conf and restart systemd-resolved.
@@ -91,7 +126,7 @@ fn systemd_resolved(forwarding: &Forwarding) -> String {
 [Resolve]
 DNS={servers}
 Domains={zones}
-"
+{tls}"
     )
 }
 
@@ -125,11 +160,24 @@ fn unbound(forwarding: &Forwarding) -> String {
     let insecure = per_zone("domain-insecure", "");
     let private = per_zone("private-domain", "");
     let local = per_zone("local-zone", " transparent");
+    let name = forwarding.name_suffix();
     let servers = forwarding.each_server("\n", |it| {
-        format!("    stub-addr: {}@{}", it.ip(), it.port())
+        format!("    stub-addr: {}@{}{name}", it.ip(), it.port())
     });
+    let (trust, use_tls) = forwarding
+        .tls
+        .as_ref()
+        .map_or_else(Default::default, |tls| {
+            let trust = match &tls.ca_file {
+                Some(path) => {
+                    format!("    # Applies to all zones.\n    tls-cert-bundle: \"{path}\"\n")
+                }
+                None => "    tls-system-cert: yes\n".to_owned(),
+            };
+            (trust, "\n    stub-tls-upstream: yes")
+        });
     let stubs = forwarding.each_zone("\n", |zone| {
-        format!("stub-zone:\n    name: \"{zone}.\"\n{servers}")
+        format!("stub-zone:\n    name: \"{zone}.\"\n{servers}{use_tls}")
     });
     let loopback = if forwarding.servers.iter().any(|it| it.ip().is_loopback()) {
         "    # Lets Unbound query an agent on this machine.\n    do-not-query-localhost: no\n"
@@ -140,7 +188,7 @@ fn unbound(forwarding: &Forwarding) -> String {
         "\
 # Save as /etc/unbound/unbound.conf.d/herald.conf and restart Unbound.
 server:
-{loopback}    # herald does not sign its answers.
+{loopback}{trust}    # herald does not sign its answers.
 {insecure}
     # Lets private addresses pass private-address.
 {private}
@@ -203,7 +251,22 @@ fn coredns(forwarding: &Forwarding) -> Result<String> {
 fn knot(forwarding: &Forwarding) -> Result<String> {
     forwarding.validate_server_count("Knot Resolver", MAX_KNOT_SERVERS)?;
     let zones = forwarding.each_zone(", ", |zone| format!("'{zone}.'"));
-    let servers = forwarding.each_server(", ", |it| format!("'{}@{}'", it.ip(), it.port()));
+    let servers = forwarding.each_server(", ", |it| {
+        let address = format!("'{}@{}'", it.ip(), it.port());
+        let Some(Tls { name, ca_file }) = &forwarding.tls else {
+            return address;
+        };
+        let ca_file = ca_file.as_ref().map(|path| format!(", ca_file='{path}'"));
+        format!(
+            "{{{address}, hostname='{name}'{}}}",
+            ca_file.unwrap_or_default()
+        )
+    });
+    let action = if forwarding.tls.is_some() {
+        "TLS_FORWARD"
+    } else {
+        "FORWARD"
+    };
     Ok(format!(
         "\
 -- Add to /etc/knot-resolver/kresd.conf, above other policy rules, and restart Knot Resolver 5.
@@ -215,7 +278,7 @@ herald = policy.todnames(herald)
 -- The cache would keep answers for 5 s, and may hold the root's proof that the domain is missing.
 policy.add(policy.suffix(policy.FLAGS({{'NO_CACHE'}}), herald))
 -- FORWARD tries the next agent after a SERVFAIL; STUB does not.
-policy.add(policy.suffix(policy.FORWARD({{{servers}}}), herald))
+policy.add(policy.suffix(policy.{action}({{{servers}}}), herald))
 "
     ))
 }

@@ -450,7 +450,7 @@ fn unsupported_settings_are_rejected_unless_off() {
         load_error("{\n\"primary_gateways\": [\"192.0.2.1\"]}"),
         "c.json:2: primary_gateways: is not supported yet"
     );
-    assert!(load_error(r#"{"ports": {"https": 8501}}"#).contains("ports.https: is not supported"));
+    assert!(load_error(r#"{"ports": {"grpc": 8502}}"#).contains("ports.grpc: is not supported"));
     assert!(load_error(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
     assert!(load_error(r#"{"disable_update_check": false}"#).contains("not supported yet"));
     assert!(load_error(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));

@@ -3,6 +3,8 @@
 
 use rcgen::{CertificateParams, KeyPair};
 
+use herald_base::tls::{TlsConfig, TlsVersion};
+
 use super::*;
 
 /// Creates a directory with a self-signed certificate and its key.
@@ -34,7 +36,7 @@ fn only_servers_have_rpc_config() {
     assert_eq!(rpc.handshake_timeout, Duration::from_secs(5));
     assert_eq!((rpc.max_streams, rpc.max_request_bytes), (4_096, 4_194_304));
     assert!(rpc.tls.is_none() && !rpc.tls_only);
-    assert_eq!(server.tls, TlsConfig::default());
+    assert_eq!(server.tls.rpc(), TlsConfig::default());
     assert!(read(r#"{"server": false}"#).unwrap().rpc.is_none());
     // A client agent ignores these RPC server settings, which would be errors on a server.
     let client = r#"{"server": false, "ports": {"server": -1}, "verify_incoming": true}"#;
@@ -71,20 +73,25 @@ fn invalid_rpc_settings_are_rejected_with_location() {
         ),
         (r#""cert_file": 1"#, "cert_file: expected a string, found 1"),
         (
-            r#""tls": {"https": {"cert_file": "x"}}"#,
-            "tls.https: is not supported yet",
+            r#""tls": {"grpc": {"cert_file": "x"}}"#,
+            "tls.grpc: is not supported yet",
         ),
         (
-            r#""tls": {"defaults": {"tls_min_version": "TLSv1_3"}}"#,
-            "tls.defaults.tls_min_version: is not supported yet",
+            r#""tls": {"defaults": {"tls_min_version": "TLSv1_1"}}"#,
+            r#"tls.defaults.tls_min_version: "TLSv1_1" is neither TLSv1_2 nor TLSv1_3"#,
         ),
         (
             r#""tls": {"internal_rpc": {"verify_incomming": true}}"#,
             "invalid config key tls.internal_rpc.verify_incomming, did you mean verify_incoming?",
         ),
         (
-            r#""verify_incoming_https": true"#,
-            "verify_incoming_https: is not supported yet",
+            r#""ports": {"https": 8501}"#,
+            "ports.https: needs cert_file and key_file, in tls.defaults or tls.https; `herald tls \
+             cert create` creates them",
+        ),
+        (
+            r#""ports": {"dns": -1, "dns_tls": 8853}"#,
+            "ports.dns_tls: needs ports.dns, which is disabled",
         ),
     ] {
         let text = load_error(&format!("{{\n{keys}}}"));
@@ -112,14 +119,14 @@ fn tls_settings_accept_legacy_and_new_names() {
         cert_file: path("c.pem"),
         key_file: path("k.pem"),
         ca_file: path("c.pem"),
-        ca_path: None,
         verify_incoming: true,
         verify_outgoing: true,
         verify_server_hostname: true,
+        ..TlsConfig::default()
     };
     for text in [old, new, both] {
         let config = read_in(&directory, text).unwrap();
-        assert_eq!(config.tls, expected, "{text}");
+        assert_eq!(config.tls.rpc(), expected, "{text}");
         let rpc = config.rpc.unwrap();
         assert!(rpc.tls.is_some() && rpc.tls_only);
     }
@@ -135,6 +142,55 @@ fn tls_settings_accept_legacy_and_new_names() {
     directory.write("a.pem", &certificate.pem());
     let config = read_in(&directory, authorities_only).unwrap();
     assert!(config.rpc.unwrap().tls.is_none() && config.tls.verify_outgoing);
+}
+
+#[test]
+fn most_specific_section_applies_to_each_protocol() {
+    let directory = certificates();
+    let text = r#"{"tls": {"defaults": {"cert_file": "D/c.pem", "key_file": "D/k.pem",
+            "ca_file": "D/c.pem", "tls_min_version": "TLSv1_3"},
+        "https": {"tls_min_version": "TLSv1_2"}, "dns": {"cert_file": "D/d.pem"}}}"#;
+    let tls = read_in(&directory, text).unwrap().tls;
+    let selected = [Protocol::Rpc, Protocol::Https, Protocol::Dns].map(|protocol| {
+        let settings = tls.select(protocol);
+        (settings.cert_file.unwrap(), settings.min_version)
+    });
+    let expected = [
+        ("c.pem", TlsVersion::Tls13),
+        ("c.pem", TlsVersion::Tls12),
+        ("d.pem", TlsVersion::Tls13),
+    ];
+    assert_eq!(selected, expected.map(|it| (directory.0.join(it.0), it.1)));
+}
+
+#[test]
+fn each_spelling_of_verify_incoming_applies_to_its_protocols() {
+    let directory = certificates();
+    for (keys, rpc_https_dns) in [
+        (r#""verify_incoming": true"#, [true, true, false]),
+        (r#""verify_incoming_rpc": true"#, [true, false, false]),
+        (r#""verify_incoming_https": true"#, [false, true, false]),
+        (
+            r#""tls": {"defaults": {"verify_incoming": true}}"#,
+            [true, true, false],
+        ),
+        (
+            r#""tls": {"dns": {"verify_incoming": true}}"#,
+            [false, false, true],
+        ),
+        (
+            r#""tls": {"defaults": {"verify_incoming": true}, "https": {"verify_incoming": false}}"#,
+            [true, false, false],
+        ),
+    ] {
+        let files = r#""cert_file": "D/c.pem", "key_file": "D/k.pem", "ca_file": "D/c.pem""#;
+        let tls = read_in(&directory, &format!("{{{files}, {keys}}}"))
+            .unwrap()
+            .tls;
+        let protocols = [Protocol::Rpc, Protocol::Https, Protocol::Dns];
+        let actual = protocols.map(|protocol| tls.select(protocol).verify_incoming);
+        assert_eq!(actual, rpc_https_dns, "{keys}");
+    }
 }
 
 #[test]

@@ -400,15 +400,13 @@ pub const UNSUPPORTED: &str = "is not supported yet";
 
 /// Pairs of a key and a value that requests what herald does anyway, such as a protocol version
 /// that it speaks, or its only partition or namespace.
-const NO_OP_VALUES: [(&str, &str); 8] = [
+const NO_OP_VALUES: [(&str, &str); 6] = [
     ("backend", "default"),
     ("namespace", "default"),
     ("partition", "default"),
     ("protocol", "2"),
     ("protocol", "3"),
     ("raft_protocol", "3"),
-    ("tls_min_version", "TLSv1_2"),
-    ("tls_min_version", "tls12"),
 ];
 
 /// Returns whether the value leaves the feature off, or requests what herald does anyway.

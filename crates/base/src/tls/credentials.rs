@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
@@ -49,14 +50,14 @@ pub enum CredentialsError {
 }
 
 /// The certificate and key that one side presents.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Identity<'a> {
     certificate: &'a Path,
     key: &'a Path,
     /// The certificate and its intermediates.
     chain: Vec<CertificateDer<'static>>,
     /// The certificate's private key.
-    private_key: PrivateKeyDer<'static>,
+    private_key: Arc<PrivateKeyDer<'static>>,
 }
 
 impl<'a> Identity<'a> {
@@ -72,8 +73,17 @@ impl<'a> Identity<'a> {
             certificate,
             key,
             chain,
-            private_key,
+            private_key: Arc::new(private_key),
         })
+    }
+
+    /// Returns when the first certificate of the chain expires, in seconds since the Unix epoch.
+    pub(super) fn expiry(&self) -> Option<i64> {
+        let parsed = self.chain.iter();
+        let parsed = parsed.filter_map(|it| x509_parser::parse_x509_certificate(it).ok());
+        parsed
+            .map(|(_, it)| it.validity().not_after.timestamp())
+            .min()
     }
 
     /// Passes the chain and key to rustls through `install`, and names the files in any error.
@@ -85,7 +95,7 @@ impl<'a> Identity<'a> {
         ) -> Result<T, rustls::Error>,
     ) -> Result<T, CredentialsError> {
         let path = self.certificate.to_owned();
-        install(self.chain, self.private_key).map_err(|source| match source {
+        install(self.chain, self.private_key.clone_key()).map_err(|source| match source {
             // A mismatch involves both files, so its error names both.
             rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch) => {
                 CredentialsError::Mismatch {
@@ -121,7 +131,7 @@ pub(crate) fn load_roots(
 }
 
 /// Lists the files of a CA directory in name order. An empty directory is an error.
-fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
+pub(super) fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
     let kind = "CA directory";
     let to_error = |error: io::Error| read_error(kind, directory, error);
     let mut files = Vec::new();

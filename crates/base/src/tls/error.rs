@@ -43,11 +43,20 @@ pub fn explain_handshake_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), describe(error))
 }
 
-/// Returns the rustls message, except for certificate errors whose wording is cryptic.
+/// Returns the rustls message, except for errors whose wording is cryptic.
 fn describe(error: &io::Error) -> String {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    let Some(rustls::Error::InvalidCertificate(cause)) = inner else {
-        return error.to_string();
+    use io::ErrorKind::{ConnectionReset, UnexpectedEof};
+    let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(cause)) => cause,
+        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+            return "the peer does not use TLS".to_owned();
+        }
+        None if matches!(error.kind(), UnexpectedEof | ConnectionReset) => {
+            return "the peer closed the connection during the TLS handshake; it may have no \
+                    certificate or not use TLS"
+                .to_owned();
+        }
+        _ => return error.to_string(),
     };
     match cause {
         rustls::CertificateError::UnknownIssuer => {

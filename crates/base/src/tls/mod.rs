@@ -1,18 +1,21 @@
 //! Certificates, and TLS for clients and servers.
 //!
 //! The submodule `credentials` reads PEM files, and `trust` decides which servers a client accepts.
-//! `cluster` is TLS on the server RPC port (8300); `client` is TLS for the command line.
+//! `endpoint` is TLS on one of an agent's ports, and `settings` reads its configuration. `client`
+//! is TLS for the command line.
 
 mod client;
-mod cluster;
 mod credentials;
+mod endpoint;
 mod error;
 mod settings;
 mod trust;
+mod version;
 
 pub use self::client::{TlsClient, TlsSettings};
-pub use self::cluster::{Tls, TlsConfig};
 pub use self::credentials::CredentialsError;
+pub use self::endpoint::{FileVersions, Renewal, Tls, TlsConfig};
 pub use self::error::{TlsError, explain_handshake_error};
-pub use self::settings::setting_as_written;
+pub use self::settings::{AgentTlsConfig, PerProtocol, Protocol};
 pub use self::trust::{Trust, system_roots};
+pub use self::version::TlsVersion;

@@ -11,6 +11,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 
 use super::credentials::Identity;
 use super::error::TlsError;
+use super::version::TlsVersion;
 
 /// Which server certificates a client accepts. The server must always hold the certificate's key.
 pub enum Trust {
@@ -29,6 +30,15 @@ impl Trust {
     /// # Errors
     /// [`TlsError`] if rustls rejects the trusted CAs, the protocol versions or the identity.
     pub fn client_config(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
+        self.client_config_from(TlsVersion::default(), identity)
+    }
+
+    /// Like [`Trust::client_config`], but uses no protocol version older than `min_version`.
+    pub(super) fn client_config_from(
+        self,
+        min_version: TlsVersion,
+        identity: Option<Identity<'_>>,
+    ) -> Result<ClientConfig, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let any_name = |authorities| {
@@ -46,7 +56,7 @@ impl Trust {
         };
         // rustls calls every custom verifier dangerous, even its own WebPKI verifier.
         let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(&min_version.and_later())
             .map_err(TlsError::Versions)?
             .dangerous()
             .with_custom_certificate_verifier(verifier);

@@ -1,11 +1,12 @@
 //! Configuration of the DNS engine: listen addresses and resource limits.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use herald_base::activation::InheritedSockets;
 use herald_base::document::keys;
+use herald_base::tls::Tls;
 
 keys! {
     /// Settings of the engine.
@@ -15,6 +16,11 @@ keys! {
         addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()],
         /// Port for all addresses. With 0 the system picks one that is free on all of them.
         port: u16 = 8600,
+        /// Addresses to listen on for DNS over TLS (`addresses.dns_tls` and `ports.dns_tls`).
+        listen_tls: Vec<SocketAddr>
+            => derived::<Vec<_>>().shown_as("DNSTLSAddrs", |all| all.iter().map(as_tcp_url).collect()),
+        /// The certificate for `listen_tls`. Without one, those addresses are not bound.
+        tls: Option<Tls>,
         /// Number of threads that answer UDP queries; 0 selects the default. Default: one for each
         /// core that the process may use.
         workers: Option<NonZeroUsize>
@@ -55,6 +61,8 @@ keys! {
         max_client_connections: usize = 256,
         /// A new connection that sends nothing is closed after this long.
         first_byte_timeout: Duration = Duration::from_secs(2),
+        /// Time allowed for the handshake of DNS over TLS.
+        handshake_timeout: Duration = Duration::from_secs(5),
         /// A message must be complete this long after its first byte.
         message_timeout: Duration = Duration::from_secs(2),
         /// A connection is closed this long after its last answer (RFC 7766 §6.2.3).

@@ -75,6 +75,8 @@ metrics! {
         pub(crate) connections: Gauge = "dns_tcp_connections", "Open TCP connections";
         pub(crate) tcp_rejected: Counter
             = "dns_tcp_rejected", "TCP connections rejected because too many were open";
+        pub(crate) failed_handshakes: Counter
+            = "dns_tls_handshakes_failed", "DNS over TLS connections whose handshake failed or timed out";
         pub(crate) accept_errors: Counter
             = "dns_tcp_accept_errors", "Failed attempts to accept a TCP connection";
         pub(crate) slow_path_rejected: Counter

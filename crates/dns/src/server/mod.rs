@@ -55,6 +55,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
+    tls_addresses: Vec<SocketAddr>,
     workers: usize,
     metrics: Arc<DnsMetrics>,
 }
@@ -63,6 +64,11 @@ impl Handle {
     /// Returns the UDP and TCP listen addresses, in configuration order.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
+    }
+
+    /// Returns the listen addresses of DNS over TLS, in configuration order.
+    pub fn tls_addresses(&self) -> &[SocketAddr] {
+        &self.tls_addresses
     }
 
     /// Returns the number of UDP worker threads.
@@ -115,6 +121,7 @@ pub fn start<H: Handler>(
     let workers = config.worker_count();
     let bound = socket::bind(config, workers)?;
     let addresses = bound.iter().map(|bound| bound.address).collect();
+    let (tls_addresses, tls_listeners): (_, Vec<_>) = socket::bind_tls(config)?.into_iter().unzip();
     let udp_sockets = bound.iter().flat_map(|bound| &bound.udp_sockets);
     let dns_metrics = DnsMetrics::new(workers, udp_sockets.cloned().collect(), metrics);
     let handlers: HandlerFactory<H> = Arc::new(handlers);
@@ -144,12 +151,15 @@ pub fn start<H: Handler>(
         })?;
     }
     let server = tcp::Server::new(&config.tcp, handler_pool, slow_path, &dns_metrics, tasks);
-    for bound in bound {
-        let listener = TcpListener::from_std(bound.listener)?;
-        tasks.spawn(Arc::clone(&server).accept(listener, tasks.clone()));
+    let plain = bound.into_iter().map(|bound| (bound.listener, None));
+    let encrypted = tls_listeners.into_iter().map(|it| (it, config.tls.clone()));
+    for (listener, tls) in plain.chain(encrypted) {
+        let listener = TcpListener::from_std(listener)?;
+        tasks.spawn(Arc::clone(&server).accept(listener, tls, tasks.clone()));
     }
     Ok(Handle {
         addresses,
+        tls_addresses,
         workers,
         metrics: dns_metrics,
     })

@@ -110,33 +110,54 @@ fn bind_one(
     config: &Config,
     workers: usize,
 ) -> Result<BoundSockets, BindError> {
-    let bind_error = |transport, address| {
-        move |source| BindError {
-            address,
-            transport,
-            source,
-        }
-    };
-    let only_v6 = address.is_ipv6() && !is_dual_stack(address, config);
-    let listener = match config.sockets.take_tcp(address) {
-        Some(listener) => listener.set_nonblocking(true).map(|()| listener),
-        // Hand a new listener to the service manager, so that the next agent can inherit it.
-        None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
-    };
-    let listener = listener.map_err(bind_error("tcp", address))?;
+    let only_v6 = address.is_ipv6() && !is_dual_stack(address, config.addresses.iter().copied());
     // With port 0, this is where the port for the UDP sockets becomes known.
-    let address = listener.local_addr().map_err(bind_error("tcp", address))?;
+    let (address, listener) = bind_tcp(address, only_v6, config)?;
     let inherited = config.sockets.take_udp(address);
     let udp_sockets = if inherited.is_empty() {
         share_port(address, only_v6, config, workers)
     } else {
         adopt_all(inherited, address, config, workers)
     };
-    let udp_sockets = udp_sockets.map_err(bind_error("udp", address))?;
+    let udp_sockets = udp_sockets.map_err(|source| BindError {
+        address,
+        transport: "udp",
+        source,
+    })?;
     Ok(BoundSockets {
         address,
         listener,
         udp_sockets,
+    })
+}
+
+/// Binds the addresses for DNS over TLS, if there is a certificate. Returns each listener with its
+/// actual address.
+pub(crate) fn bind_tls(config: &Config) -> Result<Vec<(SocketAddr, TcpListener)>, BindError> {
+    let addresses = config.listen_tls.iter().filter(|_| config.tls.is_some());
+    let bind = |address: &SocketAddr| {
+        let is_dual_stack = is_dual_stack(*address, addresses.clone().map(SocketAddr::ip));
+        bind_tcp(*address, address.is_ipv6() && !is_dual_stack, config)
+    };
+    addresses.clone().map(bind).collect()
+}
+
+/// Inherits or binds a TCP listener, and returns it with its actual address.
+fn bind_tcp(
+    address: SocketAddr,
+    only_v6: bool,
+    config: &Config,
+) -> Result<(SocketAddr, TcpListener), BindError> {
+    let listener = match config.sockets.take_tcp(address) {
+        Some(listener) => listener.set_nonblocking(true).map(|()| listener),
+        // Hand a new listener to the service manager, so that the next agent can inherit it.
+        None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
+    };
+    let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    bound.map_err(|source| BindError {
+        address,
+        transport: "tcp",
+        source,
     })
 }
 
@@ -170,8 +191,8 @@ fn share_port(
 /// Returns whether `address` is `::` with no IPv4 address configured, in which case it covers IPv4
 /// too. Alongside an IPv4 address it covers only IPv6, since two sockets cannot bind the same
 /// address.
-fn is_dual_stack(address: SocketAddr, config: &Config) -> bool {
-    address.ip().is_unspecified() && config.addresses.iter().all(IpAddr::is_ipv6)
+fn is_dual_stack(address: SocketAddr, mut configured: impl Iterator<Item = IpAddr>) -> bool {
+    address.ip().is_unspecified() && configured.all(|ip| ip.is_ipv6())
 }
 
 fn listen(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {

@@ -1,4 +1,5 @@
-//! DNS over TCP: any number of length-prefixed messages per connection (RFC 7766).
+//! DNS over TCP: any number of length-prefixed messages per connection (RFC 7766). DNS over
+//! TLS (RFC 7858) is the same after a handshake, and shares the connection limits.
 //!
 //! This module handles framing, timeouts and connection limits. Answers come from the same
 //! [`Handler`] as for UDP, or from the slow path, whose tasks may wait for other servers. Later
@@ -17,16 +18,18 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::FuturesUnordered;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
-use herald_base::conn_limit::{ConnectionLimiter, ConnectionPermit};
+use herald_base::conn_limit::ConnectionLimiter;
 use herald_base::log::OncePerAddress;
+use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
+use herald_base::tls::Tls;
 
 use super::config::TcpLimits;
 use super::handler_pool::HandlerPool;
@@ -34,6 +37,7 @@ use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::wire::encode::rtype;
+use crate::wire::padding;
 use crate::wire::question::HEADER_BYTES;
 
 /// Buffered answers are flushed when they reach this size, or when no further query has arrived.
@@ -61,15 +65,27 @@ pub(crate) struct Server<H> {
 }
 
 /// One connection.
-struct Connection<H> {
+struct Connection<H, S> {
     server: Arc<Server<H>>,
-    stream: TcpStream,
+    stream: S,
     peer: SocketAddr,
+    padding: Padding,
     incoming: Vec<u8>,
     outgoing: Vec<u8>,
     /// Answers that may be waiting for a recursor, with their queries' arrival times. The slow path
     /// bounds their number.
     pending: FuturesUnordered<BoxFuture<'static, (Option<Vec<u8>>, Instant)>>,
+}
+
+/// Whether a connection pads its answers, to hide their length from observers (RFC 7830).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Padding {
+    /// The connection is not encrypted, so padding would hide nothing.
+    Useless,
+    /// The connection is encrypted, but no query has been padded so far.
+    NotRequested,
+    /// A query was padded, so all answers with an OPT record are.
+    Requested,
 }
 
 /// What the connection does after the handler has seen a query.
@@ -122,10 +138,15 @@ impl<H: Handler> Server<H> {
     }
 
     /// Accepts connections until the agent stops.
-    pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, tasks: Tasks) {
+    pub(crate) async fn accept(
+        self: Arc<Self>,
+        listener: TcpListener,
+        tls: Option<Tls>,
+        tasks: Tasks,
+    ) {
         loop {
             match listener.accept().await {
-                Ok((stream, peer)) => self.admit(stream, peer, &tasks),
+                Ok((stream, peer)) => self.admit(stream, peer, tls.as_ref(), &tasks),
                 Err(error) => {
                     self.metrics.engine.accept_errors.inc();
                     tracing::warn!(%error, "cannot accept DNS connections");
@@ -136,7 +157,13 @@ impl<H: Handler> Server<H> {
     }
 
     /// Starts serving a new connection, or closes it if too many are open.
-    fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
+    fn admit(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        tls: Option<&Tls>,
+        tasks: &Tasks,
+    ) {
         let Ok(permit) = self.clients.try_acquire(peer.ip()) else {
             self.metrics.engine.tcp_rejected.inc();
             // Log once per address, so that a connection flood cannot flood the log.
@@ -145,25 +172,66 @@ impl<H: Handler> Server<H> {
             }
             return;
         };
-        let connection = Connection {
-            server: Arc::clone(self),
-            stream,
-            peer,
-            incoming: Vec::new(),
-            outgoing: Vec::new(),
-            pending: FuturesUnordered::new(),
-        };
+        // Answers are written whole, so Nagle's algorithm would only add delay.
+        let _ = stream.set_nodelay(true);
+        let guards = (GaugeGuard::new(&self.metrics.engine.connections), permit);
+        let server = Arc::clone(self);
         // The connection watches the stop signal itself, and finishes the answers in flight.
-        tasks.spawn_draining(connection.run(permit));
+        match tls.cloned() {
+            None => tasks.spawn_draining(async move {
+                Connection::new(server, stream, peer, Padding::Useless)
+                    .run()
+                    .await;
+                drop(guards);
+            }),
+            Some(tls) => tasks.spawn_draining(async move {
+                server.serve_tls(&tls, stream, peer).await;
+                drop(guards);
+            }),
+        }
+    }
+
+    /// Completes the TLS handshake, and then serves the connection.
+    async fn serve_tls(self: Arc<Self>, tls: &Tls, stream: TcpStream, peer: SocketAddr) {
+        let handshake = timeout(self.limits.handshake_timeout, tls.accept(stream));
+        let Some(result) = self.stopping.run_until_cancelled(handshake).await else {
+            return;
+        };
+        match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(mut stream) => {
+                let write_timeout = self.limits.write_timeout;
+                Connection::new(self, &mut stream, peer, Padding::NotRequested)
+                    .run()
+                    .await;
+                // Send `close_notify`, or the client could not tell the end from an attack.
+                drop(timeout(write_timeout, stream.shutdown()).await);
+            }
+            Err(error) => {
+                self.metrics.engine.failed_handshakes.inc();
+                // A resolver that rejects the certificate only lets its own clients time out, so
+                // this line may be the only trace of the cause.
+                if self.rejection_log.should_log(peer.ip()) {
+                    tracing::warn!(client = %peer.ip(), "a DNS over TLS handshake failed: {error}");
+                }
+            }
+        }
     }
 }
 
-impl<H: Handler> Connection<H> {
-    async fn run(mut self, _permit: ConnectionPermit) {
-        let server = Arc::clone(&self.server);
-        server.metrics.engine.connections.inc();
-        // Answers are written whole, so Nagle's algorithm would only add delay.
-        let _ = self.stream.set_nodelay(true);
+impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
+    fn new(server: Arc<Server<H>>, stream: S, peer: SocketAddr, padding: Padding) -> Self {
+        Self {
+            server,
+            stream,
+            peer,
+            padding,
+            incoming: Vec::new(),
+            outgoing: Vec::new(),
+            pending: FuturesUnordered::new(),
+        }
+    }
+
+    async fn run(&mut self) {
         let Err(closed) = self.serve().await;
         // A client that has only closed its sending side still expects its answers. After a failed
         // write, though, the stream may end in the middle of a message, so nothing more is sent. In
@@ -177,7 +245,6 @@ impl<H: Handler> Connection<H> {
             }
         }
         tracing::trace!(peer = %self.peer, %closed, "DNS connection closed");
-        server.metrics.engine.connections.dec();
     }
 
     /// Reads and answers queries until there is a reason to close the connection.
@@ -270,6 +337,9 @@ impl<H: Handler> Connection<H> {
         let start = clock::now();
         shard.received.add_atomic(1);
         let query = self.incoming.get(range).unwrap_or_default();
+        if self.padding == Padding::NotRequested && padding::is_padded(query) {
+            self.padding = Padding::Requested;
+        }
         let received = ReceivedQuery {
             length: query.len(),
             transport: Transport::Tcp,
@@ -305,7 +375,7 @@ impl<H: Handler> Connection<H> {
                 }
             };
             let answer = buffer.get(..bytes).unwrap_or_default();
-            push(&mut self.outgoing, answer, shard, start);
+            push(&mut self.outgoing, answer, self.padding, shard, start);
             NextStep::Answered
         });
         match next_step {
@@ -354,7 +424,8 @@ impl<H: Handler> Connection<H> {
     /// Appends the slow path's answer to a query that arrived at `start`.
     fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
         if let Some(answer) = answer {
-            push(&mut self.outgoing, answer, &self.server.metrics.tcp, start);
+            let shard = &self.server.metrics.tcp;
+            push(&mut self.outgoing, answer, self.padding, shard, start);
         }
     }
 
@@ -362,7 +433,11 @@ impl<H: Handler> Connection<H> {
         if self.outgoing.is_empty() {
             return Ok(());
         }
-        let write = self.stream.write_all(&self.outgoing);
+        let write = async {
+            self.stream.write_all(&self.outgoing).await?;
+            // TLS buffers what is written.
+            self.stream.flush().await
+        };
         let written = timeout(self.server.limits.write_timeout, write).await;
         written.map_err(|_| CloseReason::Stalled)??;
         // Free the buffer, so that an idle connection holds no memory. After a failed write it
@@ -387,8 +462,15 @@ fn missing_bytes(bytes: &[u8]) -> usize {
 }
 
 /// Appends an answer and records it in the metrics.
-fn push(outgoing: &mut Vec<u8>, answer: &[u8], shard: &MetricsShard, start: Instant) {
-    frame(outgoing, answer);
+fn push(
+    outgoing: &mut Vec<u8>,
+    answer: &[u8],
+    padding: Padding,
+    shard: &MetricsShard,
+    start: Instant,
+) {
+    let padded = (padding == Padding::Requested).then(|| padding::pad(answer));
+    frame(outgoing, padded.flatten().as_deref().unwrap_or(answer));
     shard.record_answer(answer, clock::now() - start, ShardCounter::add_atomic);
 }
 

@@ -5,5 +5,6 @@ pub(crate) mod edns;
 pub(crate) mod encode;
 pub(crate) mod message;
 pub(crate) mod name;
+pub(crate) mod padding;
 pub(crate) mod question;
 pub(crate) mod response;

@@ -1,20 +1,23 @@
 //! Builds this agent's gossip tags, and parses the tags of other members to recognise servers.
 //!
-//! Consul agents read these tags too, so their names and formats follow Consul. Three tags are
+//! Consul agents read these tags too, so their names and formats follow Consul. Four tags are
 //! specific to herald, and Consul agents ignore them. `impl` (`herald/VERSION`) identifies herald
 //! agents. `cmd` is the number of the newest kind of Raft command that a server can apply.
-//! [`RAFT_STOPPED`] marks a server that no longer applies the Raft log.
+//! [`RAFT_STOPPED`] marks a server that no longer applies the Raft log, and `tls` holds an
+//! agent's [`TlsMode`].
 //!
 //! **Invariant**: peers' tags are untrusted strings until parsed here. A member whose tags do not
 //! parse as a server's is not a server.
 
 mod server;
+mod tls;
 
 use herald_types::{Datacenter, Member, NodeId, NodeName};
 
 use super::node::Tags;
 
 pub use server::{Build, Server};
+pub use tls::{Incoming, Outgoing, TlsMismatch, TlsMode, tls_mismatches};
 
 /// The value of the `build` tag. It starts with the Consul release whose features peers may rely
 /// on. The part after the colon identifies the build.

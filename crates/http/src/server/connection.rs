@@ -45,6 +45,11 @@ impl Phase {
         Self(AtomicU8::new(HEADER))
     }
 
+    /// Returns a phase without a read timeout, for HTTP/2, whose requests overlap.
+    pub(crate) fn multiplexed() -> Self {
+        Self(AtomicU8::new(RECEIVING))
+    }
+
     /// Marks a request as in flight until the guard, which is moved into its response, is dropped.
     /// The body may still be arriving; see [`RequestBody`].
     pub(crate) fn start_request(self: &Arc<Self>) -> RequestGuard {
@@ -137,14 +142,14 @@ impl<B: HttpBody + Unpin> HttpBody for RequestBody<B> {
 
 /// A response body that keeps its request in flight until it has been sent.
 #[derive(Debug)]
-pub(crate) struct ResponseBody {
+pub(crate) struct ResponseBody<G> {
     body: Body,
-    _guard: RequestGuard,
+    _guard: G,
 }
 
-impl ResponseBody {
+impl<G> ResponseBody<G> {
     /// Wraps `body` so that the guard is dropped with it.
-    pub(crate) fn new(body: Body, guard: RequestGuard) -> Self {
+    pub(crate) fn new(body: Body, guard: G) -> Self {
         Self {
             body,
             _guard: guard,
@@ -152,7 +157,7 @@ impl ResponseBody {
     }
 }
 
-impl HttpBody for ResponseBody {
+impl<G: Unpin> HttpBody for ResponseBody<G> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -225,7 +230,11 @@ impl<S> TimeoutStream<S> {
         S: AsyncWrite + Unpin,
     {
         if self.expired == Some(Limit::HeaderTime) {
-            let sent = self.stream.write_all(HEADER_TIMEOUT_RESPONSE);
+            let sent = async {
+                self.stream.write_all(HEADER_TIMEOUT_RESPONSE).await?;
+                // TLS buffers what is written.
+                self.stream.flush().await
+            };
             // Best effort: the client may not be reading.
             drop(tokio::time::timeout(LINGER_TIMEOUT, sent).await);
         }

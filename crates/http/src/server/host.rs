@@ -140,6 +140,10 @@ fn request_host<B>(request: &Request<B>) -> ApiResult<Option<Authority>> {
     let field = match (fields.next(), fields.next()) {
         // `Host` is optional before HTTP/1.1.
         (None, _) if request.version() < Version::HTTP_11 => return Ok(None),
+        // HTTP/2 has the host in the `:authority` pseudo-header instead (RFC 9113 §8.3.1).
+        (None, _) if request.version() == Version::HTTP_2 && request.uri().host().is_some() => {
+            return Ok(request.uri().authority().cloned());
+        }
         (None, _) => return Err(ApiError::bad_request("request has no Host header")),
         (Some(field), None) => field,
         (Some(_), Some(_)) => {

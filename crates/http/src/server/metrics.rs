@@ -39,6 +39,8 @@ pub(crate) enum Limit {
     Connections,
     /// Connections per client address: 429.
     ClientConnections,
+    /// HTTP/2 requests in flight, in total or per client address: 429.
+    Requests,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -98,6 +100,8 @@ metrics! {
         limits: Counter[limit] = "http_limits",
             "Requests and connections rejected or closed, by the limit they hit";
         accepted: Counter = "http_connections_accepted", "Connections accepted";
+        pub(crate) failed_handshakes: Counter = "http_tls_handshakes_failed",
+            "HTTPS connections whose TLS handshake failed or timed out";
         pub(crate) open_connections: Gauge = "http_connections", "Connections open";
         pub(crate) blocking_queries: Gauge = "http_blocking_queries", "Blocking queries waiting for a change";
     }

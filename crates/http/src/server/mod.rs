@@ -3,6 +3,7 @@
 pub(crate) mod body;
 pub(crate) mod connection;
 pub(crate) mod host;
+mod https;
 pub(crate) mod in_process;
 pub(crate) mod local_hostnames;
 pub(crate) mod metrics;
@@ -19,13 +20,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, LOCATION};
-use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use axum::response::IntoResponse;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +37,7 @@ use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
+use herald_base::tls::Tls;
 
 use self::connection::{Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger};
 use self::host::HostPolicy;
@@ -89,6 +91,7 @@ pub(crate) async fn listen(
 pub(crate) fn serve(
     config: Config,
     listeners: Vec<(SocketAddr, TcpListener)>,
+    tls_listeners: Vec<(SocketAddr, TcpListener)>,
     router: Router,
     metrics: HttpMetrics,
     tasks: &Tasks,
@@ -100,6 +103,7 @@ pub(crate) fn serve(
     let max_rejections = (config.max_connections / 4).clamp(1, MAX_PENDING_REJECTIONS);
     let server = Arc::new(Server {
         clients: Arc::clone(&clients),
+        http2_requests: https::request_limiter(),
         rejection_permits: Arc::new(Semaphore::new(max_rejections)),
         rejection_log: OncePerAddress::default(),
         response_budget: ResponseBudget::new(config.max_response_bytes),
@@ -110,9 +114,14 @@ pub(crate) fn serve(
         host_policy: HostPolicy::new(config.allowed_hosts.clone()),
         config,
     });
-    for (_, listener) in listeners {
-        let server = Arc::clone(&server);
-        tasks.spawn(async move { server.accept(&listener).await });
+    for (listeners, tls) in [
+        (listeners, None),
+        (tls_listeners, server.config.tls.clone()),
+    ] {
+        for (_, listener) in listeners {
+            let (server, tls) = (Arc::clone(&server), tls.clone());
+            tasks.spawn(async move { server.accept(&listener, tls.as_ref()).await });
+        }
     }
     clients
 }
@@ -123,6 +132,8 @@ struct Server {
     router: Router,
     metrics: HttpMetrics,
     clients: Arc<ConnectionLimiter>,
+    /// Limits the HTTP/2 requests in flight, as `clients` does for HTTP/1.1.
+    http2_requests: Arc<ConnectionLimiter>,
     /// Limits how many rejected connections stay open to receive their error.
     rejection_permits: Arc<Semaphore>,
     /// Rate-limits the warnings about rejected connections, per client address.
@@ -133,10 +144,10 @@ struct Server {
 }
 
 impl Server {
-    async fn accept(self: &Arc<Self>, listener: &TcpListener) {
+    async fn accept(self: &Arc<Self>, listener: &TcpListener, tls: Option<&Tls>) {
         loop {
             match listener.accept().await {
-                Ok((stream, client)) => self.admit(stream, client),
+                Ok((stream, client)) => self.admit(stream, client, tls),
                 Err(error) => {
                     tracing::warn!("http cannot accept a connection: {error}");
                     // The error is likely to persist, and retrying immediately would spin.
@@ -147,25 +158,44 @@ impl Server {
     }
 
     /// Serves a new connection if the connection limits allow it, and otherwise rejects it.
-    fn admit(self: &Arc<Self>, stream: TcpStream, client: SocketAddr) {
+    fn admit(self: &Arc<Self>, stream: TcpStream, client: SocketAddr, tls: Option<&Tls>) {
         self.metrics.record_accepted();
-        match self.clients.try_acquire(client.ip()) {
-            Ok(permit) => {
-                let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
-                let server = Arc::clone(self);
-                // The connection handles shutdown itself, so that a response in flight is still
-                // sent.
-                self.tasks.spawn_draining(async move {
-                    serve_connection(&server, stream, client).await;
-                    drop(guards);
-                });
+        let permit = match self.clients.try_acquire(client.ip()) {
+            Ok(permit) => permit,
+            Err(reached) => {
+                let limit = match reached {
+                    LimitReached::All => Limit::Connections,
+                    LimitReached::Client => Limit::ClientConnections,
+                };
+                // An HTTPS client could read the error only after a handshake, which is too
+                // expensive for a connection that is over the limit.
+                return self.reject(tls.is_none().then_some(stream), client.ip(), limit);
             }
-            Err(LimitReached::All) => self.reject(stream, client.ip(), Limit::Connections),
-            Err(LimitReached::Client) => self.reject(stream, client.ip(), Limit::ClientConnections),
+        };
+        let Ok(local) = stream.local_addr() else {
+            return; // The client is gone.
+        };
+        // Disable Nagle's algorithm, so that a response does not wait for the client to acknowledge
+        // the previous one.
+        drop(stream.set_nodelay(true));
+        let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
+        let (server, local) = (Arc::clone(self), local.ip());
+        // The connection handles shutdown itself, so that a response in flight is still sent. There
+        // are two kinds of task, so that a plain connection does not pay for the size of TLS state.
+        match tls.cloned() {
+            None => self.tasks.spawn_draining(async move {
+                serve_http1(&server, stream, client, local).await;
+                drop(guards);
+            }),
+            Some(tls) => self.tasks.spawn_draining(async move {
+                https::serve(&server, &tls, stream, client, local).await;
+                drop(guards);
+            }),
         }
     }
 
-    fn reject(&self, mut stream: TcpStream, client: IpAddr, limit: Limit) {
+    /// Counts and logs a connection that is over `limit`, and sends an error on `stream`, if given.
+    fn reject(&self, stream: Option<TcpStream>, client: IpAddr, limit: Limit) {
         self.metrics.record_limit_hit(limit);
         let (status, text, hint) = match limit {
             Limit::ClientConnections => (
@@ -183,7 +213,8 @@ impl Server {
             tracing::warn!(%client, "rejected an HTTP connection: {text}; {hint}");
         }
         // During a flood, close without a response rather than run out of file descriptors.
-        let Ok(permit) = Arc::clone(&self.rejection_permits).try_acquire_owned() else {
+        let permit = Arc::clone(&self.rejection_permits).try_acquire_owned();
+        let (Ok(permit), Some(mut stream)) = (permit, stream) else {
             return;
         };
         // The response is formatted by hand, because this connection is never passed to hyper and
@@ -199,6 +230,15 @@ impl Server {
             }
             drop(permit);
         });
+    }
+
+    fn with_timeouts<S>(&self, stream: S, phase: &Arc<Phase>) -> TimeoutStream<S> {
+        let timeouts = Timeouts {
+            idle: self.config.idle_timeout,
+            header: self.config.header_timeout,
+            write: self.config.write_timeout,
+        };
+        TimeoutStream::new(stream, Arc::clone(phase), timeouts, self.metrics.clone())
     }
 
     fn builder(&self) -> http1::Builder {
@@ -218,29 +258,23 @@ impl Server {
     }
 }
 
-/// Serves the requests of one connection until it closes or the agent stops.
-async fn serve_connection(server: &Server, stream: TcpStream, client: SocketAddr) {
-    let Ok(local) = stream.local_addr() else {
-        return; // The client is gone.
-    };
-    // Disable Nagle's algorithm, so that a response does not wait for the client to acknowledge
-    // the previous one.
-    drop(stream.set_nodelay(true));
+/// Serves the HTTP/1.1 requests of one connection until it closes or the agent stops. `local` is the
+/// address on which the connection arrived.
+async fn serve_http1(
+    server: &Server,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    client: SocketAddr,
+    local: IpAddr,
+) {
     let phase = Arc::new(Phase::new());
-    let timeouts = Timeouts {
-        idle: server.config.idle_timeout,
-        header: server.config.header_timeout,
-        write: server.config.write_timeout,
-    };
-    let timed_stream =
-        TimeoutStream::new(stream, Arc::clone(&phase), timeouts, server.metrics.clone());
+    let timed_stream = server.with_timeouts(stream, &phase);
     let service = service_fn(|request: Request<Incoming>| {
         // The guard moves into the response body, so that the idle timeout starts only after
         // the response has been sent.
         let guard = phase.start_request();
         let request = request.map(|body| RequestBody::new(body, Arc::clone(&phase)));
         Box::pin(async move {
-            let response = handle_request(server, request, client, local.ip()).await;
+            let response = handle_request(server, request, client, local).await;
             Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guard)))
         })
     });
@@ -287,6 +321,7 @@ async fn handle_request(
     let timer = metrics::RequestTimer::start(request.method(), request.uri());
     // Take a second handle to the body now, because the router consumes the request.
     let (unread_body, is_read) = (request.body().share(), request.method().is_safe());
+    let version = request.version();
     let mut response = if let Err(error) = server.host_policy.check(&request, local) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
@@ -300,7 +335,10 @@ async fn handle_request(
     // write normally is not, because the write has already been applied and must not appear to have
     // failed. A handler can opt in with an `OverBudget` extension.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
-        let reserved = server.response_budget.reserve(response, client.ip()).await;
+        let reserved = server
+            .response_budget
+            .reserve(response, client.ip(), version)
+            .await;
         response = reserved.unwrap_or_else(|error| {
             server.metrics.record_limit_hit(Limit::ResponseMemory);
             error.into_response()
@@ -308,9 +346,9 @@ async fn handle_request(
     }
     let status = response.status().as_u16();
     server.metrics.record_response(timer, status);
-    let is_closing = response.headers().contains_key(CONNECTION);
-    // The connection can be reused only if the rest of the request body is consumed.
-    if !is_closing && !body::discard(unread_body).await {
+    // An HTTP/1.1 connection can be reused only if the rest of the request body is consumed.
+    let is_reused = version < Version::HTTP_2 && !response.headers().contains_key(CONNECTION);
+    if is_reused && !body::discard(unread_body).await {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }

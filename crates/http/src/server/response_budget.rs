@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use axum::body::{Body, Bytes, HttpBody as _};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Version};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 
@@ -13,6 +13,9 @@ use crate::error::{ApiError, ApiResult};
 
 /// Responses up to this size are exempt, because they fit in the socket buffer.
 const MAX_EXEMPT_BYTES: usize = 64 * 1024;
+/// The same for HTTP/2. It is lower because flow control can keep even a small response in memory,
+/// for each of a connection's many streams.
+const MAX_EXEMPT_HTTP2_BYTES: usize = 4 * 1024;
 
 /// The memory budget shared by the responses of all connections.
 #[derive(Debug)]
@@ -57,11 +60,20 @@ impl ResponseBudget {
     /// # Errors
     /// 503: the budget is exhausted; safe to retry. If the response has an [`OverBudget`]
     /// extension, its error is returned instead.
-    pub(crate) async fn reserve(&self, response: Response, client: IpAddr) -> ApiResult<Response> {
+    pub(crate) async fn reserve(
+        &self,
+        response: Response,
+        client: IpAddr,
+        version: Version,
+    ) -> ApiResult<Response> {
         // A stream has no known length and bounds its own buffer.
         let length = response.body().size_hint().exact().unwrap_or(0);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
-        if length <= MAX_EXEMPT_BYTES {
+        let max_exempt = match version {
+            Version::HTTP_2 => MAX_EXEMPT_HTTP2_BYTES,
+            _ => MAX_EXEMPT_BYTES,
+        };
+        if length <= max_exempt {
             return Ok(response);
         }
         let charged = length.min(self.max_client_bytes);

@@ -190,6 +190,7 @@ fn build_server(
         metrics: rpc_metrics,
         tls: config.tls,
         tls_only: config.tls_only,
+        rejection_log: OncePerAddress::default(),
         handshake_timeout: config.handshake_timeout.min(MAX_HANDSHAKE_TIMEOUT),
         request_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
         response_memory: serve::response_quota(),

@@ -1,15 +1,17 @@
-//! TLS on the server RPC port (8300), as server and client: the agent's certificate and the peers
-//! it trusts.
+//! TLS on one of an agent's ports, as server and, for RPC, as client: the agent's certificate and
+//! the peers it trusts.
 //!
 //! **Invariant**: a peer's certificate is verified only against the configured CAs, never against
 //! the system's.
-//!
-//! Source: Consul's documentation of these settings.
+//! **Invariant**: renewed files replace the old ones all at once or not at all. Connections that
+//! are already open are not affected.
 
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::client::verify_server_name;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
@@ -22,33 +24,37 @@ use herald_types::Datacenter;
 
 use super::credentials::{self, CredentialsError, Identity};
 use super::error::{TlsError, explain_handshake_error};
-use super::settings::{path, setting, verify_incoming};
 use super::trust::Trust;
-use crate::document::keys;
+use super::version::TlsVersion;
 
-keys! {
-    /// The TLS settings of port 8300.
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct TlsConfig {
-        /// PEM file of the agent's certificate and its chain. A server without a certificate
-        /// accepts no TLS connections.
-        cert_file: Option<PathBuf> => setting("cert_file").shown_as("CertFile", path),
-        /// PEM file of the private key for `cert_file`.
-        key_file: Option<PathBuf> => setting("key_file").shown_as("KeyFile", |_| "hidden".into()),
-        /// PEM file of the CAs that peer certificates are verified against.
-        ca_file: Option<PathBuf> => setting("ca_file").shown_as("CAFile", path),
-        /// Directory of PEM files of CAs. It is ignored if `ca_file` is set.
-        ca_path: Option<PathBuf> => setting("ca_path").shown_as("CAPath", path),
-        /// Makes a server require TLS and a client certificate on the server port.
-        verify_incoming: bool => verify_incoming().shown("VerifyIncoming"),
-        /// Uses TLS for connections to servers, and verifies their certificates.
-        verify_outgoing: bool => setting("verify_outgoing"),
-        /// Requires a server's certificate to be valid for `server.<datacenter>.<domain>`. Implies
-        /// `verify_outgoing`.
-        verify_server_hostname: bool
-            => setting("verify_server_hostname").shown("VerifyServerHostname"),
-    }
+/// The TLS settings of one port. [`AgentTlsConfig`](super::AgentTlsConfig) documents them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// PEM file of the certificate and its chain.
+    pub cert_file: Option<PathBuf>,
+    /// PEM file of the certificate's private key.
+    pub key_file: Option<PathBuf>,
+    /// PEM file of the trusted CAs.
+    pub ca_file: Option<PathBuf>,
+    /// Directory of PEM files of the trusted CAs. Ignored if `ca_file` is set.
+    pub ca_path: Option<PathBuf>,
+    /// The oldest protocol version to use.
+    pub min_version: TlsVersion,
+    /// Whether clients must present a certificate from a trusted CA.
+    pub verify_incoming: bool,
+    /// Whether servers must present a certificate from a trusted CA.
+    pub verify_outgoing: bool,
+    /// Whether a server's certificate must also have the name that servers have.
+    pub verify_server_hostname: bool,
+    /// The application protocols that a server offers, preferred first (RFC 7301). A client that
+    /// asks for none is served too.
+    pub alpn: &'static [&'static str],
 }
+
+/// Identifies the content of a set of files without reading them. Two values differ if a file has
+/// been written, replaced, added or removed in between.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileVersions(Vec<Option<(u64, u64, i64, i64)>>);
 
 impl TlsConfig {
     /// Returns whether a server with these settings accepts TLS connections.
@@ -71,6 +77,21 @@ impl TlsConfig {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
 
+    /// Returns the current versions of the files, with blocking I/O.
+    fn file_versions(&self) -> FileVersions {
+        let in_directory = self.ca_path.as_deref().map(credentials::list_ca_files);
+        let in_directory = in_directory.and_then(Result::ok).unwrap_or_default();
+        let files = [&self.cert_file, &self.key_file, &self.ca_file];
+        // `metadata` follows symlinks, which is how Kubernetes replaces the files of a secret. The
+        // change time is used because tools that copy files can preserve the modification time.
+        let version = |path: &Path| {
+            let it = path.metadata().ok()?;
+            Some((it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
+        };
+        let paths = files.into_iter().flatten().chain(&in_directory);
+        FileVersions(paths.map(|path| version(path)).collect())
+    }
+
     /// Finds the first setting that requires another setting which is missing. Returns its name,
     /// and a description of what it requires.
     pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
@@ -89,18 +110,67 @@ impl TlsConfig {
     }
 }
 
-/// Certificates and keys, loaded and checked. Clones share them.
+/// Certificates and keys, loaded and checked. Clones share them, also after a renewal.
 #[derive(Clone, derive_more::Debug)]
 pub struct Tls {
-    /// `None` without a certificate.
-    #[debug("{}", acceptor.is_some())]
-    acceptor: Option<TlsAcceptor>,
+    config: Arc<TlsConfig>,
     #[debug(skip)]
-    connector: TlsConnector,
+    loaded: Arc<RwLock<Loaded>>,
     server_name: ServerName<'static>,
-    /// Whether a peer that connects for a server-only protocol (Raft) must present a certificate
-    /// for `server_name`.
-    verifies_server_peers: bool,
+}
+
+/// What has been built from the files of a [`TlsConfig`].
+struct Loaded {
+    /// `None` without a certificate.
+    acceptor: Option<TlsAcceptor>,
+    connector: TlsConnector,
+    expiry: Option<i64>,
+    versions: FileVersions,
+}
+
+impl Loaded {
+    fn read(config: &TlsConfig) -> Result<Self, TlsError> {
+        // Take the versions first, so that a write during the reads below counts as a change.
+        let versions = config.file_versions();
+        let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
+        let authorities = Arc::new(credentials::load_roots(file, directory)?);
+        let identity = load_identity(config)?;
+        let expiry = identity.as_ref().and_then(Identity::expiry);
+        let acceptor = identity
+            .clone()
+            .map(|it| build_acceptor(config, it, &authorities));
+        let acceptor = acceptor.transpose()?;
+        // With `verify_server_hostname`, the CA and the name are verified; with `verify_outgoing`,
+        // only the CA. With neither, TLS only encrypts: any server certificate is accepted.
+        let trust = if config.verify_server_hostname {
+            Trust::MatchingName(authorities)
+        } else if config.verify_outgoing {
+            Trust::AnyName(authorities)
+        } else {
+            Trust::AnyCertificate
+        };
+        let client = trust.client_config_from(config.min_version, identity)?;
+        Ok(Self {
+            acceptor,
+            connector: Arc::new(client).into(),
+            expiry,
+            versions,
+        })
+    }
+}
+
+/// Files that have been read again and checked, but are not in use yet.
+#[must_use = "the files are not used until `apply` is called"]
+pub struct Renewal {
+    target: Arc<RwLock<Loaded>>,
+    loaded: Loaded,
+}
+
+impl Renewal {
+    /// Uses the new files for all further handshakes.
+    pub fn apply(self) {
+        *self.target.write() = self.loaded;
+    }
 }
 
 impl Tls {
@@ -116,24 +186,35 @@ impl Tls {
         }
         let name = server_name.trim_end_matches('.').to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
-        let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
-        let authorities = Arc::new(credentials::load_roots(file, directory)?);
-        let acceptor = build_acceptor(config, &authorities)?;
-        // With `verify_server_hostname`, the CA and the name are verified; with `verify_outgoing`,
-        // only the CA. With neither, TLS only encrypts: any server certificate is accepted.
-        let trust = if config.verify_server_hostname {
-            Trust::MatchingName(authorities)
-        } else if config.verify_outgoing {
-            Trust::AnyName(authorities)
-        } else {
-            Trust::AnyCertificate
-        };
         Ok(Self {
-            acceptor,
-            connector: TlsConnector::from(Arc::new(trust.client_config(load_identity(config)?)?)),
+            loaded: Arc::new(RwLock::new(Loaded::read(config)?)),
+            config: Arc::new(config.clone()),
             server_name: name,
-            verifies_server_peers: config.verify_incoming && config.verify_server_hostname,
         })
+    }
+
+    /// Reads the files again, with blocking I/O.
+    ///
+    /// # Errors
+    /// [`TlsError`]. The files that were read before stay in use.
+    pub fn read_again(&self) -> Result<Renewal, TlsError> {
+        Ok(Renewal {
+            target: Arc::clone(&self.loaded),
+            loaded: Loaded::read(&self.config)?,
+        })
+    }
+
+    /// Returns the versions of the files on disk if they differ from those in use, with blocking
+    /// I/O.
+    pub fn changed_files(&self) -> Option<FileVersions> {
+        let on_disk = self.config.file_versions();
+        (on_disk != self.loaded.read().versions).then_some(on_disk)
+    }
+
+    /// Returns when the first certificate of the agent's own chain expires, in seconds since the
+    /// Unix epoch. Returns `None` without a certificate.
+    pub fn expiry(&self) -> Option<i64> {
+        self.loaded.read().expiry
     }
 
     /// Returns a copy for calls to another datacenter, whose server certificates name that
@@ -161,7 +242,7 @@ impl Tls {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        let Some(acceptor) = &self.acceptor else {
+        let Some(acceptor) = self.loaded.read().acceptor.clone() else {
             let reason = "no certificate is configured";
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         };
@@ -176,7 +257,7 @@ impl Tls {
     /// # Errors
     /// The peer presented no certificate, or one without the server name.
     pub fn verify_peer_is_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
-        if !self.verifies_server_peers {
+        if !(self.config.verify_incoming && self.config.verify_server_hostname) {
             return Ok(());
         }
         let presented = stream.get_ref().1.peer_certificates();
@@ -201,8 +282,10 @@ impl Tls {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = self.server_name.clone();
-        let connected = self.connector.connect(name, connection).await;
+        let connector = self.loaded.read().connector.clone();
+        let connected = connector
+            .connect(self.server_name.clone(), connection)
+            .await;
         connected.map_err(|error| explain_handshake_error(&error))
     }
 }
@@ -217,14 +300,12 @@ fn load_identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, Credentials
 
 fn build_acceptor(
     config: &TlsConfig,
+    identity: Identity<'_>,
     roots: &Arc<RootCertStore>,
-) -> Result<Option<TlsAcceptor>, TlsError> {
-    let Some(identity) = load_identity(config)? else {
-        return Ok(None);
-    };
+) -> Result<TlsAcceptor, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
     // Request a client certificate only when it is verified; `is_verified` relies on that.
     let builder = if config.verify_incoming {
@@ -233,8 +314,9 @@ fn build_acceptor(
     } else {
         builder.with_no_client_auth()
     };
-    let config = identity.install_with(|chain, key| builder.with_single_cert(chain, key))?;
-    Ok(Some(Arc::new(config).into()))
+    let mut server = identity.install_with(|chain, key| builder.with_single_cert(chain, key))?;
+    server.alpn_protocols = config.alpn.iter().map(|it| it.as_bytes().into()).collect();
+    Ok(Arc::new(server).into())
 }
 
 #[cfg(test)]

@@ -1,0 +1,263 @@
+//! `herald tls`: creates a certificate authority (CA) and certificates for agents. Flags, file names
+//! and certificate names are those of `consul tls`, and either program can use the other's CA.
+//!
+//! **Invariant**: no existing file is ever overwritten, and only its owner can read a private key.
+
+mod authority;
+
+use std::fs::{self, OpenOptions};
+use std::io::{ErrorKind, Write as _};
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use itertools::Itertools as _;
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints,
+    SanType,
+};
+use rustls::pki_types::DnsName;
+
+use herald_base::clock;
+use herald_base::document::parse_domain;
+
+use self::authority::Authority;
+use super::{Command, commands, print};
+
+/// A new certificate is valid from this long ago, so that a machine whose clock is behind accepts
+/// it.
+const CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+pub(super) const COMMANDS: [Command; 2] = commands! {
+    "ca" => [CA, "Creates a certificate authority."]: "Creates a certificate authority",
+    "cert" => [CERT, "Creates certificates."]: "Creates certificates",
+};
+
+const CA: [Command; 1] = commands! {
+    "create" => create_ca(CaOptions): "Creates a certificate authority",
+};
+
+const CERT: [Command; 1] = commands! {
+    "create" => create_certificate(CertificateOptions): "Creates a certificate and its key",
+};
+
+/// Creates a certificate authority in the current directory. Every agent needs a copy of the
+/// certificate, `consul-agent-ca.pem`. Keep the key, `consul-agent-ca-key.pem`, away from the agents:
+/// whoever has it can create a server's certificate.
+#[derive(Debug, clap::Parser)]
+struct CaOptions {
+    /// Number of days for which the CA is valid.
+    #[arg(long, value_name = "number", default_value = "1825", value_parser = parse_days)]
+    days: Duration,
+    /// The cluster's domain, which also starts the file names.
+    #[arg(long, value_name = "name", default_value = "consul", value_parser = parse_domain)]
+    domain: String,
+    /// Let the CA sign only for the domain and for localhost.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    name_constraint: bool,
+    /// Another domain that the CA may sign for, with -name-constraint; may be repeated.
+    #[arg(long, value_name = "name", value_parser = parse_domain)]
+    additional_name_constraint: Vec<String>,
+    /// The CA's common name. Default: `herald agent CA` and a random number.
+    #[arg(long, value_name = "name")]
+    common_name: Option<String>,
+}
+
+/// Creates a certificate and its key in the current directory, signed by the CA. The files are
+/// named after the datacenter, the role and the domain, with the first free number, as in
+/// `dc1-server-consul-0.pem`.
+#[derive(Debug, clap::Parser)]
+struct CertificateOptions {
+    /// Create a certificate for a server. Only such a certificate lets an agent join Raft.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    server: bool,
+    /// Create a certificate for a client agent.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    client: bool,
+    /// Create a certificate for the command line and other users of the HTTP API.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    cli: bool,
+    /// File with the CA's certificate. Default: the domain followed by `-agent-ca.pem`.
+    #[arg(long, value_name = "path")]
+    ca: Option<String>,
+    /// File with the CA's key. Default: the domain followed by `-agent-ca-key.pem`.
+    #[arg(long, value_name = "path")]
+    key: Option<String>,
+    /// Number of days for which the certificate is valid.
+    #[arg(long, value_name = "number", default_value = "365", value_parser = parse_days)]
+    days: Duration,
+    /// The agent's datacenter.
+    #[arg(long, value_name = "name", default_value = "dc1", value_parser = parse_domain)]
+    dc: String,
+    /// The cluster's domain.
+    #[arg(long, value_name = "name", default_value = "consul", value_parser = parse_domain)]
+    domain: String,
+    /// Node name of the server, which adds the name NODE.server.DC.DOMAIN.
+    #[arg(long, value_name = "name", value_parser = parse_domain)]
+    node: Option<String>,
+    /// Another host name for the certificate, beside localhost; may be repeated.
+    #[arg(long, value_name = "name", value_parser = parse_host_name)]
+    additional_dnsname: Vec<String>,
+    /// Another IP address for the certificate, beside 127.0.0.1; may be repeated.
+    #[arg(long, value_name = "address")]
+    additional_ipaddress: Vec<IpAddr>,
+}
+
+fn create_ca(options: &CaOptions) -> Result<()> {
+    ensure!(
+        options.name_constraint || options.additional_name_constraint.is_empty(),
+        "-additional-name-constraint needs -name-constraint"
+    );
+    // Clients find a CA by its name, so two CAs that are trusted during a rotation must differ.
+    let unique_name = || format!("herald agent CA {}", rand::random::<u64>());
+    let name = options.common_name.clone().unwrap_or_else(unique_name);
+    let mut params = common_params(&name, options.days);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let usages = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.key_usages.extend(usages);
+    let domains = [options.domain.clone(), "localhost".to_owned()].into_iter();
+    let domains = domains.chain(options.additional_name_constraint.clone());
+    params.name_constraints = options.name_constraint.then(|| NameConstraints {
+        permitted_subtrees: domains.map(GeneralSubtree::DnsName).collect(),
+        excluded_subtrees: Vec::new(),
+    });
+    let key = KeyPair::generate()?;
+    let files = Files::new(&ca_stem(&options.domain));
+    files.save(&params.self_signed(&key)?, &key)
+}
+
+fn create_certificate(options: &CertificateOptions) -> Result<()> {
+    let role = match (options.server, options.client, options.cli) {
+        (true, false, false) => "server",
+        (false, true, false) => "client",
+        (false, false, true) => "cli",
+        _ => bail!("Please provide either -server, -client, or -cli"),
+    };
+    let (datacenter, domain) = (&options.dc, &options.domain);
+    let mut params = options.params(&format!("{role}.{datacenter}.{domain}"))?;
+    params.use_authority_key_identifier_extension = true;
+
+    let defaults = Files::new(&ca_stem(domain));
+    let ca_file = options.ca.as_ref().unwrap_or(&defaults.certificate);
+    let ca_key_file = options.key.as_ref().unwrap_or(&defaults.key);
+    let authority = Authority::read(ca_file, ca_key_file)?;
+    let key = KeyPair::generate()?;
+    let certificate = authority.sign(&params, &key)?;
+    print(&format!("==> Using {ca_file} and {ca_key_file}\n"));
+    if authority.expiry() < params.not_after.unix_timestamp() {
+        eprintln!("The CA expires before this certificate, which stops working at that time too.");
+    }
+    let stem = |number: u16| format!("{datacenter}-{role}-{domain}-{number}");
+    let mut candidates = (0..u16::MAX).map(|number| Files::new(&stem(number)));
+    let files = candidates.find(|files| !files.any_exists());
+    files
+        .context("No file name is free")?
+        .save(&certificate, &key)
+}
+
+impl CertificateOptions {
+    /// Returns the content of a certificate whose main name is `name`.
+    fn params(&self, name: &str) -> Result<CertificateParams> {
+        ensure!(self.server || self.node.is_none(), "-node requires -server");
+        let node = self.node.iter().map(|node| format!("{node}.{name}"));
+        let names = [name.to_owned(), "localhost".to_owned()].into_iter();
+        let names = names.chain(node).chain(self.additional_dnsname.clone());
+        let mut params = common_params(name, self.days);
+        for name in names.unique() {
+            let name = SanType::DnsName(name.try_into()?);
+            params.subject_alt_names.push(name);
+        }
+        let loopback = (!self.cli).then_some(IpAddr::from(Ipv4Addr::LOCALHOST));
+        let addresses = loopback.iter().chain(&self.additional_ipaddress).unique();
+        let addresses = addresses.map(|address| SanType::IpAddress(*address));
+        params.subject_alt_names.extend(addresses);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        // A client agent is a TLS server too, for HTTPS and DNS.
+        if !self.cli {
+            params.insert_extended_key_usage(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        Ok(params)
+    }
+}
+
+/// Returns the content that all certificates share.
+fn common_params(common_name: &str, lifetime: Duration) -> CertificateParams {
+    let now = SystemTime::UNIX_EPOCH + clock::since_epoch();
+    let mut params = CertificateParams::default();
+    params.not_before = (now - CLOCK_SKEW).into();
+    params.not_after = (now + lifetime).into();
+    params.distinguished_name = DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params
+}
+
+fn ca_stem(domain: &str) -> String {
+    format!("{domain}-agent-ca")
+}
+
+/// The file names of a certificate and its key.
+struct Files {
+    certificate: String,
+    key: String,
+}
+
+impl Files {
+    fn new(stem: &str) -> Self {
+        Self {
+            certificate: format!("{stem}.pem"),
+            key: format!("{stem}-key.pem"),
+        }
+    }
+
+    fn any_exists(&self) -> bool {
+        Path::new(&self.certificate).exists() || Path::new(&self.key).exists()
+    }
+
+    /// Writes both files, or neither.
+    fn save(&self, certificate: &Certificate, key: &KeyPair) -> Result<()> {
+        create_file(&self.certificate, &certificate.pem(), 0o644)?;
+        create_file(&self.key, &key.serialize_pem(), 0o600)
+            .inspect_err(|_| drop(fs::remove_file(&self.certificate)))?;
+        let Self { certificate, key } = self;
+        print(&format!("==> Saved {certificate}\n==> Saved {key}\n"));
+        Ok(())
+    }
+}
+
+/// Creates a file with the permissions `mode`. Leaves no partial file behind.
+fn create_file(path: &str, content: &str, mode: u32) -> Result<()> {
+    let mut options = OpenOptions::new();
+    let mut file = match options.write(true).create_new(true).mode(mode).open(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!("{path} already exists."),
+        opened => opened.with_context(|| format!("Cannot create {path}"))?,
+    };
+    let written = file.write_all(content.as_bytes());
+    let written = written.and_then(|()| file.sync_all());
+    let written = written.inspect_err(|_| drop(fs::remove_file(path)));
+    written.with_context(|| format!("Cannot write {path}"))
+}
+
+fn parse_days(text: &str) -> Result<Duration> {
+    let days = text.parse().ok().filter(|days| (1..=36_500).contains(days));
+    let days: u64 = days.context("expected a whole number from 1 to 36500")?;
+    Ok(Duration::from_secs(days * 86_400))
+}
+
+/// Parses a host name, which may start with a wildcard label.
+fn parse_host_name(text: &str) -> Result<String> {
+    ensure!(
+        text.parse::<IpAddr>().is_err(),
+        "use -additional-ipaddress for an IP address"
+    );
+    let parsed = DnsName::try_from(text.strip_prefix("*.").unwrap_or(text));
+    parsed.map_err(|_| anyhow!("expected a host name"))?;
+    // A name in a certificate has no final dot (RFC 5280 §4.2.1.6).
+    Ok(text.trim_end_matches('.').to_ascii_lowercase())
+}

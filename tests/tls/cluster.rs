@@ -1,0 +1,117 @@
+//! TLS between agents: turning it on, renewing certificates, and settings that do not fit together.
+
+use super::*;
+use crate::cli::herald;
+use crate::support::cluster::wait_until;
+use crate::support::load::Load;
+
+/// Returns the settings that require TLS and certificates in both directions.
+fn mutual() -> Value {
+    json!({"verify_incoming": true, "verify_outgoing": true, "verify_server_hostname": true})
+}
+
+/// Restarts one server after the other, as in a rolling upgrade.
+async fn roll(cluster: &mut TestCluster, load: &Load) {
+    for index in 0..cluster.servers.len() {
+        cluster.servers[index].terminate().await;
+        cluster.servers[index].start();
+        cluster.wait_for_leader().await;
+        load.wait_for_progress(&[0, 1, 2]).await;
+    }
+}
+
+async fn status(agent: &Server) -> Finished {
+    herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await
+}
+
+/// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_rolling_restarts_enable_tls_under_load() {
+    let pki = Pki::new().await;
+    let mut cluster = TestCluster::start_with(3, &[&pki.config_flag("tls", &json!({}))]).await;
+    let load = Load::start(&cluster).await;
+    let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
+    for step in [json!({}), outgoing, mutual()] {
+        pki.config_flag("tls", &pki.settings(SERVER, step));
+        roll(&mut cluster, &load).await;
+    }
+    load.finish(&cluster).await;
+    for server in &cluster.servers {
+        assert!(
+            !server.log().contains("cannot call the server"),
+            "{}",
+            server.log()
+        );
+    }
+}
+
+/// Follows the steps of "Replacing the CA" in `docs/tls.md`.
+#[tokio::test(flavor = "multi_thread")]
+async fn ca_and_certificates_are_replaced_under_load() {
+    let (pki, new) = (Pki::new().await, Pki::new().await);
+    let flag = pki.config_flag("tls", &pki.settings(SERVER, mutual()));
+    let cluster = TestCluster::start_with(3, &[&flag]).await;
+    let load = Load::start(&cluster).await;
+    let read = |path| std::fs::read(path).unwrap();
+    for files in [
+        vec![(pki.pem(CA), [read(pki.pem(CA)), read(new.pem(CA))].concat())],
+        vec![
+            (pki.pem(SERVER), read(new.pem(SERVER))),
+            (pki.key(SERVER), read(new.key(SERVER))),
+        ],
+        vec![(pki.pem(CA), read(new.pem(CA)))],
+    ] {
+        for (path, content) in files {
+            std::fs::write(path, content).unwrap();
+        }
+        for server in &cluster.servers {
+            server.put("/v1/agent/reload", &Value::Null).await.unwrap();
+        }
+        load.wait_for_progress(&[0, 1, 2]).await;
+    }
+    assert_eq!(load.rejected(), 0);
+    load.finish(&cluster).await;
+
+    // Open connections keep working in any case, so only a new agent shows which files are in use.
+    let client = cluster.client_with(
+        "c",
+        9,
+        &[&new.config_flag("c", &new.settings(CLIENT, mutual()))],
+    );
+    wait_until(async || client.put("/v1/kv/k", &json!(1)).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn both_logs_and_status_explain_a_mismatch() {
+    let pki = Pki::new().await;
+    let (strict_server, strict_client) = (
+        pki.settings(SERVER, mutual()),
+        pki.settings(CLIENT, mutual()),
+    );
+    for (server, client, server_says, client_says) in [
+        (
+            strict_server,
+            json!({}),
+            "it does not use TLS, which verify_incoming requires",
+            "c cannot call the server s1: s1 requires TLS with a client certificate",
+        ),
+        (
+            json!({}),
+            strict_client,
+            "it requests TLS, but this server has no cert_file and key_file",
+            "c cannot call the server s1: c requires TLS (verify_outgoing), so s1 needs cert_file",
+        ),
+    ] {
+        let cluster = TestCluster::start_with(1, &[&pki.config_flag("s", &server)]).await;
+        let client = cluster.client_with("c", 9, &[&pki.config_flag("c", &client)]);
+        wait_until(async || cluster.servers[0].log().contains(server_says)).await;
+        wait_until(async || client.log().contains(client_says)).await;
+        for (agent, code) in [(&cluster.servers[0], 2), (&client, 1)] {
+            let finished = status(agent).await;
+            assert!(
+                finished.code == code && finished.err.contains(client_says),
+                "{finished:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! TLS on every port of an agent, with certificates that `herald tls` has created.
+
+mod cluster;
+mod commands;
+mod dns;
+mod https;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use herald_testkit::Directory;
+
+use crate::cli::{Finished, command, finish, program};
+use crate::support::cluster::{Server, TestCluster};
+
+const CA: &str = "consul-agent-ca";
+const SERVER: &str = "dc1-server-consul-0";
+const CLIENT: &str = "dc1-client-consul-0";
+const CLI: &str = "dc1-cli-consul-0";
+const HTTPS_PORT: u16 = 8501;
+const DNS_TLS_PORT: u16 = 8853;
+
+/// A directory in which `herald tls` runs.
+struct Pki(Directory);
+
+impl Pki {
+    /// Creates a CA, and the certificates [`SERVER`], [`CLIENT`] and [`CLI`].
+    async fn new() -> Self {
+        let pki = Self(Directory::new());
+        pki.create("ca create").await;
+        for role in ["server", "client", "cli"] {
+            pki.create(&format!("cert create -{role}")).await;
+        }
+        pki
+    }
+
+    /// Runs `herald tls` with the space-separated `arguments`.
+    async fn run(&self, arguments: &str) -> Finished {
+        self.run_program(program(), &format!("tls {arguments}"))
+            .await
+    }
+
+    /// Runs any program in this directory.
+    async fn run_program(&self, program: impl Into<PathBuf>, arguments: &str) -> Finished {
+        let arguments: Vec<_> = arguments.split_whitespace().collect();
+        let mut command = command(&program.into(), &arguments);
+        command.current_dir(&self.0.0);
+        finish(command).await
+    }
+
+    /// Like `run`, for a command that must succeed.
+    async fn create(&self, arguments: &str) {
+        let finished = self.run(arguments).await;
+        assert_eq!(finished.code, 0, "{arguments}: {}", finished.err);
+    }
+
+    fn pem(&self, stem: &str) -> PathBuf {
+        self.0.0.join(format!("{stem}.pem"))
+    }
+
+    fn key(&self, stem: &str) -> PathBuf {
+        self.pem(&format!("{stem}-key"))
+    }
+
+    fn certificate(&self, stem: &str) -> CertificateDer<'static> {
+        CertificateDer::from_pem_file(self.pem(stem)).unwrap()
+    }
+
+    /// Returns the settings that name the CA and the certificate `stem`, together with `more`.
+    fn settings(&self, stem: &str, mut more: Value) -> Value {
+        more["ca_file"] = json!(self.pem(CA));
+        more["cert_file"] = json!(self.pem(stem));
+        more["key_file"] = json!(self.key(stem));
+        more
+    }
+
+    /// Writes a configuration file, and returns the flag that loads it.
+    fn config_flag(&self, name: &str, config: &Value) -> String {
+        let path = self.0.write(&format!("{name}.json"), &config.to_string());
+        format!("-config-file={}", path.display())
+    }
+
+    /// Starts a single server with HTTPS, DNS over TLS and the settings `more`.
+    async fn start_server(&self, mut more: Value) -> Server {
+        more["ports"] = json!({"https": HTTPS_PORT, "dns_tls": DNS_TLS_PORT});
+        let flag = self.config_flag("server", &self.settings(SERVER, more));
+        TestCluster::start_with(1, &[&flag]).await.servers.remove(0)
+    }
+
+    /// Returns a client that trusts this CA, and presents the certificate `identity`, if given.
+    fn client(&self, identity: Option<(&Self, &str)>) -> ClientConfig {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.certificate(CA)).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider);
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let builder = builder.with_root_certificates(roots);
+        let Some((pki, stem)) = identity else {
+            return builder.with_no_client_auth();
+        };
+        let key = PrivateKeyDer::from_pem_file(pki.key(stem)).unwrap();
+        builder
+            .with_client_auth_cert(vec![pki.certificate(stem)], key)
+            .unwrap()
+    }
+}
+
+/// Connects to a port of `server`, and verifies that its certificate is valid for `localhost`.
+async fn connect(
+    server: &Server,
+    port: u16,
+    config: ClientConfig,
+) -> io::Result<TlsStream<TcpStream>> {
+    let stream = TcpStream::connect(SocketAddr::from((server.client, port))).await?;
+    let connector = TlsConnector::from(Arc::new(config));
+    connector
+        .connect("localhost".try_into().unwrap(), stream)
+        .await
+}
