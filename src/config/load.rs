@@ -6,10 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use herald_base::document::{Entry, Node, Problem, SourceLocation, Value};
+use herald_base::document::{Entry, Node, Problem, SourceLocation, Value, hcl};
 
 use super::error::ConfigError;
-use super::{assemble, deprecated, hcl, unsupported};
+use super::{assemble, deprecated, unsupported};
 
 /// Maximum size of a configuration file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;

@@ -56,7 +56,6 @@ mod assemble;
 mod certificates;
 mod deprecated;
 mod error;
-mod hcl;
 mod identity;
 mod interfaces;
 mod level;
@@ -348,7 +347,7 @@ impl Config {
 /// Parses HCL and validates its settings like a configuration file, for fuzzing.
 #[cfg(fuzzing)]
 pub fn parse_hcl(text: &str) -> Result<serde_json::Value, Problem> {
-    let node = hcl::parse("fuzz.hcl", text)?;
+    let node = herald_base::document::hcl::parse("fuzz.hcl", text)?;
     drop(assemble::read(&node));
     Ok(node.to_json())
 }

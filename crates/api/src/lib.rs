@@ -52,7 +52,6 @@ pub mod encode_limiter;
 mod entries;
 mod error;
 mod event;
-pub mod filter;
 mod forward;
 mod keyring;
 mod method;
@@ -63,7 +62,6 @@ mod rpc;
 mod selection;
 mod server;
 pub mod views;
-pub mod wire;
 
 pub use self::authorize::{
     AccessDenied, AllowAll, Authorizer, Permission, Resource, TokenPermissions,
@@ -84,7 +82,9 @@ pub use self::rpc::RpcService;
 pub use self::selection::HealthFilter;
 pub use self::server::ReadMeta;
 pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
+pub use herald_filter as filter;
 pub use herald_raft::ProposeError;
+pub use herald_wire as wire;
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,8 @@
 
 use serde_json::json;
 
-use super::super::hcl::parse;
+use herald_base::document::hcl::parse;
+
 use super::*;
 
 /// Parses HCL and converts it to JSON.

@@ -1,7 +1,8 @@
 //! Reads typed values out of configuration files, request bodies and the journal in which an agent
 //! persists its registrations.
 //!
-//! - `tree` holds a document with the source location of each value; `json` parses into it.
+//! - `tree` holds a document with the source location of each value; `json` and `hcl` parse into
+//!   it.
 //! - `fields` takes values out of a tree and records each error as a [`Problem`].
 //! - `values` reads the common types.
 //! - `keys` lets each component declare configuration keys on its own settings struct.
@@ -11,6 +12,7 @@
 //! **Invariant**: [`read`] returns a value only if the document has no errors.
 
 mod fields;
+pub mod hcl;
 pub mod json;
 pub mod keys;
 pub mod merge;

@@ -388,4 +388,13 @@ impl CoordinateUpdate<'_> {
 }
 
 #[cfg(test)]
+record! {
+    /// Node coordinates.
+    LocationsReply<'a> {
+        "Coordinates" locations: Option<Vec<LocationRecord>>,
+        flatten { meta: crate::wire::QueryMeta<'a> }
+    }
+}
+
+#[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ mod permissions;
 mod queries;
 mod random;
 mod recordings;
+mod records;
 mod replay;
 mod tree;
 mod wan;

@@ -9,7 +9,6 @@ use herald_types::{Address, Coordinate, Meta, Node};
 
 use super::*;
 use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls, to_msgpack};
-use crate::wire::LocationsReply;
 
 async fn register(fixture: &Fixture, node: &str) {
     let node = Node {

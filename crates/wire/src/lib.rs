@@ -20,7 +20,7 @@ mod node;
 mod passthrough;
 mod query;
 pub mod record;
-#[cfg(test)]
+#[cfg(any(test, feature = "test-support"))]
 mod reply;
 mod request;
 mod service;
@@ -29,18 +29,17 @@ mod validate;
 mod value;
 mod write;
 
-pub(crate) use self::fragment::{ResponseRows, read_response};
-pub(crate) use self::header::{Header, WriteHeader, with_header};
+pub use self::fragment::{ResponseRows, read_response};
+pub use self::header::{Header, WriteHeader, with_header};
 pub use self::internal::*;
 pub use self::model::{RegisterError, parse_non_empty};
 pub use self::node::*;
 pub use self::query::*;
-pub use self::record::record;
-#[cfg(test)]
-pub(crate) use self::reply::*;
+#[cfg(any(test, feature = "test-support"))]
+pub use self::reply::*;
 pub use self::request::*;
 pub use self::service::*;
-pub(crate) use self::status::*;
+pub use self::status::*;
 pub use self::value::{
     Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Raw, RawStruct, Text, check_length,
     decode, decode_response, encode, response_field,
@@ -48,5 +47,3 @@ pub use self::value::{
 
 #[cfg(any(test, feature = "test-support"))]
 pub mod schema;
-#[cfg(test)]
-mod tests;

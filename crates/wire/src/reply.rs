@@ -4,7 +4,6 @@ use super::{
     CheckServiceNode, HealthCheck, Map, Node, NodeInfo, NodeServiceList, NodeServices, QueryMeta,
     ServiceNode, Text, record,
 };
-use crate::methods::coordinate::LocationRecord;
 
 // In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
 // record, as a Go struct does.
@@ -68,14 +67,6 @@ record! {
     /// Nodes with their services and checks.
     NodeDumpReply<'a> {
         "Dump" dump: Option<Vec<NodeInfo<'a>>>,
-        flatten { meta: QueryMeta<'a> }
-    }
-}
-
-record! {
-    /// Node coordinates.
-    LocationsReply<'a> {
-        "Coordinates" locations: Option<Vec<LocationRecord>>,
         flatten { meta: QueryMeta<'a> }
     }
 }

@@ -25,17 +25,17 @@ use super::record::is_zero;
 use super::value::{Blob, Map, Raw, RawStruct};
 
 /// Omits a field that only the agent RPC has.
-pub(crate) fn hidden<T>(_: &T) -> Option<()> {
+pub fn hidden<T>(_: &T) -> Option<()> {
     None
 }
 
 /// Omits a zero value.
-pub(crate) fn omit_zero<T: Default + PartialEq>(value: &T) -> Option<&T> {
+pub fn omit_zero<T: Default + PartialEq>(value: &T) -> Option<&T> {
     (!is_zero(value)).then_some(value)
 }
 
 /// Omits a map that is nil or empty.
-pub(crate) fn omit_empty<'m, 'a, T>(map: &'m Option<Map<'a, T>>) -> Option<&'m Map<'a, T>> {
+pub fn omit_empty<'m, 'a, T>(map: &'m Option<Map<'a, T>>) -> Option<&'m Map<'a, T>> {
     map.as_ref().filter(|map| !map.0.is_empty())
 }
 
@@ -45,7 +45,7 @@ pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
 }
 
 /// Formats nanoseconds like `1m30s`, and omits zero.
-pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
+pub fn duration(nanoseconds: &i64) -> Option<String> {
     let nanoseconds = u64::try_from(*nanoseconds).ok().filter(|it| *it > 0)?;
     let duration = Duration::from_nanos(nanoseconds);
     Some(herald_types::duration::format(duration))
@@ -57,7 +57,7 @@ pub fn time(milliseconds: &u64) -> Option<String> {
 }
 
 /// Serializes the fields of a mesh proxy that are set.
-pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+pub fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
     let value = omit_zero(proxy).and_then(|proxy| serde_json::to_value(proxy).ok());
     let mut others = match value.map(without_zeros) {
         Some(Value::Object(fields)) => fields,
@@ -73,7 +73,7 @@ pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<Pr
 }
 
 /// Serializes a mesh proxy only if at least one of its fields is set.
-pub(crate) fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+pub fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
     // `proxy(&())` is the form of a proxy with no field set.
     proxy(fields).filter(|serialized| Some(serialized) != proxy(&()).as_ref())
 }
@@ -81,7 +81,7 @@ pub(crate) fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> O
 /// A mesh proxy in JSON. Clients expect `MeshGateway` and `Expose` in every service.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ProxyFields {
+pub struct ProxyFields {
     #[serde(flatten)]
     others: serde_json::Map<String, Value>,
     mesh_gateway: Value,
@@ -146,7 +146,7 @@ impl Serialize for RawStruct<'_> {
 ///
 /// # Errors
 /// [`ReadError`] for malformed input, or a number that JSON cannot represent.
-pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
+pub fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
     let read_text =
         |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.bytes()?).into_owned());
     // The first byte of a msgpack value gives its type.
@@ -176,7 +176,7 @@ pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
 }
 
 /// Appends `value` as msgpack.
-pub(crate) fn write(value: &Value, writer: &mut Writer<'_>) {
+pub fn write(value: &Value, writer: &mut Writer<'_>) {
     match value {
         Value::Null => writer.nil(),
         Value::Bool(value) => writer.boolean(*value),

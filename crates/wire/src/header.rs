@@ -34,7 +34,7 @@ record! {
 
 impl<'a> WriteHeader<'a> {
     /// Creates the header of a call to `datacenter`.
-    pub(crate) fn new(context: &'a RequestContext, datacenter: &'a Datacenter) -> Self {
+    pub fn new(context: &'a RequestContext, datacenter: &'a Datacenter) -> Self {
         Self {
             datacenter: datacenter.as_str().into(),
             token: context.token.as_deref().unwrap_or_default().into(),
@@ -45,11 +45,7 @@ impl<'a> WriteHeader<'a> {
 
 impl<'a> Header<'a> {
     /// Creates the header of a read in `datacenter` that may block for `wait`.
-    pub(crate) fn new(
-        context: &'a RequestContext,
-        datacenter: &'a Datacenter,
-        wait: Duration,
-    ) -> Self {
+    pub fn new(context: &'a RequestContext, datacenter: &'a Datacenter, wait: Duration) -> Self {
         // A server interprets a wait of zero as its default of several minutes. So if the wait is
         // zero or nearly so, send no `MinQueryIndex`, which keeps the query from blocking.
         let index = context.index.filter(|_| wait >= Duration::from_millis(1));
@@ -65,7 +61,7 @@ impl<'a> Header<'a> {
 
     /// Converts the header to the context of a call from `source`. An invalid datacenter name
     /// becomes `None`.
-    pub(crate) fn into_context(self, source: IpAddr) -> RequestContext {
+    pub fn into_context(self, source: IpAddr) -> RequestContext {
         let non_empty = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
         let wait = self.max_query_time.try_into().map(Duration::from_nanos);
         RequestContext {
@@ -88,7 +84,7 @@ impl<'a> Header<'a> {
 }
 
 /// Sets the fields of `header` in an encoded request, leaving the other fields unchanged.
-pub(crate) fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
+pub fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
     let (header, mut fields) = (encode(header), BTreeMap::new());
     // The header is read last, so its fields win. The map also sorts the keys, as Go does.
     for mut reader in [request, &header].map(Reader::new) {

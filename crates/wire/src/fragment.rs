@@ -14,7 +14,7 @@ use super::{
 
 /// The kind of rows in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ResponseRows {
+pub enum ResponseRows {
     /// `Catalog.ListNodes`.
     Nodes,
     /// `Catalog.NodeServices`: one node, or nil.
@@ -58,7 +58,7 @@ impl ResponseRows {
 ///
 /// # Errors
 /// [`DecodeError`]; the fragment may then hold some of the rows.
-pub(crate) fn read_response<'a>(
+pub fn read_response<'a>(
     bytes: &'a [u8],
     rows: ResponseRows,
     fragment: &mut Fragment,

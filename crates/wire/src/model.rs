@@ -122,7 +122,7 @@ impl NodeService<'_> {
 
 impl HealthCheck<'_> {
     /// Converts the row to a catalog check.
-    pub(crate) fn into_model(self) -> Result<Check, RegisterError> {
+    pub fn into_model(self) -> Result<Check, RegisterError> {
         let definition = definition(self.definition.clone());
         let passthrough = CheckPassthrough {
             definition: self.definition.into_passthrough(),

@@ -41,7 +41,7 @@ macro_rules! record {
         }
 
         const _: () = {
-            use $crate::wire::{Decode, DecodeError, Encode, Fields, record};
+            use $crate::{Decode, DecodeError, Encode, Fields, record};
             use herald_base::msgpack::{Reader, Writer};
 
             impl<'a> Fields<'a> for $name $(<$life>)? {
@@ -68,9 +68,9 @@ macro_rules! record {
             }
 
             herald_base::if_test_support! {
-                impl $(<$life>)? $crate::wire::schema::Schema for $name $(<$life>)? {
-                    fn schema(named: &mut $crate::wire::schema::NamedSchemas) -> serde_json::Value {
-                        use $crate::wire::schema;
+                impl $(<$life>)? $crate::schema::Schema for $name $(<$life>)? {
+                    fn schema(named: &mut $crate::schema::NamedSchemas) -> serde_json::Value {
+                        use $crate::schema;
                         let fields: &[(_, _, schema::Describe)] =
                             &[$(($key, stringify!($($rule)?), <$kind>::schema)),*];
                         schema::record(stringify!($name), fields, named)
@@ -125,10 +125,8 @@ macro_rules! record {
     (@is_sent $value:expr,) => { true };
     (@is_sent $value:expr, rpc_omit_zero) => { !record::is_zero(&$value) };
     (@shown $value:expr,) => { Some(&$value) };
-    (@shown $value:expr, $rule:ident) => { $crate::wire::json::$rule(&$value) };
+    (@shown $value:expr, $rule:ident) => { $crate::json::$rule(&$value) };
 }
-
-pub use record;
 
 /// Decodes a map into a record, skipping unknown keys.
 ///
@@ -147,12 +145,12 @@ pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, Deco
 }
 
 /// Returns whether a field has its type's zero value, which Go writes for unset fields.
-pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+pub fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 /// Encodes a record that embeds others as one map with sorted keys.
-pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
+pub fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
     let mut fields = Vec::with_capacity(24);
     record.collect_fields(&mut fields);
     fields.sort_unstable_by_key(|(key, _)| *key);
@@ -161,7 +159,7 @@ pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>
 }
 
 /// Encodes keys and values without the map header.
-pub(crate) fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
+pub fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
     for (key, value) in fields {
         writer.string(key);
         value.write(writer);

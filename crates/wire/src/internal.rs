@@ -3,7 +3,7 @@
 use super::{Map, QueryMeta, QueryOptions, Text, record};
 
 /// The name of the method that lists and changes gossip keys.
-pub(crate) const KEYRING_OPERATION: &str = "Internal.KeyringOperation";
+pub const KEYRING_OPERATION: &str = "Internal.KeyringOperation";
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty, and `flatten` embeds the fields of

@@ -2,7 +2,7 @@
 
 use serde_json::Number;
 
-use herald_base::document::merge;
+use crate::document::merge;
 
 /// A token.
 #[derive(Clone, Debug, PartialEq, derive_more::Display)]

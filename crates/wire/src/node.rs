@@ -127,11 +127,7 @@ impl<'a> NodeInfo<'a> {
 
 impl<'a> HealthCheck<'a> {
     /// Creates the row for a catalog check, which belongs to `instance` or else to the node.
-    pub(crate) fn new(
-        node: &'a NodeEntry,
-        entry: &'a CheckEntry,
-        instance: Option<&'a Instance>,
-    ) -> Self {
+    pub fn new(node: &'a NodeEntry, entry: &'a CheckEntry, instance: Option<&'a Instance>) -> Self {
         let service = instance.map(|instance| &*instance.service);
         Self {
             create_index: entry.create_index.0,
@@ -141,7 +137,7 @@ impl<'a> HealthCheck<'a> {
     }
 
     /// Parses the status. An unknown status counts as critical.
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         self.status.parse().unwrap_or(Status::Critical)
     }
 
@@ -229,12 +225,12 @@ impl<'a> HealthCheckDefinition<'a> {
 }
 
 /// Formats an optional value, such as an ID, for a row. `None` becomes the empty string.
-pub(crate) fn text_or_empty<'a>(value: Option<impl ToString>) -> Text<'a> {
+pub fn text_or_empty<'a>(value: Option<impl ToString>) -> Text<'a> {
     value.map(|it| it.to_string()).unwrap_or_default().into()
 }
 
 /// Converts metadata for a row; nil if it is empty.
-pub(crate) fn meta_to_wire(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
+pub fn meta_to_wire(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
     let pairs = meta.iter().map(|(key, value)| (key.into(), value.into()));
     non_empty(pairs.collect()).map(Map)
 }
@@ -252,7 +248,7 @@ pub(super) fn tags_to_wire(tags: &[std::sync::Arc<str>]) -> Vec<Text<'_>> {
 }
 
 /// Turns an empty list into nil.
-pub(crate) fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+pub fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 

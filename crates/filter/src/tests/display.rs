@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::filter::syntax::{Condition, Expression, Operator, Selector};
+use crate::syntax::{Condition, Expression, Operator, Selector};
 
 /// Returns whether `text` can appear unquoted in a selector: a letter, then letters, digits and
 /// `_`.

@@ -38,4 +38,4 @@ record! {
 
 /// The method that takes a [`HeartbeatRequest`] and returns a [`QueryMeta`]. Consul does not have
 /// it.
-pub(crate) const HEARTBEAT: &str = "Status.Heartbeat";
+pub const HEARTBEAT: &str = "Status.Heartbeat";

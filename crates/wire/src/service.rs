@@ -170,7 +170,7 @@ impl<'a> NodeService<'a> {
     }
 
     /// Returns whether any service mesh field is set. Such fields are stored but have no effect.
-    pub(crate) fn is_in_mesh(&self) -> bool {
+    pub fn is_in_mesh(&self) -> bool {
         !self.kind.is_empty()
             || self.connect.native
             || !self.connect.sidecar_service.is_empty()
@@ -181,11 +181,7 @@ impl<'a> NodeService<'a> {
 
 impl<'a> ServiceNode<'a> {
     /// Creates the row for a catalog instance and its node.
-    pub(crate) fn new(
-        entry: &'a NodeEntry,
-        instance: &'a Instance,
-        datacenter: &'a Datacenter,
-    ) -> Self {
+    pub fn new(entry: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
         let (node, service) = (&*entry.node, &*instance.service);
         let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
         Self {

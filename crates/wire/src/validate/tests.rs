@@ -1,7 +1,7 @@
 //! Tests of registration validation: defaults, check types and errors.
 
 use super::*;
-use crate::wire::{self, HealthCheckDefinition};
+use crate::{self as wire, HealthCheckDefinition};
 
 fn base_request() -> RegisterRequest<'static> {
     RegisterRequest {

@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use scan::{Scanner, Token};
 
-use herald_base::document::merge::is_repeatable;
-use herald_base::document::{Entry, MAX_DEPTH, Node, Problem, SourceLocation, Value};
+use crate::document::merge::is_repeatable;
+use crate::document::{Entry, MAX_DEPTH, Node, Problem, SourceLocation, Value};
 
 /// Parses a whole document.
 ///
 /// # Errors
 /// Returns the first syntax error, with its line.
-pub(super) fn parse(source: &str, text: &str) -> Result<Node, Problem> {
+pub fn parse(source: &str, text: &str) -> Result<Node, Problem> {
     // HCL version 1 accepts JSON too.
     if text.trim_start().starts_with('{') {
         return Node::parse(source, text);

@@ -23,10 +23,10 @@ pub struct Map<'a, T>(pub Vec<(Text<'a>, T)>);
 #[error("codec.decoder: field {field:?}: {reason}")]
 pub struct DecodeError {
     /// The innermost invalid field, or empty for the message itself.
-    pub(crate) field: &'static str,
+    pub field: &'static str,
     /// Why decoding failed.
     #[source]
-    pub(crate) reason: DecodeErrorKind,
+    pub reason: DecodeErrorKind,
 }
 
 /// Why a field could not be decoded.
@@ -404,7 +404,7 @@ pub struct Raw<'a>(pub Cow<'a, [u8]>);
 
 impl Raw<'_> {
     /// Returns whether the value is nil, an empty list or an empty map.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         matches!(*self.0, [] | [0x80 | 0x90])
     }
 }

@@ -7,10 +7,10 @@ use proptest::prelude::*;
 
 use herald_base::msgpack::{Reader, Writer};
 
-use super::*;
 use crate::methods::coordinate::{
-    CoordinateRecord, CoordinateUpdate, DatacenterRecord, LocationRecord,
+    CoordinateRecord, CoordinateUpdate, DatacenterRecord, LocationRecord, LocationsReply,
 };
+use crate::wire::*;
 
 fn read<'a, T: Decode<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
     T::read(&mut Reader::new(bytes))

@@ -315,7 +315,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::wire::{decode, encode};
+    use crate::{decode, encode};
     use herald_base::document;
     use herald_store::catalog::Registration;
 
