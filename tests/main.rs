@@ -5,6 +5,7 @@
     reason = "a failing helper should stop the test immediately"
 )]
 
+mod acl;
 mod agent;
 mod cli;
 mod cluster;

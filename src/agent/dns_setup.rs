@@ -35,9 +35,12 @@ pub(super) struct PendingDnsSettings(dns::Settings, Option<leader::ZoneConfig>);
 impl PendingDnsSettings {
     fn new(options: dns::Options) -> Result<Self, dns::SettingsError> {
         let (domain, secondaries) = (options.domain.clone(), options.transfer.notify.clone());
+        // Publishing an empty zone would wipe the secondaries, so they keep the last one.
+        let has_access = !matches!(options.access, dns::Access::Unavailable);
         let settings = dns::Settings::new(options)?;
         let zone = settings
             .transfer_settings()
+            .filter(|_| has_access)
             .map(|settings| leader::ZoneConfig {
                 domain,
                 settings: Arc::clone(settings),
@@ -98,6 +101,9 @@ pub(super) async fn start(
     let Some(listen) = &config.dns else {
         return Ok(None);
     };
+    if config.acl.enabled {
+        freshness.require_access();
+    }
     let zones = match config.zones_dir.clone() {
         Some(path) => tokio::task::spawn_blocking(move || dns::StaticZones::load(&path)).await??,
         None => dns::StaticZones::none(),

@@ -36,6 +36,7 @@
 //!
 //! This file is long because the start order and its errors are best read in one place.
 
+mod access;
 mod banner;
 mod certificates;
 mod client;
@@ -144,6 +145,9 @@ pub enum StartError {
     /// None of the agents listed in `start_join` was reached.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// The persisted tokens or the audit log cannot be opened.
+    #[error(transparent)]
+    Access(#[from] herald_acl::StartError),
     /// The node ID cannot be persisted.
     #[error(transparent)]
     NodeId(#[from] NodeIdFileError),
@@ -312,7 +316,8 @@ async fn start_components(
     let metrics = Metrics::with_naming(config.metrics.clone());
     // From here on, use the adjusted configuration: it has the connection limits that the file
     // descriptors allow, and the RPC port that was bound.
-    let (config, listener) = prepare(config)?;
+    let (mut config, listener) = prepare(config)?;
+    config.api.access = access::start(&config, &metrics, &layers.back)?;
     let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process_metrics::register(&metrics);
@@ -325,7 +330,7 @@ async fn start_components(
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::default();
-    let opened = state::open(config, server, &membership, &metrics, layers).await?;
+    let opened = Box::pin(state::open(config, server, &membership, &metrics, layers)).await?;
     let (api, raft) = (opened.api, opened.raft);
     let raft_membership = servers::raft_membership(config, raft.as_ref());
     let leaver = leave::LeaveCoordinator::new(
@@ -375,6 +380,9 @@ async fn start_components(
         reloader: Arc::clone(&reloader),
     });
     networks::watch_interfaces(&reloader, middle);
+    if dns.is_some() {
+        access::restrict_dns(&api, &reloader, &opened.freshness, middle);
+    }
     certificates::start(config, lan, &metrics, middle);
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
     let handlers = rpc::Handlers {
@@ -396,7 +404,13 @@ async fn start_components(
     let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
     if !config.disable_remote_exec {
         let node = &config.identity.node;
-        exec::start(node, &events, http.client(), &metrics, &layers.front);
+        exec::start(
+            node,
+            &events,
+            (http.client(), &config.api.access),
+            &metrics,
+            &layers.front,
+        );
     }
     reloader.set_started(http.clone(), watches);
     if let Some(listener) = listener {

@@ -67,7 +67,7 @@ pub(super) fn start(
             let node = LocalNode {
                 name: agent.wan_name().into(),
                 address: wan_config.advertise,
-                tags,
+                tags: tags::with_acls(tags, config.acl.enabled),
             };
             let config = pool_config(Scope::Wan, gossip, wan_config, node, keys);
             Some(start_pool("WAN", config, Arc::new(wan_rules))?)
@@ -82,7 +82,7 @@ pub(super) fn start(
     let node = LocalNode {
         name: Name::from(agent.node.as_str()),
         address: gossip.lan.advertise,
-        tags: tls_mode(config).add_to(agent.lan_tags()),
+        tags: tls_mode(config).add_to(tags::with_acls(agent.lan_tags(), config.acl.enabled)),
     };
     let config = pool_config(Scope::Lan, gossip, &gossip.lan, node, lan_keys);
     let lan = start_pool("LAN", config, Arc::new(lan_rules))?;

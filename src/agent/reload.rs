@@ -1,5 +1,5 @@
-//! Configuration reload: services, checks, node metadata, DNS settings, TLS files, watches, limits
-//! and log level.
+//! Configuration reload: services, checks, node metadata, DNS settings, TLS files, ACL tokens,
+//! watches, limits and log level.
 //!
 //! **Invariant**: a configuration is applied completely or not at all. Every step that can fail
 //! runs before the first change. Settings that need a restart are logged and stay unchanged.
@@ -186,6 +186,7 @@ impl Reloader {
         if let Some(log_level) = &self.targets.log_level {
             log_level.set(effective.log.level);
         }
+        effective.api.access.tokens.reload(&effective.acl);
         watches.load(&effective.watches);
         self.debug_config.store(Arc::new(effective.to_debug_json()));
         let meta = effective.local.node.meta.clone();
@@ -208,6 +209,17 @@ impl Reloader {
             return;
         }
         running.dns_options.local_networks = networks;
+        self.apply_dns_options(&running);
+    }
+
+    /// Updates DNS with what its token may read.
+    pub(super) async fn set_dns_access(&self, access: dns::Access) {
+        let mut running = self.running.lock().await;
+        running.dns_options.access = access;
+        self.apply_dns_options(&running);
+    }
+
+    fn apply_dns_options(&self, running: &Config) {
         let Some(dns_settings) = &self.targets.dns_settings else {
             return;
         };
@@ -215,7 +227,7 @@ impl Reloader {
             Ok(settings) => dns_settings.apply(settings),
             Err(error) => tracing::error!(
                 target: "herald::agent",
-                "cannot apply a change of interfaces to DNS: {error}"
+                "cannot apply a change to DNS: {error}"
             ),
         }
     }

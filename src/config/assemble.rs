@@ -64,6 +64,11 @@ pub(super) fn assemble(
     let mut config = Config::new(&host, &identity);
     (values.components)(&mut config);
 
+    validate_acl(&config, tree)?;
+    if config.acl.enabled {
+        // DNS reveals nothing until the running agent has resolved its token.
+        config.dns_options.access = dns::Access::Unavailable;
+    }
     config.dns_options.local_networks = Config::local_networks();
     validate_domains(&config.dns_options)?;
     config.dns_options.recursors.addresses =
@@ -82,6 +87,20 @@ pub(super) fn assemble(
     config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
     config.warnings = warnings(load_warnings, tree, &config);
     Ok(config)
+}
+
+/// Rejects settings that look as if they protected the agent, but would not.
+fn validate_acl(config: &Config, tree: &Node) -> Result<(), ConfigError> {
+    if config.acl.audit_enabled && config.acl.audit_file.is_none() {
+        let message = "needs audit { sink \"name\" { path = \"…\" } }";
+        return Err(tree.problem("audit.enabled", message).into());
+    }
+    let legacy = tree.find("acl_datacenter").filter(|it| it.to_json() != "");
+    if legacy.is_some() && tree.find("acl.enabled").is_none() {
+        let message = "no longer enables ACLs: use acl.enabled = true and primary_datacenter";
+        return Err(tree.problem("acl_datacenter", message).into());
+    }
+    Ok(())
 }
 
 /// Rejects a recursor that is this agent itself, because every external query would loop.

@@ -31,9 +31,6 @@ keys! {
         node_id: Option<NodeId> => key("node_id"),
         /// Directory for state that must survive a restart. Required, except with `-dev`.
         data_dir: Option<PathBuf> => key("data_dir"),
-        /// Name of the primary datacenter. Has no effect, because herald replicates nothing between
-        /// datacenters.
-        primary_datacenter: Option<Datacenter> => key("primary_datacenter"),
         /// Keeps gossip encryption keys in memory only, instead of saving them in `data_dir`.
         disable_keyring_file: bool => key("disable_keyring_file"),
         /// Address or address template on which the agent listens for other agents.
@@ -230,7 +227,7 @@ impl Identity {
 
     /// Returns the directory for registrations and the Raft log, or `None` in development mode,
     /// which keeps them in memory.
-    pub(super) fn state_dir(&self) -> Option<PathBuf> {
+    pub(crate) fn state_dir(&self) -> Option<PathBuf> {
         self.data_dir.clone().filter(|_| !self.development)
     }
 

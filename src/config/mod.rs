@@ -132,6 +132,8 @@ keys! {
         tls: AgentTlsConfig => nested(),
         /// The loaded certificates of each protocol that uses TLS. The components share them.
         certificates: Vec<(Protocol, Tls)>,
+        /// Access control and the audit log.
+        acl: herald_acl::Config => nested(),
         /// Raft settings of a server.
         raft: herald_raft::Config = identity.raft() => nested(),
         /// The rules by which the leader manages voters.

@@ -75,12 +75,23 @@ const UNSUPPORTED_KEYS: [(&str, &[&str]); 13] = [
 
 /// Settings that are accepted with any value, by section. They concern the service mesh,
 /// alternative ways to produce the same results, or licensing.
-const IGNORED_KEYS: [(&str, &[&str]); 2] = [
+const IGNORED_KEYS: [(&str, &[&str]); 3] = [
+    // herald always replicates tokens, and `acl.token_ttl` also covers policies and roles.
+    (
+        "acl",
+        &[
+            "disabled_ttl",
+            "enable_token_replication",
+            "policy_ttl",
+            "role_ttl",
+        ],
+    ),
     (
         "",
         &[
             "acl_enforce_version_8",
             "default_intention_policy",
+            "enable_acl_replication",
             "experiments",
             "raft_prevote_disabled",
             "reporting",
@@ -137,24 +148,12 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 1] = ["tls_cipher_suites"];
 
-const TOP_LEVEL: [&str; 57] = [
-    "acl",
-    "acl_agent_master_token",
-    "acl_agent_token",
-    "acl_datacenter",
-    "acl_default_policy",
-    "acl_down_policy",
-    "acl_enable_key_list_policy",
-    "acl_master_token",
-    "acl_replication_token",
-    "acl_token",
-    "acl_ttl",
+const TOP_LEVEL: [&str; 44] = [
     "advertise_addr_ipv4",
     "advertise_addr_ipv6",
     "advertise_addr_wan_ipv4",
     "advertise_addr_wan_ipv6",
     "advertise_reconnect_timeout",
-    "audit",
     "auto_config",
     "auto_encrypt",
     "auto_reload_config",
@@ -168,7 +167,6 @@ const TOP_LEVEL: [&str; 57] = [
     "disable_update_check",
     "discard_check_output",
     "discovery_max_stale",
-    "enable_acl_replication",
     "enable_agent_tls_for_checks",
     "enable_central_service_config",
     "enable_debug",

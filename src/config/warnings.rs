@@ -30,6 +30,7 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(unprotected_cluster(config));
     warnings.extend(unverified_server_hostname(config));
     warnings.extend(exposed_gossip_key(tree));
+    warnings.extend(acl_warnings(tree, config));
     let protocols = config.certificates.iter().map(|(protocol, _)| *protocol);
     let keys = protocols.filter_map(|protocol| config.tls.select(protocol).key_file);
     let keys = keys.unique();
@@ -178,6 +179,41 @@ fn exposed_gossip_key(tree: &Node) -> Option<String> {
         // The key is written inline, so the configuration file itself must be protected.
         None => exposed_file(Path::new(source), what),
     }
+}
+
+/// Warns about old names of ACL settings, a `deny` that has no effect, and exposed tokens.
+fn acl_warnings(tree: &Node, config: &Config) -> Vec<String> {
+    let renamed = herald_acl::LEGACY_KEYS.iter().filter_map(|(old, new)| {
+        let location = tree.find(old)?.location.clone();
+        Some(
+            Problem::at(location, format!("is deprecated: use {new}"))
+                .with_parent(old)
+                .to_string(),
+        )
+    });
+    let is_open =
+        !config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
+    let open =
+        is_open.then(|| "acl.default_policy has no effect without acl.enabled = true".to_owned());
+    let legacy_tokens = tree
+        .entries()
+        .iter()
+        .filter(|it| it.key.starts_with("acl_") && it.key.ends_with("_token"));
+    let tokens = tree
+        .find("acl.tokens")
+        .into_iter()
+        .flat_map(Node::entries)
+        .chain(legacy_tokens);
+    let sources = tokens
+        .filter(|it| it.node.to_json() != "")
+        .filter_map(|it| it.node.location.source());
+    let exposed = sources.unique().filter_map(|source| {
+        if source.starts_with("flag ") {
+            return Some("An ACL token is on the command line, where every user of this machine can read it: move it to a configuration file.".to_owned());
+        }
+        exposed_file(Path::new(source), "an ACL token")
+    });
+    renamed.chain(open).chain(exposed).collect()
 }
 
 fn exposed_file(path: &Path, what: &str) -> Option<String> {

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout_at;
 
+use herald_acl::{AccessControl, TokenKind};
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
@@ -76,13 +77,14 @@ enum JobError {
 pub fn start(
     node: &NodeName,
     events: &Events,
-    client: &HttpClient,
+    (client, access): (&HttpClient, &Arc<AccessControl>),
     metrics: &Metrics,
     tasks: &Tasks,
 ) {
     let worker = Arc::new(Worker {
         node: node.clone(),
-        kv: KvClient::new(client.clone(), Vec::new()),
+        client: client.clone(),
+        access: Arc::clone(access),
         metrics: ExecMetrics::new(metrics),
         permits: Semaphore::new(MAX_JOBS),
     });
@@ -105,12 +107,19 @@ pub fn start(
 
 struct Worker {
     node: NodeName,
-    kv: KvClient,
+    client: HttpClient,
+    access: Arc<AccessControl>,
     metrics: ExecMetrics,
     permits: Semaphore,
 }
 
 impl Worker {
+    /// Returns a client with the current agent token, which may be replaced at any time.
+    fn kv(&self) -> KvClient {
+        let token = self.access.tokens.get(TokenKind::Agent);
+        KvClient::new(self.client.with_token(token.as_deref()), Vec::new())
+    }
+
     /// Runs the job that an event payload names, and logs the outcome.
     async fn handle_event(&self, payload: &[u8]) {
         let Ok(_permit) = self.permits.try_acquire() else {
@@ -134,12 +143,12 @@ impl Worker {
     /// Runs the job that an event payload names, and returns its exit code.
     async fn run(&self, payload: &[u8]) -> Result<i32, JobError> {
         let location: JobLocation = serde_json::from_slice(payload)?;
-        let entry = self.kv.get(&location.job_key(), None).await?.content;
+        let entry = self.kv().get(&location.job_key(), None).await?.content;
         // The job key is deleted with the caller's session.
         let job: Job = serde_json::from_slice(&entry.ok_or(JobError::CallerGone)?.value)?;
         let ack = location.reply_key(self.node.as_str(), Reply::Ack);
         // An event can be delivered twice, but its command must not run twice.
-        if self.kv.get(&ack, None).await?.content.is_some() {
+        if self.kv().get(&ack, None).await?.content.is_some() {
             return Err(JobError::AlreadyStarted);
         }
         self.reply(&location, Reply::Ack, &[]).await?;
@@ -218,7 +227,7 @@ impl Worker {
         let key = location.reply_key(self.node.as_str(), reply);
         // Writing with the session's lock fails once the caller's session is gone.
         let lock = Condition::Acquire(&location.session);
-        let stored = self.kv.put(&key, value, 0, lock).await?;
+        let stored = self.kv().put(&key, value, 0, lock).await?;
         stored.then_some(()).ok_or(JobError::CallerGone)
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use herald_base::document::{Field, Fields, Value, headers};
 use herald_health::subprocess::shell_command;
 use herald_health::{CheckSettings, HttpCheck};
+use herald_types::TokenSecret;
 
 use super::handler::Handler;
 use super::subject::{Subject, WatchOptions};
@@ -26,6 +27,8 @@ const DEFAULT_HEADERS: [(&str, &str); 2] = [
 pub struct WatchDefinition {
     pub(super) subject: Subject,
     pub(super) handler: Handler,
+    /// The token of the watch's reads. `None` uses the agent's default token.
+    pub(super) token: Option<TokenSecret>,
 }
 
 /// The unvalidated handler fields.
@@ -51,8 +54,13 @@ impl WatchDefinition {
     }
 
     fn read(field: &mut Field<'_>) -> Option<Self> {
-        let (options, handler) =
-            field.object(|it| (read_watch_options(it), RawHandler::read(it)))?;
+        let (options, handler, token) = field.object(|it| {
+            (
+                read_watch_options(it),
+                RawHandler::read(it),
+                it.get("token"),
+            )
+        })?;
         // Validate both the subject and the handler before returning, so that both errors are
         // reported. The argument `""` is the prefix of option names in error messages; for
         // command-line flags it would be `-`.
@@ -61,13 +69,12 @@ impl WatchDefinition {
         Some(Self {
             subject: subject?,
             handler: handler?,
+            token,
         })
     }
 }
 
 fn read_watch_options(fields: &mut Fields<'_>) -> WatchOptions {
-    // The token is accepted, but not used.
-    fields.get::<String>("token");
     WatchOptions {
         kind: fields.get("type"),
         key: fields.get("key"),

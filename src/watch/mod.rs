@@ -113,7 +113,11 @@ impl Watches {
 /// Runs one watch until `cancel` fires. A handler that is running at that time is allowed to
 /// finish, because the handler itself may have triggered the reload.
 async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: CancellationToken) {
-    let WatchDefinition { subject, handler } = definition;
+    let WatchDefinition {
+        subject,
+        handler,
+        token,
+    } = definition;
     let (watch, watch_metrics) = (subject.to_string(), &shared.metrics);
     let on_error = |error: &ReadError, delay: Duration| {
         // A stopping agent aborts the read; that is not a failure.
@@ -123,7 +127,7 @@ async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: Can
         watch_metrics.read_failures.inc();
         tracing::warn!(%watch, "watch read failed, retrying in {delay:?}: {error}");
     };
-    let mut watcher = Watcher::new(shared.client.clone(), subject);
+    let mut watcher = Watcher::new(shared.client.with_token(token.as_deref()), subject);
     while let Some(change) = cancel
         .run_until_cancelled(watcher.next_change(on_error))
         .await

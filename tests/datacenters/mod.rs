@@ -15,7 +15,7 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 
 /// Starts the datacenter `dc{number}` with `count` servers, and waits for a leader. The servers'
 /// numbers start at `10 * number + 1`: those of dc2 are s21, s22 and so on.
-async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
+pub(crate) async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
     let datacenter_flags = [
         format!("-datacenter=dc{number}"),
@@ -79,7 +79,7 @@ fn summary(answer: &Answer) -> String {
 }
 
 /// Sends a DNS query and summarises the response.
-async fn query_summary(agent: &Server, question: &str) -> String {
+pub(crate) async fn query_summary(agent: &Server, question: &str) -> String {
     summary(&agent.query(question).await)
 }
 

@@ -1,6 +1,5 @@
 //! Limits on concurrent check runs, and their metrics.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -32,14 +31,7 @@ impl Node {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
-        let api_config = api::Config {
-            datacenter: "dc1".parse().unwrap(),
-            address: SocketAddr::from(([127, 0, 0, 1], 8300)),
-            default_query_time: Duration::from_secs(300),
-            max_query_time: Duration::from_secs(600),
-            translate_wan_addrs: false,
-            limits: herald_api::Limits::default(),
-        };
+        let api_config = api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let loopback = [127, 0, 0, 1].into();
         let config = local::Config {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
-use herald_api::{AllowAll, Authorizer, TokenPermissions};
 use herald_http::Config;
 
 use crate::support::cluster::{TestCluster, wait_until};
@@ -249,43 +248,27 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
     .await;
 }
 
-/// An authorizer that blocks requests with the token `wait` until `release` is closed. It notifies
-/// `entered` when such a request arrives.
-#[derive(Debug)]
-struct Gate {
-    entered: Notify,
-    release: Semaphore,
-}
-
-impl Authorizer for Gate {
-    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
-        if token == Some("wait") {
-            self.entered.notify_one();
-            let runtime = tokio::runtime::Handle::current();
-            tokio::task::block_in_place(|| drop(runtime.block_on(self.release.acquire())));
-        }
-        Some(Arc::new(AllowAll))
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
-    let gate = Arc::new(Gate {
-        entered: Notify::new(),
-        release: Semaphore::new(0),
-    });
+    let (entered, release) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
     let limited = Config {
         max_total_body_bytes: 100,
         ..config()
     };
-    let api = InProcessApi::with_config_and_authorizer(limited, Arc::<Gate>::clone(&gate)).await;
+    let api = InProcessApi::start_with(limited, false).await;
     let body = "x".repeat(60);
-    // The handler of a KV write calls the authorizer after the body has been read. So `Gate` blocks
-    // the first request while its body is still in memory.
-    let (first, second) = tokio::join!(put(api.address, "/v1/kv/a?token=wait", &body), async {
-        gate.entered.notified().await;
+    // Raft evaluates this rule for each write. So it blocks the first request while its body is
+    // still in memory.
+    let gate = (Arc::clone(&entered), Arc::clone(&release));
+    api.raft.set_timestamp_rule(move |_| {
+        gate.0.notify_one();
+        let runtime = tokio::runtime::Handle::current();
+        tokio::task::block_in_place(|| runtime.block_on(gate.1.acquire()).is_ok())
+    });
+    let (first, second) = tokio::join!(put(api.address, "/v1/kv/a", &body), async {
+        entered.notified().await;
         let reply = put(api.address, "/v1/kv/b", &body).await;
-        gate.release.close();
+        release.close();
         reply
     });
     assert_eq!((first.status, second.status), (200, 503));

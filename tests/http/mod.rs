@@ -8,7 +8,6 @@ mod coordinates;
 mod filters;
 mod limits;
 mod passthrough_fields;
-mod permissions;
 mod prometheus;
 mod queries;
 mod recorded;

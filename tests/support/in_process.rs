@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::broadcast;
 
-use herald_api::{self as api, AllowAll, Api, Authorizer};
+use herald_api::{self as api, Api};
 use herald_base::log::Monitor;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -26,6 +26,8 @@ use herald_types::{Member, MemberStatus, Meta, NodeId};
 pub(crate) struct InProcessApi {
     /// The address of the HTTP API.
     pub(crate) address: SocketAddr,
+    /// The Raft node behind the API.
+    pub(crate) raft: raft::Raft,
     /// The source of the API's log stream (`/v1/agent/monitor`). Tests write log lines to it.
     pub(crate) monitor: Monitor,
     /// The metrics registry.
@@ -109,41 +111,14 @@ impl InProcessApi {
     /// Starts with a custom configuration, optionally in development mode.
     pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
         let event_receiver = broadcast::channel(1).1;
-        Self::start_inner(
-            config,
-            development,
-            None,
-            event_receiver,
-            Arc::new(AllowAll),
-        )
-        .await
+        Self::start_inner(config, development, None, event_receiver).await
     }
 
     /// Starts with the defaults, as a member of the gossip pools in `membership`. The node is a
     /// server if `membership` includes a WAN pool.
     pub(crate) async fn with_membership(membership: Membership) -> Self {
         let event_receiver = membership.lan.subscribe_events();
-        Self::start_inner(
-            config(),
-            false,
-            Some(membership),
-            event_receiver,
-            Arc::new(AllowAll),
-        )
-        .await
-    }
-
-    /// Starts with the defaults, and authorizes requests with `authorizer`.
-    pub(crate) async fn with_authorizer(authorizer: Arc<dyn Authorizer>) -> Self {
-        Self::start_inner(config(), false, None, broadcast::channel(1).1, authorizer).await
-    }
-
-    /// Starts with a custom configuration, and authorizes requests with `authorizer`.
-    pub(crate) async fn with_config_and_authorizer(
-        config: http::Config,
-        authorizer: Arc<dyn Authorizer>,
-    ) -> Self {
-        Self::start_inner(config, false, None, broadcast::channel(1).1, authorizer).await
+        Self::start_inner(config(), false, Some(membership), event_receiver).await
     }
 
     async fn start_inner(
@@ -151,19 +126,11 @@ impl InProcessApi {
         development: bool,
         membership: Option<Membership>,
         event_receiver: broadcast::Receiver<UserEvent>,
-        authorizer: Arc<dyn Authorizer>,
     ) -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
-        let api_config = api::Config {
-            datacenter: "dc1".parse().unwrap(),
-            address: SocketAddr::from(([127, 0, 0, 1], 8300)),
-            default_query_time: Duration::from_secs(300),
-            max_query_time: Duration::from_secs(600),
-            translate_wan_addrs: false,
-            limits: herald_api::Limits::default(),
-        };
+        let api_config = api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into());
         let description = AgentDescription {
             node: "n1".parse().unwrap(),
             node_id: NodeId::random(),
@@ -176,9 +143,7 @@ impl InProcessApi {
         };
         let monitor = Monitor::default();
         let local = start_detached_local(&api_config, &metrics, &tasks).await;
-        let api = Api::new(api_config, reader, proposer)
-            .with_gossip(membership.clone())
-            .with_authorizer(authorizer);
+        let api = Api::new(api_config, reader, proposer.clone()).with_gossip(membership.clone());
         api.start_coordinate_writer(Duration::from_millis(10), &metrics, &tasks);
         let dependencies = http::Dependencies {
             events: events::start(event_receiver, local.clone(), &tasks),
@@ -198,6 +163,7 @@ impl InProcessApi {
         let address = *handle.addresses().first().unwrap();
         Self {
             address,
+            raft: proposer,
             monitor,
             metrics,
             tasks,

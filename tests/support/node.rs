@@ -139,6 +139,7 @@ impl Node {
             max_query_time: Duration::from_secs(600),
             translate_wan_addrs: false,
             limits: herald_api::Limits::default(),
+            access: Arc::default(),
         };
         let api = Api::new(api_config, reader.clone(), proposer.clone());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());

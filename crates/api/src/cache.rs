@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use herald_rpc::BoxFuture;
 use herald_types::{Datacenter, Index, RequestContext};
 
+use super::authorize::TokenWatches;
 use super::config::Config;
 use super::error::MethodError;
 use super::server::{FUTURE_INDEX_WAIT, ReadMeta};
@@ -28,6 +29,8 @@ pub(super) struct Caches {
     #[debug(skip)]
     /// Finds or starts the views of a remote datacenter.
     pub(super) remote: OnceLock<RemoteViewsFn>,
+    /// The tokens that a client agent has resolved.
+    pub(super) tokens: TokenWatches,
 }
 
 impl Caches {
@@ -87,6 +90,10 @@ impl Caches {
             };
             // A timeout is not an error: a blocking query then returns the unchanged response.
             drop(timeout(config.jittered_wait(context), wait_for_change).await);
+        }
+        // The view was removed during the wait, perhaps because its token was deleted.
+        if versions.has_changed().is_err() {
+            return Ok(None);
         }
         let response = versions.borrow().clone();
         let meta = ReadMeta {

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use itertools::Itertools as _;
+
+use herald_acl::{Permission, Permissions, Viewer};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
@@ -17,16 +20,16 @@ use herald_rpc::{BoxFuture, PoolConfig};
 use herald_store as store;
 use herald_store::catalog::WatchKey;
 use herald_store::{Reader, Scope, State, Writer};
-use herald_types::{Consistency, Datacenter, RequestContext};
+use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
-use super::authorize::{AccessDenied, AllowAll, Authorizer, Permission, TokenPermissions};
+use super::authorize::PRIMARY_TIMEOUT;
 use super::cache::Caches;
 use super::capacity::Capacity;
 use super::config::{Config, Limits};
 use super::datacenters::WanRouter;
 use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
-use super::method::{Lookup, Read, Write};
+use super::method::{Enforcement, Lookup, Read, Write};
 use super::response::{ReadResponse, RowSource};
 use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
@@ -37,7 +40,6 @@ use super::wire::{QueryMeta, decode, encode};
 pub struct Api {
     pub(super) config: Arc<Config>,
     role: Role,
-    authorizer: Arc<dyn Authorizer>,
     capacity: Arc<Capacity>,
     pub(super) caches: Arc<Caches>,
 }
@@ -82,7 +84,6 @@ impl Api {
         };
         Self {
             config: Arc::clone(&server.config),
-            authorizer: Arc::new(AllowAll),
             capacity: Arc::clone(&server.capacity),
             caches: Arc::default(),
             role: Role::Server(server),
@@ -98,7 +99,6 @@ impl Api {
                 relays: forwarder(servers.as_relays()),
                 local: forwarder(servers),
             },
-            authorizer: Arc::new(AllowAll),
             capacity: Arc::default(),
             caches: Arc::default(),
             config,
@@ -129,16 +129,11 @@ impl Api {
     pub fn with_wan(mut self, pool_config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         if let Role::Server(server) = &mut self.role {
             let configs = (Arc::clone(&self.config), pool_config.clone());
-            let pool = server.wan().cloned();
-            server.wan_router = pool.map(|pool| WanRouter::start(pool, configs, metrics, tasks));
+            let (pool, reader) = (server.wan().cloned(), server.reader.clone());
+            server.wan_router =
+                pool.map(|pool| WanRouter::start(pool, configs, reader, metrics, tasks));
         }
         self
-    }
-
-    /// Sets the authorizer that checks every call. Default: [`AllowAll`].
-    #[must_use]
-    pub fn with_authorizer(self, authorizer: Arc<dyn Authorizer>) -> Self {
-        Self { authorizer, ..self }
     }
 
     /// Executes a read. If `context.index` is set, blocks until the result's Raft index exceeds it
@@ -153,42 +148,52 @@ impl Api {
         request: &M::Request<'_>,
     ) -> impl Future<Output = Result<ReadResponse<M>, MethodError>> + use<'a, M> {
         let (method, route) = (M::new(request), self.route(context));
+        let asks_primary = match (&method, &route) {
+            (Ok(method), Ok(Route::Local(server))) if !context.crossed_wan => {
+                let primary = self.access().remote_primary();
+                primary.filter(|_| server.reader.peek(|state| method.needs_primary(state)))
+            }
+            _ => None,
+        };
         // Encode before the async block, so that the future does not borrow `request`.
-        let encoded_request = match route {
-            Ok(Route::Local(_)) => Vec::new(),
+        let encoded_request = match (&route, asks_primary) {
+            (Ok(Route::Local(_)), None) => Vec::new(),
             _ => encode(request),
         };
         async move {
             let mut method = method?;
-            // Authorize before blocking, so that a denied caller fails immediately.
-            self.authorize(context, &method.required_permissions())?;
-            let (mut source, meta) = match route {
-                Ok(Route::Local(server)) => {
-                    let scopes = scopes_of(&method, &server.reader.state());
-                    let (state, meta) = server.blocking_query(context, &scopes).await?;
-                    (RowSource::State(state), meta)
+            // Box the futures of remote reads. They are large, and would otherwise increase the
+            // memory of every blocking query on a server.
+            let from_primary = match asks_primary {
+                Some(primary) => {
+                    Box::pin(self.read_primary(primary, context, &method, &encoded_request)).await
                 }
-                // Box the future. It is large, and would otherwise increase the memory of every
-                // blocking query on a server.
-                Ok(Route::Forward(forwarder)) => {
+                None => None,
+            };
+            // The server that produces a forwarded response also authorizes and redacts it.
+            let unchecked = |found| (found, Arc::clone(&self.access().unrestricted));
+            let ((mut source, meta), permissions) = match (from_primary, route) {
+                (Some(found), _) => unchecked(found),
+                (None, Ok(Route::Local(server))) => {
+                    self.read_local(server, context, &method).await?
+                }
+                (None, Ok(Route::Forward(forwarder))) => unchecked(
                     Box::pin(self.read_remote(Ok(forwarder), context, &method, &encoded_request))
-                        .await?
-                }
-                Err(error) => {
+                        .await?,
+                ),
+                (None, Err(error)) => unchecked(
                     Box::pin(self.read_remote(Err(error), context, &method, &encoded_request))
-                        .await?
-                }
+                        .await?,
+                ),
             };
             if context.peer.is_some() {
                 // herald has no cluster peering, and must not return its own rows as those of a
                 // peer.
                 source = RowSource::State(Arc::default());
             }
-            // Authorize again: the token may have been revoked during the wait.
-            let permissions = self.authorize(context, &method.required_permissions())?;
-            // A forwarded response was already checked by the server that produced it.
+            let viewer = Viewer::new(permissions);
             if let RowSource::State(state) = &source {
-                method.check_state(state, &*permissions)?;
+                method.check_state(state, &viewer)?;
             }
             let datacenter = self.config.target_datacenter(context).clone();
             Ok(ReadResponse {
@@ -196,10 +201,64 @@ impl Api {
                 method,
                 source,
                 datacenter,
-                permissions,
+                viewer,
                 translate_addresses: false,
             })
         }
+    }
+
+    /// Authorizes a read on a server, and waits for the state to answer it from.
+    async fn read_local<M: Read>(
+        &self,
+        server: &Server,
+        context: &RequestContext,
+        method: &M,
+    ) -> Result<((RowSource, ReadMeta), Arc<Permissions>), MethodError> {
+        // Authorize before blocking, so that a denied caller fails immediately.
+        let needed = method.required_permissions();
+        let permissions = server.authorize(context, &needed).await?;
+        let scopes = scopes_of(method, &server.reader.state());
+        let blocks = context.index.is_some_and(|index| index > Index::ZERO);
+        let (state, meta) = if blocks && permissions.accessor.is_some() {
+            Box::pin(async {
+                tokio::select! {
+                    biased;
+                    result = server.blocking_query(context, &scopes) => result,
+                    // The caller now gets a refusal, or other rows.
+                    () = self.permissions_changed(context, &permissions) => {
+                        let context = RequestContext { index: None, ..context.clone() };
+                        server.blocking_query(&context, &scopes).await
+                    }
+                }
+            })
+            .await?
+        } else {
+            server.blocking_query(context, &scopes).await?
+        };
+        // Authorize again: the token may have been revoked during the wait.
+        let permissions = server.authorize(context, &needed).await?;
+        Ok(((RowSource::State(state), meta), permissions))
+    }
+
+    /// Tries a read in the primary datacenter. After a failure, the local state has the last word.
+    async fn read_primary<M: Read>(
+        &self,
+        primary: &Datacenter,
+        context: &RequestContext,
+        method: &M,
+        request: &[u8],
+    ) -> Option<(RowSource, ReadMeta)> {
+        let context = RequestContext {
+            datacenter: Some(primary.clone()),
+            // An index of this datacenter means nothing there.
+            index: None,
+            deadline: Some(PRIMARY_TIMEOUT),
+            ..context.clone()
+        };
+        let forwarder = self.server().ok()?.remote(primary).ok()?;
+        forward_read(&forwarder, &context, method, request)
+            .await
+            .ok()
     }
 
     /// Serves a read from the cache, or else forwards it. `forwarder` is an error if there is no
@@ -211,6 +270,7 @@ impl Api {
         method: &M,
         request: &[u8],
     ) -> Result<(RowSource, ReadMeta), MethodError> {
+        self.authorize_cached(context).await?;
         // `false`: the cached response is kept up to date with blocking queries, not by polling.
         let cache_read = self
             .caches
@@ -237,20 +297,79 @@ impl Api {
         context: &RequestContext,
         method: M,
     ) -> Result<M::Reply, MethodError> {
+        let access = self.access();
         match self.route(context)? {
-            Route::Local(server) => {
-                self.authorize(
-                    context,
-                    &method.required_permissions(&server.reader.state()),
-                )?;
+            Route::Local(server) if !access.config.enabled && access.audit.is_none() => {
                 method.run(server, context).await
             }
+            Route::Local(server) => Box::pin(self.write_controlled(server, context, method)).await,
             Route::Forward(forwarder) => {
-                let request = method.encode_request();
-                let reply = Box::pin(forwarder.write(context, M::METHOD, &request)).await?;
-                Ok(decode(&reply)?)
+                Box::pin(forward_write(&forwarder, context, &method)).await
             }
         }
+    }
+
+    /// Executes a write on a server that has ACLs or an audit log.
+    async fn write_controlled<M: Write>(
+        &self,
+        server: &Server,
+        context: &RequestContext,
+        method: M,
+    ) -> Result<M::Reply, MethodError> {
+        if M::CHANGES_STATE {
+            server.catch_up_for_write().await;
+        }
+        let state = server.reader.state();
+        if let Some(primary) = self
+            .access()
+            .remote_primary()
+            .filter(|_| method.needs_primary(&state))
+        {
+            if context.crossed_wan {
+                let text = format!(
+                    "Invalid datacenter: send this request to the primary datacenter, {primary}"
+                );
+                return Err(MethodError::Invalid(text));
+            }
+            let context = RequestContext {
+                datacenter: Some(primary.clone()),
+                ..context.clone()
+            };
+            return forward_write(&*server.remote(primary)?, &context, &method).await;
+        }
+        let needed = method.required_permissions(&state);
+        let audit = self.access().audit.as_ref().filter(|_| M::CHANGES_STATE);
+        let described = audit.map(|_| (method.subject(), describe(&needed)));
+        let authorized = match M::ENFORCEMENT {
+            Enforcement::Call => server.authorize(context, &needed).await,
+            Enforcement::Reply => server.authorize(context, &[]).await,
+            Enforcement::None => Ok(Arc::clone(&self.access().unrestricted)),
+        };
+        drop(state);
+        let context = &authorized
+            .as_ref()
+            .map_or_else(|_| context.clone(), |it| with_author(context, it));
+        let result = match authorized {
+            Ok(_) => method.run(server, context).await,
+            Err(error) => Err(error),
+        };
+        if let Some((subject, needed)) = described {
+            let outcome = result
+                .as_ref()
+                .map_err(ToString::to_string)
+                .and_then(M::outcome);
+            let subject = format!("{subject} {}", outcome.as_deref().unwrap_or_default());
+            let error = outcome.err();
+            server
+                .audit(
+                    context,
+                    (M::METHOD, subject.trim()),
+                    &needed,
+                    error.as_deref(),
+                )
+                .await;
+        }
+        result
     }
 
     /// Executes a lookup: a method without arguments, such as `Status.Leader`, that any server
@@ -270,31 +389,28 @@ impl Api {
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        self.authorize(&context, M::required_permission().as_slice())?;
         match self.route(&context)? {
-            Route::Local(server) => Ok(M::respond(server)),
+            Route::Local(server) => {
+                if let Some(permission) = M::required_permission() {
+                    server.authorize(&context, &[permission]).await?;
+                }
+                Ok(M::respond(server))
+            }
             Route::Forward(forwarder) => Ok(decode(
                 &forwarder.read(&context, M::METHOD, &encode(&())).await?,
             )?),
         }
     }
 
-    /// Returns the caller's permissions, provided that they include all of `needed`.
-    ///
-    /// # Errors
-    /// [`MethodError::Denied`].
-    pub fn authorize(
+    /// Resolves the token of a `?cached` read, which may be answered without a server seeing it.
+    pub(super) async fn authorize_cached(
         &self,
         context: &RequestContext,
-        needed: &[Permission<'_>],
-    ) -> Result<Arc<dyn TokenPermissions>, MethodError> {
-        let permissions = Arc::clone(&self.authorizer).resolve_token(context.token.as_deref());
-        let permissions = permissions.ok_or(AccessDenied::UnknownToken)?;
-        let is_allowed = |permission: &Permission<'_>| permissions.allows(*permission);
-        if !needed.iter().all(is_allowed) {
-            return Err(AccessDenied::MissingPermission.into());
+    ) -> Result<(), MethodError> {
+        if context.cache.is_some() {
+            self.authorize(context, &[]).await?;
         }
-        Ok(permissions)
+        Ok(())
     }
 
     /// Rejects a request for another datacenter, for endpoints that only this agent can serve.
@@ -359,7 +475,7 @@ impl Api {
     }
 
     /// Returns a client agent's forwarder to its own datacenter, or `None` on a server.
-    fn local_forwarder(&self) -> Option<&Forwarder> {
+    pub(super) fn local_forwarder(&self) -> Option<&Forwarder> {
         match &self.role {
             Role::Server(_) => None,
             Role::Client { local, .. } => Some(local),
@@ -389,6 +505,7 @@ impl Api {
             on_contact: Arc::new(on_contact),
         };
         let views = Views::start(views::Config::default(), dependencies, metrics, tasks);
+        self.caches.tokens.tasks.get_or_init(|| tasks.clone());
         // The same views serve `?cached` reads.
         self.caches.local.get_or_init(|| views.clone());
         Some(views)
@@ -494,6 +611,40 @@ impl Api {
 /// blocking query.
 fn scopes_of<M: Read>(method: &M, state: &State) -> Vec<Scope> {
     method.scopes(state).into_iter().map(Into::into).collect()
+}
+
+/// Returns `context` with the accessor ID of its token, whose `permissions` these are.
+pub(super) fn with_author(context: &RequestContext, permissions: &Permissions) -> RequestContext {
+    RequestContext {
+        author: permissions.accessor.clone(),
+        ..context.clone()
+    }
+}
+
+/// Formats permissions for the audit log, such as `key:write app/1`.
+pub(super) fn describe(needed: &[Permission<'_>]) -> Vec<String> {
+    let describe = |it: &Permission<'_>| {
+        let text = format!(
+            "{}:{} {}{}",
+            it.resource,
+            it.access,
+            it.name,
+            if it.is_tree { "*" } else { "" }
+        );
+        text.trim_end().to_owned()
+    };
+    needed.iter().map(describe).unique().collect()
+}
+
+async fn forward_write<M: Write>(
+    forwarder: &Forwarder,
+    context: &RequestContext,
+    method: &M,
+) -> Result<M::Reply, MethodError> {
+    let reply = forwarder
+        .write(context, M::METHOD, &method.encode_request())
+        .await?;
+    Ok(decode(&reply)?)
 }
 
 async fn forward_read<M: Read>(

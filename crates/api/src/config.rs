@@ -1,10 +1,12 @@
 //! Settings of the API.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
 
+use herald_acl::AccessControl;
 use herald_base::document::keys;
 use herald_types::{Datacenter, RequestContext};
 
@@ -27,6 +29,8 @@ keys! {
         translate_wan_addrs: bool => key("translate_wan_addrs").shown("TranslateWANAddrs"),
         /// Limits on keys, transactions and sessions.
         limits: Limits => nested(),
+        /// Access control, which the agent starts from the `acl` settings.
+        access: Arc<AccessControl>,
     }
     pub fn new(datacenter: Datacenter, address: SocketAddr);
 }

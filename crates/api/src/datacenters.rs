@@ -13,6 +13,7 @@ use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_rpc::PoolConfig;
+use herald_store::Reader;
 use herald_types::{Consistency, Datacenter, Member, MemberStatus};
 
 use super::forward::{Forwarder, Servers};
@@ -27,6 +28,8 @@ pub(super) struct WanRouter {
     pool: Pool,
     config: Arc<Config>,
     pool_config: PoolConfig,
+    /// This server's state, which tells local tokens from global ones.
+    reader: Reader,
     metrics: Metrics,
     tasks: Tasks,
     routes: Mutex<Routes>,
@@ -59,6 +62,7 @@ impl WanRouter {
     pub(super) fn start(
         pool: Pool,
         (config, pool_config): (Arc<Config>, PoolConfig),
+        reader: Reader,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Arc<Self> {
@@ -67,6 +71,7 @@ impl WanRouter {
             pool,
             config,
             pool_config,
+            reader,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             routes: Mutex::default(),
@@ -154,7 +159,8 @@ impl WanRouter {
     fn new_datacenter(&self, datacenter: &Datacenter) -> RemoteDatacenter {
         let servers =
             Servers::for_datacenter(datacenter, &self.pool_config, &self.metrics, &self.tasks);
-        let forwarder = Forwarder::new(servers, Arc::clone(&self.config));
+        let mut forwarder = Forwarder::new(servers, Arc::clone(&self.config));
+        forwarder.home = Some(self.reader.clone());
         RemoteDatacenter {
             forwarder: Arc::new(forwarder.with_view_datacenter(datacenter.clone())),
             addresses: ServerAddresses::default(),

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
+use herald_acl::{Permission, Resource};
 use herald_store::State;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Index, NodeId, NodeName, RequestContext};
 
-use super::authorize::{Permission, Resource};
-use super::call::{Api, Route};
+use super::call::{Api, Route, describe, with_author};
 use super::error::MethodError;
 use super::forward::CatalogSubset;
 use super::methods::register::{
@@ -27,7 +27,8 @@ type EntryKey = (NodeName, Option<String>);
 
 impl Api {
     /// Returns a state that contains at least the requested part of the catalog, without blocking.
-    /// Nothing is redacted, so the caller needs permission to read all services.
+    /// Nothing is redacted, so on a server the caller needs permission to read all services
+    /// and the requested nodes.
     ///
     /// # Errors
     /// [`MethodError`].
@@ -36,9 +37,38 @@ impl Api {
         context: &RequestContext,
         subset: CatalogSubset<'_>,
     ) -> Result<Arc<State>, MethodError> {
+        if let Route::Local(server) = self.route(context)? {
+            let nodes = match subset {
+                CatalogSubset::All => Resource::Node.read_all(),
+                _ => Resource::Node.read(subset.node()),
+            };
+            server
+                .authorize(context, &[nodes, Resource::Service.read_all()])
+                .await?;
+        }
+        self.fetch_unchecked(context, subset).await
+    }
+
+    /// Like [`Api::fetch_catalog`], for comparing this agent's own node with the catalog. A server
+    /// needs no permission for that, since the result does not leave it.
+    ///
+    /// # Errors
+    /// [`MethodError`].
+    pub async fn fetch_own_node(
+        &self,
+        context: &RequestContext,
+        node: &NodeName,
+    ) -> Result<Arc<State>, MethodError> {
+        self.fetch_unchecked(context, CatalogSubset::Node(node))
+            .await
+    }
+
+    async fn fetch_unchecked(
+        &self,
+        context: &RequestContext,
+        subset: CatalogSubset<'_>,
+    ) -> Result<Arc<State>, MethodError> {
         let route = self.route(context)?;
-        let read_node = Resource::NODE.read(subset.node());
-        self.authorize(context, &[read_node, Resource::SERVICE.read("")])?;
         // Clear the Raft index that a blocking query would wait for, so that the read never blocks.
         let context = RequestContext {
             index: None,
@@ -54,8 +84,9 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the caller is not an operator, or if this is a client agent.
-    pub fn local_state(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
-        self.authorize(context, &[Resource::OPERATOR.read("")])?;
+    pub async fn local_state(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
+        self.authorize(context, &[Resource::Operator.read("")])
+            .await?;
         Ok(self.server()?.reader.state())
     }
 
@@ -71,11 +102,27 @@ impl Api {
         operations: Vec<Operation>,
     ) -> Result<Index, MethodError> {
         if let Route::Local(server) = self.route(context)? {
-            self.authorize(
-                context,
-                &required_permissions(&operations, &server.reader.state()),
-            )?;
-            return Ok(server.commit(context, operations).await?.0);
+            server.catch_up_for_write().await;
+            let state = server.reader.state();
+            let needed = required_permissions(&operations, &state);
+            let authorized = server.authorize(context, &needed).await;
+            let described = self.access().audit.as_ref().map(|_| describe(&needed));
+            drop(state);
+            let result = match authorized {
+                Ok(permissions) => {
+                    server
+                        .commit(&with_author(context, &permissions), operations)
+                        .await
+                }
+                Err(error) => Err(error),
+            };
+            if let Some(needed) = described {
+                let error = result.as_ref().err().map(ToString::to_string);
+                server
+                    .audit(context, ("Catalog.Apply", ""), &needed, error.as_deref())
+                    .await;
+            }
+            return Ok(result?.0);
         }
         // `CheckOwnership` verifies that the node still has this agent's node ID. The agent RPC has
         // no such operation, so the node ID is sent with each deregistration instead.
@@ -123,8 +170,8 @@ fn required_permissions<'a>(operations: &'a [Operation], state: &'a State) -> Ve
     let permissions = operations.iter().flat_map(|operation| match operation {
         Operation::Register(registration) => register_permissions(registration, state),
         Operation::Deregister(deregistration) => deregister_permissions(deregistration, state),
-        Operation::CheckOwnership(node, _) => vec![Resource::NODE.read(node.as_str())],
-        Operation::SetUnreachable(..) => vec![Resource::NODE.write("")],
+        Operation::CheckOwnership(..) => Vec::new(),
+        Operation::SetUnreachable(..) => vec![Resource::Node.write_all()],
     });
     permissions.collect()
 }

@@ -2,11 +2,11 @@
 
 use std::fmt::Display;
 
+use herald_acl::AccessDenied;
 use herald_raft::{FreshnessError, ProposeError};
 use herald_rpc::{CallError, CallerError, ServiceError};
 use herald_store::{StoreError, UnknownKind, catalog};
 
-use super::authorize::AccessDenied;
 use super::capacity::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
@@ -37,6 +37,9 @@ pub enum MethodError {
     /// which clients depend on.
     #[error("{0}")]
     InvalidAs500(String),
+    /// The object that the request is to delete does not exist.
+    #[error("{0}")]
+    NotFound(String),
     /// The request exceeds a size limit; a retry fails again.
     #[error("{0}")]
     TooLarge(String),
@@ -124,6 +127,9 @@ impl MethodError {
         {
             return error.into();
         }
+        if bare_message.starts_with("Cannot find ") && bare_message.ends_with(" to delete") {
+            return Self::NotFound(bare_message.to_owned());
+        }
         let contains = |fragment| bare_message.contains(fragment);
         // Check for rejections first: they quote user-supplied names, which could contain the
         // phrases that identify the other errors.
@@ -157,6 +163,27 @@ impl MethodError {
     /// Returns whether the caller's token does not allow the call.
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
+    }
+
+    /// Returns whether the caller's token does not exist.
+    pub fn is_unknown_token(&self) -> bool {
+        // A missing permission ends in a quoted name or a full stop instead.
+        self.is_denied()
+            && self
+                .to_string()
+                .ends_with(&AccessDenied::UnknownToken.to_string())
+    }
+
+    /// Restores a server's message about an invalid request, for the methods whose messages are
+    /// known to mean that.
+    #[must_use]
+    pub fn restore_invalid(self) -> Self {
+        match self {
+            Self::Remote(RemoteError::Rejected(message)) => {
+                Self::invalid(strip_hop_prefixes(&message))
+            }
+            error => error,
+        }
     }
 
     /// Returns whether the called server does not implement the method.

@@ -9,11 +9,13 @@
 //!
 //! 1. The HTTP layer, or `RpcService` on port 8300, decodes the request and calls `Api::read`.
 //! 2. `Read::new` validates it, and `Api::route` decides whether it runs here or is forwarded.
-//! 3. The `Authorizer` resolves the token, which must have the method's required permissions.
+//! 3. The server resolves the token (`authorize`), which must have the method's required
+//!    permissions.
 //! 4. On a server, `Server::blocking_query` ensures the requested consistency. It then waits until
 //!    one of the method's scopes (the parts of the state that the read depends on) changes, the
-//!    wait times out or the leader is lost. If the read is forwarded, a `Forwarder` sends it to a
-//!    server instead, and retries on another server if the connection breaks.
+//!    wait times out, the token's permissions change or the leader is lost. If the read is
+//!    forwarded, a `Forwarder` sends it to a server instead, and
+//!    retries on another server if the connection breaks.
 //! 5. The token is checked again. `ReadResponse` selects and redacts the rows. The rows borrow from
 //!    the state, and are passed to the transport's encoder one at a time.
 //!
@@ -34,7 +36,7 @@
 //!
 //! # Invariants
 //!
-//! - No method returns rows or changes state before the [`Authorizer`] has been consulted.
+//! - No method returns rows or changes state before its token has been authorized.
 //! - A read that is not stale returns within 2 s of its server losing the leader.
 //! - A call crosses the WAN at most once, and an unresponsive datacenter does not delay local
 //!   reads.
@@ -63,9 +65,7 @@ mod selection;
 mod server;
 pub mod views;
 
-pub use self::authorize::{
-    AccessDenied, AllowAll, Authorizer, Permission, Resource, TokenPermissions,
-};
+pub use self::authorize::DnsPermissions;
 pub use self::call::Api;
 pub use self::capacity::{Capacity, TableBudget, TableFullError};
 pub use self::config::{Config, Limits};
@@ -75,13 +75,14 @@ pub use self::forward::{CatalogSubset, Servers};
 pub use self::keyring::{
     KeyQueryOptions, MAX_RELAY_FACTOR, PoolKeys, RelayFactorError, keyring_errors,
 };
-pub use self::method::{Lookup, Read, Row, Write};
+pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
 pub use self::response::{ReadResponse, RowIter};
 pub use self::rpc::RpcService;
 pub use self::selection::HealthFilter;
 pub use self::server::ReadMeta;
 pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
+pub use herald_acl::{AccessDenied, Permission, Permissions, Resource, TokenKind, Viewer};
 pub use herald_filter as filter;
 pub use herald_raft::ProposeError;
 pub use herald_wire as wire;

@@ -3,11 +3,11 @@
 
 use serde::Serialize;
 
+use herald_acl::{Permission, Viewer};
 use herald_store::Scope;
 use herald_store::State;
 use herald_types::{Datacenter, RequestContext};
 
-use super::authorize::{Permission, TokenPermissions};
 use super::error::MethodError;
 use super::server::Server;
 use super::wire::{Decode, Encode};
@@ -41,6 +41,11 @@ pub trait Read: Sized + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns whether a server outside the primary datacenter should try that datacenter first.
+    fn needs_primary(&self, _: &State) -> bool {
+        false
+    }
+
     /// Returns the scopes (parts of the state) that the read depends on. They determine the
     /// response's Raft index, and a change to one of them wakes a blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
@@ -49,7 +54,7 @@ pub trait Read: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`MethodError`] if the method rejects the read. The default accepts every read.
-    fn check_state(&mut self, _: &State, _: &dyn TokenPermissions) -> Result<(), MethodError> {
+    fn check_state(&mut self, _: &State, _: &Viewer) -> Result<(), MethodError> {
         Ok(())
     }
 
@@ -82,16 +87,35 @@ pub trait Read: Sized + Send + Sync + 'static {
 /// One row of the response to a [`Read`].
 pub trait Row: Encode + Serialize {
     /// Removes the parts that the caller may not read. Returns whether the row is visible at all.
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool;
+    /// The default is for rows whose method's required permissions cover them.
+    fn redact(&mut self, _: &Viewer) -> bool {
+        true
+    }
 
     /// Replaces the row's addresses with its WAN addresses (`translate_wan_addrs`).
     fn translate(&mut self) {}
+}
+
+/// How the permissions of a [`Write`] are enforced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Enforcement {
+    /// The call is refused unless the token has all required permissions.
+    Call,
+    /// The token must exist, and the method reports missing permissions in its reply.
+    Reply,
+    /// The token is ignored, even if it is invalid.
+    None,
 }
 
 /// A write to the replicated state. The implementing type is the validated request.
 pub trait Write: Sized + Send + Sync + 'static {
     /// The agent RPC method name, such as `Catalog.Register`.
     const METHOD: &'static str;
+    /// How the required permissions are enforced.
+    const ENFORCEMENT: Enforcement = Enforcement::Call;
+    /// Whether the call changes what users have stored. Only such a call is audited, and authorized
+    /// against the leader's state.
+    const CHANGES_STATE: bool = true;
 
     /// The request on the wire.
     type Request<'a>: Decode<'a>;
@@ -109,6 +133,24 @@ pub trait Write: Sized + Send + Sync + 'static {
 
     /// Returns the permissions needed to perform the write.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
+
+    /// Returns whether only the primary datacenter may perform the write.
+    fn needs_primary(&self, _: &State) -> bool {
+        false
+    }
+
+    /// Describes the write for the audit log, where its permissions leave that open.
+    fn subject(&self) -> String {
+        String::new()
+    }
+
+    /// Returns, for the audit log, the ID of what was created, or the error that the reply reports.
+    ///
+    /// # Errors
+    /// The write was rolled back.
+    fn outcome(_: &Self::Reply) -> Result<&str, String> {
+        Ok("")
+    }
 
     /// Performs the write, usually with `Server::commit`. Random IDs and timestamps are generated
     /// here.
@@ -130,7 +172,7 @@ pub trait Lookup: 'static {
     /// The response.
     type Reply: for<'a> Decode<'a> + Encode + Serialize + Send;
 
-    /// Returns the permission that the caller needs in addition to a valid token.
+    /// Returns the permission that the caller needs. Without one, the token is ignored.
     fn required_permission() -> Option<Permission<'static>> {
         None
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use herald_acl::Viewer;
 use herald_store::State;
 use herald_types::Datacenter;
 
-use super::authorize::TokenPermissions;
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::MethodError;
 use super::method::{Read, Row as _};
@@ -33,7 +33,8 @@ pub struct ReadResponse<M> {
     pub(super) method: M,
     pub(super) source: RowSource,
     pub(super) datacenter: Datacenter,
-    pub(super) permissions: Arc<dyn TokenPermissions>,
+    /// Filters the rows. Once they are encoded, a clone tells whether it hid any.
+    pub viewer: Viewer,
     /// Whether to replace addresses with WAN addresses. Set only by the agent that received the
     /// client's request.
     pub translate_addresses: bool,
@@ -102,7 +103,7 @@ impl<M: Read> ReadResponse<M> {
             if self.translate_addresses {
                 row.translate();
             }
-            row.redact(&*self.permissions).then_some(row)
+            row.redact(&self.viewer).then_some(row)
         });
         RowIter(Box::new(visible))
     }

@@ -1,12 +1,10 @@
 //! Serves methods over the agent RPC: decodes a call, passes it to the API, and encodes the
 //! response.
 
-use std::sync::Arc;
-
 use herald_base::msgpack::Writer;
 use herald_gossip::membership::Membership;
 use herald_rpc::{BoxFuture, Call, CallResult, ServiceError};
-use herald_types::RequestContext;
+use herald_types::{RequestContext, TokenSecret};
 
 use super::call::Api;
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
@@ -14,7 +12,7 @@ use super::error::{MethodError, UNREACHABLE_PREFIX};
 use super::method::{Lookup, Read, Write};
 use super::response::RowIter;
 use super::server::ReadMeta;
-use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, encode};
+use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, QueryOptions, encode};
 
 /// An entry of the method table: the method's name and its handler.
 pub(super) type MethodEntry = (
@@ -85,10 +83,20 @@ pub(super) const fn read<M: Read>() -> MethodEntry {
                 service.api.read::<M>(&context, &request)
             };
             let response = response.await?;
-            let meta = response.meta;
-            Ok(response
-                .encode(&service.limiter, move |rows| encode_response(meta, rows))
-                .await?)
+            let (meta, viewer) = (response.meta, response.viewer.clone());
+            let encoder = move |rows: RowIter<'_, M>| encode_response(meta, rows);
+            let mut bytes = response.encode(&service.limiter, encoder).await?;
+            // With a filter, the flag would reveal whether a hidden row matches it.
+            let is_unfiltered =
+                || decode::<QueryOptions<'_>>(call).is_ok_and(|it| it.filter.is_empty());
+            if meta.is_filtered || (viewer.has_hidden() && is_unfiltered()) {
+                // This is known only now, so the entry goes last. The first byte has the map's size.
+                bytes[0] += 1;
+                Writer::old_dialect(&mut bytes)
+                    .key("ResultsFilteredByACLs")
+                    .boolean(true);
+            }
+            Ok(bytes)
         })
     })
 }
@@ -118,7 +126,7 @@ pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
 }
 
 /// Returns the token of a call whose request may have no header.
-pub(super) fn token(call: Call<'_>) -> Option<Arc<str>> {
+pub(super) fn token(call: Call<'_>) -> Option<TokenSecret> {
     let header = decode::<Header<'_>>(call).ok()?;
     header.into_context(call.peer).token
 }

@@ -70,6 +70,8 @@ pub struct ReadMeta {
     pub last_contact: Duration,
     /// An upper bound on the response's age, if it came from the agent's cache.
     pub cache_age: Option<Duration>,
+    /// Whether the server that answered a forwarded read hid rows from the caller.
+    pub is_filtered: bool,
 }
 
 impl ReadMeta {
@@ -79,6 +81,7 @@ impl ReadMeta {
         known_leader: false,
         last_contact: NO_CONTACT,
         cache_age: None,
+        is_filtered: false,
     };
 }
 
@@ -188,7 +191,9 @@ impl Server {
         // Add the operations that store the DNS failover policies declared in the registered
         // services' metadata. Then downgrade the command to what the oldest server version
         // supports, because every server must be able to apply every log entry.
-        let mut command = failover::with_policies(command).downgrade_to(newest_kind)?;
+        let mut command = failover::with_policies(command)
+            .with_author(context.author.clone())
+            .downgrade_to(newest_kind)?;
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
         // The proposal owns the permits, so the bytes stay reserved even if the caller gives up.
         let proposal = self.raft.propose_with_guard(context, command, permits);
@@ -258,6 +263,7 @@ impl Server {
             known_leader: true,
             last_contact: Duration::ZERO,
             cache_age: None,
+            is_filtered: false,
         };
         let status = self.raft.status();
         if consistency != Consistency::Stale {
@@ -284,6 +290,7 @@ impl From<QueryMeta<'_>> for ReadMeta {
             // A negative duration from a peer counts as zero.
             last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
             cache_age: None,
+            is_filtered: meta.is_filtered,
         }
     }
 }
@@ -300,7 +307,7 @@ impl From<ReadMeta> for QueryMeta<'_> {
 }
 
 /// Waits until one of the watchers sees a change.
-async fn any_changed(watchers: &mut [Watcher]) {
+pub(super) async fn any_changed(watchers: &mut [Watcher]) {
     let changes = watchers.iter_mut();
     let mut changes: Vec<_> = changes.map(|watcher| Box::pin(watcher.changed())).collect();
     std::future::poll_fn(|context| {

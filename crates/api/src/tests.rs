@@ -29,14 +29,7 @@ async fn api(tasks: &Tasks) -> Api {
     let (writer, reader) = open_server();
     let metrics = Metrics::new();
     let raft_node = raft::start_single_node(writer, &metrics, tasks).await;
-    let config = Config {
-        datacenter: "dc1".parse().unwrap(),
-        address: (Ipv4Addr::LOCALHOST, 8300).into(),
-        default_query_time: Duration::from_secs(300),
-        max_query_time: Duration::from_secs(600),
-        translate_wan_addrs: false,
-        limits: crate::Limits::default(),
-    };
+    let config = Config::new("dc1".parse().unwrap(), (Ipv4Addr::LOCALHOST, 8300).into());
     Api::new(config, reader, raft_node)
 }
 
@@ -390,7 +383,7 @@ impl Api {
         Self::for_client(config, Servers::new(&pools, &Metrics::new(), &Tasks::new()))
     }
 
-    /// Returns a server's state reader, bypassing the authorizer.
+    /// Returns a server's state reader, bypassing access control.
     pub(crate) fn reader(&self) -> &Reader {
         &self.server().unwrap().reader
     }

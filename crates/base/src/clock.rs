@@ -1,7 +1,8 @@
 //! Clock access. No other module reads the time, so tests can see where time enters.
 //!
 //! **Invariant**: timers, deadlines and leases use the monotonic clock. The wall clock is only for
-//! display (the SOA serial, log lines, and the cluster's history of changes).
+//! display (the SOA serial, log lines, and the cluster's history of changes), and for expiry times
+//! that others have set, such as those of tokens.
 
 #![expect(clippy::disallowed_methods, reason = "this module wraps the clocks")]
 
@@ -51,6 +52,12 @@ impl Utc {
     pub fn from_timestamp(time: Timestamp) -> Option<Self> {
         time.known()
             .map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))
+    }
+
+    /// Parses an RFC 3339 time. A time before 1970 becomes 0, the unknown time.
+    pub fn parse(text: &str) -> Option<Timestamp> {
+        let milliseconds = DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis();
+        Some(Timestamp(milliseconds.try_into().unwrap_or(0)))
     }
 
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.

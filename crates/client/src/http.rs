@@ -77,11 +77,13 @@ pub enum RequestError {
 }
 
 /// An HTTP client for one agent.
-#[derive(Clone, Debug)]
+#[derive(Clone, derive_more::Debug)]
 pub struct HttpClient {
     address: HttpAddress,
+    #[debug(skip)]
     token: Option<String>,
     /// User and password (RFC 7617).
+    #[debug(skip)]
     pub credentials: Option<(String, String)>,
     /// Required if the address uses TLS.
     pub tls: Option<TlsClient>,
@@ -111,6 +113,15 @@ impl HttpClient {
         Self {
             pipes: Some(pipes),
             ..Self::new(placeholder, None, timeout)
+        }
+    }
+
+    /// Returns a client that sends `token` instead of this client's token.
+    #[must_use]
+    pub fn with_token(&self, token: Option<&str>) -> Self {
+        Self {
+            token: token.map(str::to_owned),
+            ..self.clone()
         }
     }
 

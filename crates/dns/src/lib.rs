@@ -39,7 +39,8 @@
 //! - An unresponsive remote datacenter delays no local name.
 //! - For a given serial, the zone has the same content on all servers, whatever their own
 //!   configuration.
-//! - DNS does not check access permissions: it never consults the API's `Authorizer`.
+//! - DNS reveals only what the agent's DNS token may read. The agent passes that in with the
+//!   settings, so no query resolves a token.
 
 pub mod answer;
 mod config;
@@ -54,6 +55,7 @@ mod recursors;
 mod transfer;
 
 pub use self::answer::partial_answer_log::PartialAnswerLog;
+pub use self::answer::restriction::Access;
 pub use self::config::options::{
     Options, RecursorOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
 };

@@ -70,7 +70,8 @@ impl FieldPart {
             Self::Whole => Some(value),
             Self::Key(key) => match value {
                 Value::Meta(meta) => meta.get(key).map(Value::String),
-                Value::MemberTags(tags) => tags.get(&**key).map(|text| Value::String(text)),
+                Value::StringMap(tags) => tags.get(&**key).map(|text| Value::String(text)),
+                Value::ListMap(lists) => lists.get(&**key).map(|list| Value::StringList(list)),
                 Value::Addresses(addresses) => addresses.get(key).map(Into::into),
                 _ => None,
             },
@@ -117,7 +118,8 @@ fn contains(value: &Value<'_>, expected: &str) -> bool {
     match value {
         Value::StringList(strings) => strings.iter().any(|text| **text == *expected),
         Value::Meta(meta) => meta.get(expected).is_some(),
-        Value::MemberTags(tags) => tags.contains_key(expected),
+        Value::StringMap(tags) => tags.contains_key(expected),
+        Value::ListMap(lists) => lists.contains_key(expected),
         Value::Addresses(addresses) => addresses.contains_key(expected),
         Value::TaggedAddresses(addresses) => addresses.contains_key(expected),
         value => as_str(value).is_some_and(|text| text.contains(expected)),
@@ -128,7 +130,8 @@ fn is_empty(value: &Value<'_>) -> bool {
     match value {
         Value::StringList(strings) => strings.is_empty(),
         Value::Meta(meta) => meta.is_empty(),
-        Value::MemberTags(tags) => tags.is_empty(),
+        Value::StringMap(tags) => tags.is_empty(),
+        Value::ListMap(lists) => lists.is_empty(),
         Value::Addresses(addresses) => addresses.is_empty(),
         Value::TaggedAddresses(addresses) => addresses.is_empty(),
         Value::List { is_empty } => *is_empty,

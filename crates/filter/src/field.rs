@@ -3,7 +3,7 @@
 use herald_types::{InlineString, TaggedAddresses};
 
 use super::row::{
-    CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, Value, check_row,
+    CatalogRow, CheckRow, ClaimsRow, HealthRow, MemberRow, NodeRow, ServiceRow, Value, check_row,
 };
 use super::syntax::Selector;
 
@@ -39,6 +39,8 @@ pub enum Field {
     Checks,
     /// A field of a gossip pool member.
     Member(MemberField),
+    /// The claims of a login.
+    Claims(ClaimsField),
 }
 
 /// The type of a field, which decides its operators.
@@ -56,6 +58,8 @@ pub(super) enum FieldType {
     /// A map of strings. Supports `is empty`, and `in` and `contains`, which search for a key. A
     /// selector that ends in a key selects that key's string.
     StringMap,
+    /// A map of lists of strings. Like `StringMap`, with a `StringList` below each key.
+    ListMap,
     /// A map of addresses with ports. Like `StringMap`, with `Address` and `Port` below each key.
     AddressMap,
     /// One entry of an `AddressMap`. It has no operators; only its subfields can be compared.
@@ -79,6 +83,8 @@ pub enum RowKind {
     Health,
     /// `agent/members`.
     Member,
+    /// The claims of a login, for the selector of a binding rule.
+    Claims,
 }
 
 /// Declares the fields of a row, each with its enum variant, selector, `FieldType` and value.
@@ -172,7 +178,7 @@ fields!(Check: CheckField of row: CheckRow {
 fields!(Member: MemberField of row: MemberRow {
     Name "Name": String = Value::String(&row.0.name),
     Port "Port": Number = Value::Number(row.0.port.into()),
-    Tags "Tags": StringMap = Value::MemberTags(&row.0.tags),
+    Tags "Tags": StringMap = Value::StringMap(&row.0.tags),
     Status "Status": Number = Value::Number(row.0.status as i64),
     ProtocolMin "ProtocolMin": Number = Value::Number(row.0.versions[0].into()),
     ProtocolMax "ProtocolMax": Number = Value::Number(row.0.versions[1].into()),
@@ -192,6 +198,11 @@ impl Row for CatalogRow<'_> {
         }
     }
 }
+
+fields!(Claims: ClaimsField of row: ClaimsRow {
+    Values "value": StringMap = Value::StringMap(row.values),
+    Lists "list": ListMap = Value::ListMap(row.lists),
+});
 
 impl Row for HealthRow<'_> {
     const KIND: RowKind = RowKind::Health;
@@ -237,6 +248,7 @@ impl RowKind {
             | (Self::Service, Field::Service(_))
             | (Self::Check, Field::Check(_))
             | (Self::Member, Field::Member(_))
+            | (Self::Claims, Field::Claims(_))
             | (Self::Health, Field::Checks) => name.to_owned(),
             _ => return None,
         })
@@ -275,6 +287,7 @@ impl SelectorTarget {
             ServiceRow::COLUMNS,
             CheckRow::COLUMNS,
             MemberRow::COLUMNS,
+            ClaimsRow::COLUMNS,
         ];
         let mut columns = columns.into_iter().flatten().chain(&checks_column);
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
@@ -286,6 +299,7 @@ impl SelectorTarget {
             let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
                 (_, []) => (FieldPart::Whole, kind),
                 (FieldType::StringMap, &[key]) => (FieldPart::Key(key.into()), FieldType::String),
+                (FieldType::ListMap, &[key]) => (FieldPart::Key(key.into()), FieldType::StringList),
                 (FieldType::AddressMap, &[key]) => {
                     (FieldPart::Key(key.into()), FieldType::AddressEntry)
                 }

@@ -38,7 +38,9 @@ use self::evaluate::Predicate;
 use self::lexer::SyntaxError;
 
 pub use self::field::{Row, RowKind};
-pub use self::row::{CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, check_row};
+pub use self::row::{
+    CatalogRow, CheckRow, ClaimsRow, HealthRow, MemberRow, NodeRow, ServiceRow, check_row,
+};
 
 /// Maximum length of a filter, in bytes.
 pub const MAX_FILTER_BYTES: usize = 8 * 1024;

@@ -68,7 +68,10 @@ impl Resolver {
         };
         let is_collection = matches!(
             target.kind,
-            FieldType::StringList | FieldType::StringMap | FieldType::AddressMap
+            FieldType::StringList
+                | FieldType::StringMap
+                | FieldType::ListMap
+                | FieldType::AddressMap
         );
         // Convert the value now, so that evaluating a row cannot fail.
         let comparison = match (&condition.operator, target.kind) {

@@ -25,8 +25,10 @@ pub enum Value<'a> {
     StringList(&'a [Arc<str>]),
     /// Metadata.
     Meta(&'a Meta),
-    /// The gossip tags of a member.
-    MemberTags(&'a BTreeMap<String, String>),
+    /// Strings by key, such as the gossip tags of a member.
+    StringMap(&'a BTreeMap<String, String>),
+    /// Lists of strings by key.
+    ListMap(&'a BTreeMap<String, Vec<Arc<str>>>),
     /// Addresses by label.
     Addresses(&'a BTreeMap<Box<str>, Address>),
     /// Addresses with ports by label.
@@ -49,6 +51,15 @@ impl<'a> From<&'a Address> for Value<'a> {
             Address::Text(text) => Self::String(text),
         }
     }
+}
+
+/// The claims that an auth method has mapped to names.
+#[derive(Clone, Copy, Debug)]
+pub struct ClaimsRow<'a> {
+    /// The claims with a single value.
+    pub values: &'a BTreeMap<String, String>,
+    /// The claims with a list of values.
+    pub lists: &'a BTreeMap<String, Vec<Arc<str>>>,
 }
 
 /// A node.

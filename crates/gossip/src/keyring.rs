@@ -5,15 +5,14 @@
 //! keyring file has serf's format, a JSON array of base64 keys with the primary first, and only the
 //! file's owner can read it.
 
-use std::ffi::OsString;
-use std::fs;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use data_encoding::BASE64;
+
+use herald_base::private_file;
 
 /// Maximum number of keys. An undecryptable packet costs one attempt per key.
 pub const MAX_KEYS: usize = 64;
@@ -194,24 +193,10 @@ impl Keyring {
             path: path.to_owned(),
             source,
         };
-        let mut name = OsString::from(path);
-        name.push(".tmp");
-        let temporary = PathBuf::from(name);
         let encoded_keys: Vec<String> = self.keys.iter().map(Key::to_base64).collect();
         let text =
             serde_json::to_vec_pretty(&encoded_keys).map_err(|error| to_error(error.into()))?;
-        // Remove any temporary file left by a crash instead of reusing it, because it may have
-        // different permissions.
-        match fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(to_error(error)),
-            _ => {}
-        }
-        write_new(&temporary, &text)
-            .and_then(|()| fs::rename(&temporary, path))
-            // Do not leave key material behind in the temporary file.
-            .inspect_err(|_| drop(fs::remove_file(&temporary)))
-            .and_then(|()| sync_directory(path))
-            .map_err(to_error)
+        private_file::replace(path, &text).map_err(to_error)
     }
 }
 
@@ -253,25 +238,9 @@ pub struct SaveError {
     pub source: io::Error,
 }
 
-/// Creates a file that only its owner can access, writes `text` to it and syncs it.
-fn write_new(path: &Path, text: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
-    file.write_all(text)?;
-    file.sync_all()
-}
-
-/// Syncs the parent directory of `path`, which makes a rename durable.
-fn sync_directory(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|parent| *parent != Path::new(""));
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -168,7 +168,9 @@ impl From<MethodError> for ApiError {
             | MethodError::Rejected(_)
             | MethodError::Query(QueryLookupError::TemplateById) => Self::bad_request(text),
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
-            MethodError::Query(QueryLookupError::NotFound) => Self::not_found(text),
+            MethodError::Query(QueryLookupError::NotFound) | MethodError::NotFound(_) => {
+                Self::not_found(text)
+            }
             MethodError::EncodeLimit(error) => error.into(),
             // These errors get no `Retry-After`: a storage quota is exhausted, and waiting does not
             // free it.

@@ -11,10 +11,10 @@ use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue};
 
-use herald_api::{MethodError, Write};
+use herald_api::{Api, MethodError, TokenKind, Write};
 use herald_base::document::{self, Dialect, Fields, Node, Problem};
 use herald_types::duration::{self, SignedDuration};
-use herald_types::{Consistency, Index, RequestContext};
+use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use super::SharedApp;
 use super::error::{ApiError, ApiResult};
@@ -36,6 +36,8 @@ pub(crate) struct Call {
     pub(crate) app: SharedApp,
     /// The token, datacenter, consistency and blocking query parameters.
     pub(crate) context: RequestContext,
+    /// The token that the request carries. Without one, `context` has the agent's default token.
+    pub(crate) own_token: Option<TokenSecret>,
     pub(crate) query: Query,
     /// The path after the route's prefix; see `PathTail`.
     pub(crate) tail: String,
@@ -101,7 +103,8 @@ impl FromRequestParts<SharedApp> for LocalCall {
         let tail = tail.ok_or_else(|| ApiError::internal("route has no variable part"))?;
         Ok(Self(Call {
             app: Arc::clone(app),
-            context: token_context(&parts.headers, &query),
+            context: token_context(&app.api, &parts.headers, &query),
+            own_token: own_token(&parts.headers, &query),
             query,
             tail: tail.0,
             caller: Caller(parts.extensions.get().copied()),
@@ -183,10 +186,17 @@ impl From<Problem> for ApiError {
     }
 }
 
-/// Returns a context that has only the caller's token. The token comes from `?token=`,
-/// `X-Consul-Token` or `Authorization: Bearer`, in that order.
-pub(super) fn token_context(headers: &HeaderMap, query: &Query) -> RequestContext {
-    let header = |name: &str| headers.get(name)?.to_str().ok();
+/// Returns a context that has only the caller's token, or else the agent's default token.
+pub(super) fn token_context(api: &Api, headers: &HeaderMap, query: &Query) -> RequestContext {
+    let default = || api.access().tokens.get(TokenKind::Default);
+    RequestContext::with_token(own_token(headers, query).or_else(default))
+}
+
+/// Returns the token that a request carries in `?token=`, `X-Consul-Token` or
+/// `Authorization: Bearer`, in that order.
+pub(super) fn own_token(headers: &HeaderMap, query: &Query) -> Option<TokenSecret> {
+    // A header that is not ASCII is a token that does not exist, not the absence of a token.
+    let header = |name: &str| Some(headers.get(name)?.to_str().unwrap_or("?"));
     let bearer = || {
         let (scheme, token) = header(AUTHORIZATION.as_str())?.split_once(' ')?;
         let is_bearer = scheme.eq_ignore_ascii_case("bearer");
@@ -194,10 +204,7 @@ pub(super) fn token_context(headers: &HeaderMap, query: &Query) -> RequestContex
     };
     let token = query.get_non_empty("token");
     let token = token.or_else(|| header("x-consul-token")).or_else(bearer);
-    RequestContext {
-        token: token.filter(|token| !token.is_empty()).map(Into::into),
-        ..RequestContext::default()
-    }
+    token.filter(|token| !token.is_empty()).map(Into::into)
 }
 
 fn consistency(query: &Query) -> ApiResult<Consistency> {
@@ -252,7 +259,7 @@ mod tests {
     async fn context(request: axum::http::request::Builder) -> Result<RequestContext, String> {
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
         let query = Query::from_request_parts(&mut parts, &()).await.unwrap();
-        let mut context = token_context(&parts.headers, &query);
+        let mut context = RequestContext::with_token(own_token(&parts.headers, &query));
         parse_context(&mut context, &query).map_err(|error| error.text().to_owned())?;
         Ok(context)
     }

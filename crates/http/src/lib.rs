@@ -14,7 +14,7 @@
 //!    path that has empty, `.` or `..` segments, and calls the router. A path without a route goes
 //!    to `unsupported`.
 //! 3. The middleware in `routes` checks the declared body size, parses the query, and rejects
-//!    namespaces and partitions. It also authorizes the request, unless an API method will do so.
+//!    namespaces and partitions. It also writes the audit log.
 //! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
 //! 5. A read handler takes a `Get`, which runs the query (possibly blocking), encodes the rows and
 //!    adds the `X-Consul-*` headers. A write handler takes a `Call` or a `LocalCall`, and calls
@@ -34,7 +34,8 @@
 //!
 //! - Bodies, headers, connections and all waits are bounded on every path.
 //! - A request that gets a 4xx response has changed nothing.
-//! - Every path under `/v1` consults the `Authorizer`. Handlers cannot read the store directly.
+//! - Every handler either calls an API method, which authorizes its caller, or does that itself (see
+//!   `authorize`). Handlers cannot read the store directly.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,6 +60,7 @@ use crate::control::Control;
 mod app;
 #[cfg(test)]
 mod arbitrary;
+mod authorize;
 pub mod control;
 mod endpoints;
 mod unsupported;
@@ -234,7 +236,7 @@ pub async fn start(
         [&listeners, &tls_listeners].map(|all| all.iter().map(|(address, _)| *address).collect());
     let subscribers_per_address = Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into());
     let app = Arc::new(App {
-        api: dependencies.api,
+        api: dependencies.api.clone(),
         local: dependencies.local,
         control: dependencies.control,
         explainer: dependencies.explainer,
@@ -263,7 +265,7 @@ pub async fn start(
         config,
         listeners,
         tls_listeners,
-        router,
+        (router, dependencies.api),
         http_metrics,
         tasks,
     );

@@ -144,8 +144,10 @@ impl Get {
         result: ReadResponse<M>,
         encoder: impl FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
     ) -> ApiResult<Response> {
-        let meta = result.meta;
+        let (mut meta, viewer) = (result.meta, result.viewer.clone());
         let response = result.encode(&self.app.encode_limiter, encoder).await;
+        // With a filter, the header would reveal whether a hidden row matches it.
+        meta.is_filtered |= viewer.has_hidden() && self.query.get_non_empty("filter").is_none();
         // The outer error comes from the limit on how many large responses are encoded at once, and
         // the inner error from JSON encoding.
         Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))

@@ -13,6 +13,7 @@ const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
 const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
+const FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
@@ -41,6 +42,12 @@ pub(crate) fn set_read_headers(headers: &mut HeaderMap, meta: ReadMeta, consiste
     set_freshness_headers(headers, meta.known_leader, meta.last_contact);
     let name = HeaderValue::from_static(consistency_name(consistency));
     headers.insert(CONSISTENCY, name);
+    set_filtered_header(headers, meta.is_filtered);
+}
+
+/// Adds the header that says that rows were hidden from the caller's token, if they were.
+pub(crate) fn set_filtered_header(headers: &mut HeaderMap, is_filtered: bool) {
+    headers.extend(is_filtered.then_some((FILTERED, HeaderValue::from_static("true"))));
 }
 
 /// Returns the name of a consistency level as it appears in responses.

@@ -19,14 +19,14 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http_body_util::BodyExt;
 
-use herald_api::{Permission, Resource};
-
 use super::app::{App, SharedApp, run_blocking};
+use super::authorize::AuditedRequest;
 use super::error::{ApiError, ApiResult};
-use super::extract::{PathTail, token_context};
+use super::extract::PathTail;
 use super::json;
 use super::query::Query;
 use super::unsupported;
+use crate::endpoints::acl::is_acl_path;
 use crate::server::body;
 
 const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
@@ -38,9 +38,8 @@ const WRITE_METHODS: &str = "OPTIONS,PUT";
 /// Response bodies larger than this are indented and compressed on a blocking thread.
 const MAX_INLINE_BYTES: usize = 64 * 1024;
 
-/// A function that adds a group's routes, and the resource on which callers need permission. The
-/// resource is `None` if the middleware does not authorize the group.
-pub(crate) type RouteGroup = (fn(Routes) -> Routes, Option<Resource>);
+/// A function that adds a group's routes.
+pub(crate) type RouteGroup = fn(Routes) -> Routes;
 
 /// The handlers of one path, by HTTP method.
 type Methods = MethodRouter<SharedApp>;
@@ -113,17 +112,11 @@ impl Routes {
 
     /// Builds the router from these routes and those of `groups`.
     pub(crate) fn into_router(self, groups: &[RouteGroup], app: SharedApp) -> Router {
-        // A route layer runs only for matched paths. Each group gets a separate layer, because the
-        // groups require permission on different resources.
-        let wrap = |routes: Self, required| {
-            let middleware = from_fn_with_state((app.clone(), required), common_middleware);
-            routes.router.route_layer(middleware)
-        };
-        let groups = groups
-            .iter()
-            .map(|(add, required)| wrap(add(Self::default()), *required));
-        groups
-            .fold(wrap(self, None), Router::merge)
+        let routes = groups.iter().fold(self, |routes, add| add(routes));
+        // A route layer runs only for matched paths.
+        routes
+            .router
+            .route_layer(from_fn_with_state(app.clone(), common_middleware))
             .fallback(unsupported::fallback)
             .with_state(app)
     }
@@ -135,10 +128,10 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
     ([(ALLOW, allow)], error).into_response()
 }
 
-/// Middleware for every route. Checks the body size, namespace and permissions before the handler
+/// Middleware for every route. Checks the body size and the namespace before the handler
 /// runs, then indents and compresses the response and adds the common headers.
 async fn common_middleware(
-    State((app, required)): State<(SharedApp, Option<Resource>)>,
+    State(app): State<SharedApp>,
     tail: Result<RawPathParams, RawPathParamsRejection>,
     mut request: Request,
     next: Next,
@@ -153,7 +146,11 @@ async fn common_middleware(
     // Decide this now, because the handler consumes the request.
     let compress = accepts_gzip(request.headers());
     let mut pretty = app.control.description().development;
-    let checked = validate_head(&app, required, &request);
+    let audited = match AuditedRequest::start(&app, &request) {
+        Some(audited) => Some(Box::pin(audited).await),
+        None => None,
+    };
+    let checked = validate_head(&app, &request);
     let checked = checked.and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
@@ -168,30 +165,36 @@ async fn common_middleware(
         }
         Err(error) => error.into_response(),
     };
+    if let Some(audited) = audited {
+        Box::pin(audited.finish(&app, response.status())).await;
+    }
     let mut response = indent_and_compress(response, pretty, compress).await;
     let headers = response.headers_mut();
     headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     // Responses can echo user data, which a browser must not reinterpret as HTML.
     headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
-    headers.insert(DEFAULT_POLICY, HeaderValue::from_static("allow"));
+    let acl = &app.api.access().config;
+    let policy = if acl.enabled {
+        acl.default_policy.into()
+    } else {
+        "allow"
+    };
+    headers.insert(DEFAULT_POLICY, HeaderValue::from_static(policy));
     response
 }
 
-/// Checks the declared body size, the namespace and the permissions, and returns the parsed query.
+/// Checks the declared body size and the namespace, and returns the parsed query.
 /// The body is not read, so a rejected request's body is never buffered.
-fn validate_head(app: &App, required: Option<Resource>, request: &Request) -> ApiResult<Query> {
+fn validate_head(app: &App, request: &Request) -> ApiResult<Query> {
     body::validate_length(request, app)?;
     let query = Query::parse(request.uri().query().unwrap_or_default())?;
     validate_namespace(&query, request.headers())?;
-    if let Some(resource) = required {
-        let context = token_context(request.headers(), &query);
-        // Safe methods such as GET need read permission, and other methods need write permission.
-        // Passing an empty name to `read` asks for permission on all resources of this type.
-        let permission = Permission {
-            writes: !request.method().is_safe(),
-            ..resource.read("")
-        };
-        app.api.authorize(&context, &[permission])?;
+    // Clients recognise this status and text.
+    if !app.api.access().config.enabled && is_acl_path(request.uri().path()) {
+        return Err(ApiError::new(
+            StatusCode::UNAUTHORIZED,
+            "ACL support disabled",
+        ));
     }
     Ok(query)
 }

@@ -7,15 +7,11 @@ use axum::http::{StatusCode, Uri};
 
 use super::error::ApiError;
 
-/// ACL endpoints respond as Consul does with ACLs disabled, which clients recognise.
-const NO_ACL: &str = "ACL support disabled";
 const NO_MESH: &str = "herald has no service mesh";
 const NO_PEERING: &str = "herald has no cluster peering";
 
 /// Unsupported path prefixes, each with a reason. Remove an entry when you add its route.
-const UNSUPPORTED: [(&str, &str); 22] = [
-    ("/v1/acl", NO_ACL),
-    ("/v1/agent/token", NO_ACL),
+const UNSUPPORTED: [(&str, &str); 20] = [
     (
         "/v1/snapshot",
         "herald cannot save or restore snapshots yet",
@@ -58,11 +54,9 @@ pub(crate) fn reason(path: &str) -> Option<&'static str> {
     entry.map(|(_, reason)| *reason)
 }
 
-/// Handles a path without a route: 501 if it is listed as unsupported (401 for ACL endpoints),
-/// otherwise 404.
+/// Handles a path without a route: 501 if it is listed as unsupported, otherwise 404.
 pub(crate) async fn fallback(uri: Uri) -> ApiError {
     match reason(uri.path()) {
-        Some(NO_ACL) => ApiError::new(StatusCode::UNAUTHORIZED, NO_ACL),
         Some(reason) => ApiError::new(StatusCode::NOT_IMPLEMENTED, reason),
         None if uri.path().starts_with("/v1/") => {
             ApiError::not_found("unknown path: this is not a recognized HTTP API endpoint")
@@ -77,7 +71,7 @@ mod tests {
 
     #[test]
     fn listed_prefix_matches_whole_segments_only() {
-        assert_eq!(reason("/v1/acl/token/self"), Some(NO_ACL));
+        assert_eq!(reason("/v1/connect/ca/roots"), Some(NO_MESH));
         assert_eq!(reason("/v1/config"), Some(NO_MESH));
         assert_eq!(reason("/v1/configuration"), None);
         assert_eq!(reason("/v2/kv"), None);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use herald_health::{CheckKind, CheckLimits};
 use herald_types::{
-    CheckId, NameError, Service, ServiceId, Status, TaggedAddress, TaggedAddresses,
+    CheckId, NameError, Service, ServiceId, Status, TaggedAddress, TaggedAddresses, TokenSecret,
 };
 
 use super::error::RegisterError;
@@ -22,6 +22,8 @@ pub struct ServiceDefinition {
     /// The service's checks. A check without an ID gets one from its position in this list. The
     /// `service_id` of these checks is ignored.
     pub checks: Vec<CheckDefinition>,
+    /// The ACL token with which the service and its checks are synced to the catalog.
+    pub token: Option<TokenSecret>,
 }
 
 /// A check as registered at the agent.
@@ -56,6 +58,8 @@ pub struct CheckDefinition {
     pub failures_before_critical: u32,
     /// Maximum bytes of output to store, if lower than the agent's limit.
     pub max_output_bytes: Option<usize>,
+    /// The ACL token with which the check is synced to the catalog, if not that of its service.
+    pub token: Option<TokenSecret>,
 }
 
 impl CheckDefinition {
@@ -73,6 +77,7 @@ impl CheckDefinition {
             failures_before_warning: 0,
             failures_before_critical: 0,
             max_output_bytes: None,
+            token: None,
         }
     }
 
@@ -107,7 +112,9 @@ impl CheckDefinition {
 pub(super) fn assign_check_ids(
     definition: ServiceDefinition,
 ) -> Result<(Service, Checks), NameError> {
-    let ServiceDefinition { service, checks } = definition;
+    let ServiceDefinition {
+        service, checks, ..
+    } = definition;
     let has_several_checks = checks.len() > 1;
     let mut checks_by_id = BTreeMap::new();
     for (position, mut check) in checks.into_iter().enumerate() {
@@ -182,6 +189,7 @@ pub(super) mod tests {
         let definition = ServiceDefinition {
             service: service("web", "w1"),
             checks: checks.to_vec(),
+            token: None,
         };
         let (_, checks) = assign_check_ids(definition).unwrap();
         checks

@@ -2,7 +2,7 @@
 //! the journal, in which the agent persists its registrations.
 //!
 //! A raw definition holds the fields as they were written, and validation turns it into a
-//! definition. A `token` is accepted but ignored, since herald has no ACLs.
+//! definition. The `Token` of a request body is ignored, because the request's own token counts.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use herald_base::document::{
     Dialect, Field, Fields, FromField as _, MAX_LIST_LENGTH, quote_truncated,
 };
 use herald_health::{CheckKind, CheckKindError, CheckSettings};
-use herald_types::{MetaError, NameError, Service, Weights, WeightsError};
+use herald_types::{MetaError, NameError, Service, TokenSecret, Weights, WeightsError};
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 
@@ -25,6 +25,7 @@ const MAX_THRESHOLD: i64 = 1_000_000;
 pub struct RawService {
     service: NodeService<'static>,
     checks: Vec<RawCheck>,
+    token: Option<TokenSecret>,
 }
 
 /// The unvalidated fields of a [`CheckDefinition`]. Empty strings and zeros stand for missing
@@ -42,6 +43,7 @@ pub struct RawCheck {
     failures_before_warning: u32,
     failures_before_critical: u32,
     max_output_bytes: usize,
+    token: Option<TokenSecret>,
     /// Whether this is a maintenance check. Only the journal sets this.
     pub(super) is_maintenance: bool,
 }
@@ -100,7 +102,7 @@ impl RawService {
         service.tags.take_if(|tags| tags.is_empty());
         let mut checks =
             fields.get_with("Checks", |it| it.one_or_many(RawCheck::from_service_field));
-        ignored_field(fields, "Token");
+        let token = read_token(fields);
         // In a file, `check` may also be a list. A request body takes only one object there.
         if fields.dialect() == Dialect::File {
             let singular_checks =
@@ -117,7 +119,11 @@ impl RawService {
             fields.get_with("Partition", require_default);
             service = service.with_passthrough(fields);
         }
-        Self { service, checks }
+        Self {
+            service,
+            checks,
+            token,
+        }
     }
 
     /// Validates the service and its checks.
@@ -139,6 +145,7 @@ impl RawService {
         Ok(ServiceDefinition {
             checks: checks.collect::<Result<_, _>>()?,
             service: validate_service(self.service)?,
+            token: self.token,
         })
     }
 }
@@ -163,6 +170,14 @@ fn ignored_field(fields: &mut Fields<'_>, name: &'static str) -> String {
     })
 }
 
+/// Reads the token of a definition in a file or in the journal.
+pub(super) fn read_token(fields: &mut Fields<'_>) -> Option<TokenSecret> {
+    fields.get_with("Token", |field| match field.dialect() {
+        Dialect::File | Dialect::Journal => field.get(),
+        _ => None,
+    })
+}
+
 /// Rejects any namespace or partition other than the default.
 fn require_default(field: &mut Field<'_>) -> Option<()> {
     let name: String = field.non_empty()?.get().filter(|name| name != "default")?;
@@ -173,8 +188,9 @@ fn require_default(field: &mut Field<'_>) -> Option<()> {
 impl RawCheck {
     /// Reads a standalone check. In a file, its name defaults to its ID.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
-        ignored_field(fields, "Token");
+        let token = read_token(fields);
         let mut raw = Self::read(fields, "ID");
+        raw.token = token;
         raw.service_id = fields.get("ServiceID");
         if fields.dialect() == Dialect::File && raw.name.is_empty() {
             raw.name.clone_from(&raw.id);
@@ -209,7 +225,6 @@ impl RawCheck {
         if fields.dialect() == Dialect::File {
             fields.alias("CheckID", "ID");
             fields.alias("ScriptArgs", "Args");
-            ignored_field(fields, "Token");
             fields.reject_unsupported(&["proxy_grpc", "proxy_http"]);
         } else {
             fields.skip(&["ProxyHTTP", "ProxyGRPC"]);
@@ -227,6 +242,9 @@ impl RawCheck {
             failures_before_critical: fields.get_with("FailuresBeforeCritical", threshold),
             max_output_bytes: fields
                 .get_with("OutputMaxSize", |it| it.integer(0..=i32::MAX.into())),
+            token: (fields.dialect() == Dialect::File)
+                .then(|| read_token(fields))
+                .flatten(),
             ..Self::default()
         }
     }
@@ -266,6 +284,7 @@ impl RawCheck {
             failures_before_warning: self.failures_before_warning,
             failures_before_critical: self.failures_before_critical,
             max_output_bytes: Some(self.max_output_bytes).filter(|bytes| *bytes > 0),
+            token: self.token,
         })
     }
 }

@@ -52,10 +52,11 @@ impl AliasProbe {
         let Ok(name) = node.parse::<NodeName>() else {
             return unknown(format!("{node:?} is not a valid node name"));
         };
+        let token = self.shared.core().check_token(&self.id);
         // A stale read lets any server answer, so aliases keep working without a leader.
         let context = RequestContext {
             consistency: Consistency::Stale,
-            ..RequestContext::default()
+            ..RequestContext::with_token(token.and_then(|it| it.secret(&self.api)))
         };
         let subset = CatalogSubset::Checks(&name);
         let state = self.api.fetch_catalog(&context, subset).await;

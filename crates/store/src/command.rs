@@ -2,6 +2,8 @@
 //!
 //! Timestamps and random IDs are part of the command, so that all servers reach the same state.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use herald_types::Index;
@@ -36,6 +38,15 @@ impl Command {
             request,
             operations: operations.into_iter().map(Into::into).collect(),
         }
+    }
+
+    /// Names the token behind the command, by accessor ID, if the history records the command.
+    #[must_use]
+    pub fn with_author(mut self, accessor: Option<Arc<str>>) -> Self {
+        if let Some(accessor) = accessor.filter(|_| Operation::is_recorded(self.kind())) {
+            self.operations.insert(0, Operation::Author(accessor));
+        }
+        self
     }
 
     /// Returns the highest kind among the operations.

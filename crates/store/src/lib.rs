@@ -39,6 +39,7 @@
 //! - A query index never goes backwards while the agent runs, and is never 0.
 //! - Node and service names compare case-insensitively (ASCII) and keep their registered spelling.
 
+pub mod acl;
 pub mod catalog;
 mod change;
 mod command;
@@ -84,7 +85,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 /// operation in the log. Servers advertise this value through gossip.
 ///
 /// Kinds increase and are never reused. New tables and operations are numbered from 16 up.
-pub const LATEST_KIND: u16 = zone::KIND;
+pub const LATEST_KIND: u16 = history::KIND_AUTHOR;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -106,6 +107,8 @@ pub struct State {
     pub failovers: failover::Failovers,
     /// The zone that secondary name servers transfer.
     pub zone: zone::Zone,
+    /// Tokens, policies and the other objects of access control.
+    pub acl: acl::Acl,
 }
 
 /// A change to one table.
@@ -138,6 +141,11 @@ pub enum Operation {
     /// Publishes the zone anew with the given settings, and with a serial no lower than the given
     /// one.
     Zone(zone::Version),
+    /// Changes an object of access control.
+    #[from]
+    Acl(acl::Operation),
+    /// Sets the accessor ID of the token that the history names for the rest of the command.
+    Author(Arc<str>),
 }
 
 /// The value that an operation returns, if any. Sent between servers, so only append variants.
@@ -163,6 +171,8 @@ pub enum StoreError {
     Transaction(#[from] txn::TxnFailures),
     /// A prepared query cannot be changed.
     Query(#[from] query::PreparedQueryError),
+    /// An object of access control cannot be changed.
+    Acl(#[from] acl::AclError),
 }
 
 /// The part of the state that a blocking query watches.
@@ -199,14 +209,19 @@ impl Operation {
             Self::Time(_) => history::KIND_TIME,
             Self::RecordLeader(..) => history::KIND_LEAD,
             Self::Failover(_) => failover::KIND,
-            Self::Zone(_) => zone::KIND,
+            Self::Zone(version) => version.kind(),
+            Self::Acl(_) => acl::KIND,
+            Self::Author(_) => history::KIND_AUTHOR,
         }
     }
 
     /// Returns whether an operation of this kind can add entries to the history.
     fn is_recorded(kind: u16) -> bool {
         catalog::Operation::KINDS.contains(&kind)
-            || matches!(kind, txn::KIND | history::KIND_LEAD | failover::KIND)
+            || matches!(
+                kind,
+                txn::KIND | history::KIND_LEAD | failover::KIND | history::KIND_AUTHOR
+            )
     }
 
     fn encode_fields(&self, fields: &mut Record<'_>) {
@@ -221,6 +236,8 @@ impl Operation {
             Self::Time(time) => fields.required(time),
             Self::Failover(operation) => fields.required(operation),
             Self::Zone(version) => fields.required(version),
+            Self::Acl(operation) => fields.required(operation),
+            Self::Author(accessor) => fields.required(accessor),
             Self::RecordLeader(leader, term) => {
                 fields.required(leader);
                 fields.required(term);
@@ -241,7 +258,9 @@ impl Operation {
             history::KIND_TIME => fields.required().map(Self::Time),
             history::KIND_LEAD => Ok(Self::RecordLeader(fields.required()?, fields.required()?)),
             failover::KIND => fields.required().map(Self::Failover),
-            zone::KIND => fields.required().map(Self::Zone),
+            zone::KIND | zone::KIND_RESTRICTED => fields.required().map(Self::Zone),
+            acl::KIND => fields.required().map(Self::Acl),
+            history::KIND_AUTHOR => fields.required().map(Self::Author),
             // Any other kind is either the catalog's or unknown, which its decoder reports.
             _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }
@@ -258,6 +277,7 @@ impl Operation {
             // The failover operation is optional: the registration in the same command works
             // without it.
             Self::Failover(_) => max_kind >= failover::KIND,
+            Self::Author(_) => max_kind >= history::KIND_AUTHOR,
             _ => true,
         }
     }
@@ -275,7 +295,7 @@ impl Operation {
     fn is_read_only(&self) -> bool {
         matches!(
             self,
-            Self::Time(_) | Self::Catalog(catalog::Operation::CheckOwnership(..))
+            Self::Time(_) | Self::Author(_) | Self::Catalog(catalog::Operation::CheckOwnership(..))
         )
     }
 }
@@ -312,6 +332,7 @@ impl State {
             history,
             failovers,
             zone,
+            acl,
         } = self;
         let standalone_tables: [&dyn AnyTable; 4] =
             [coordinates, history, failovers, &zone.version];
@@ -319,7 +340,8 @@ impl State {
             standalone_tables,
             kv.tables(),
             sessions.tables(),
-            queries.tables()
+            queries.tables(),
+            acl.tables()
         )
     }
 
@@ -334,10 +356,16 @@ impl State {
             history,
             failovers,
             zone,
+            acl,
         } = self;
         let standalone_tables: [&mut dyn AnyTable; 4] =
             [coordinates, history, failovers, &mut zone.version];
-        let grouped = chain!(kv.tables_mut(), sessions.tables_mut(), queries.tables_mut());
+        let grouped = chain!(
+            kv.tables_mut(),
+            sessions.tables_mut(),
+            queries.tables_mut(),
+            acl.tables_mut()
+        );
         standalone_tables.into_iter().chain(grouped)
     }
 
@@ -398,7 +426,13 @@ impl State {
             }
             Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, ctx),
             Operation::Zone(version) => self.zone.publish(version, ctx),
+            Operation::Acl(operation) => {
+                self.acl
+                    .apply(operation, ctx)
+                    .map_err(ApplyError::rejected)?;
+            }
             Operation::Time(time) => changes.catalog.time = time,
+            Operation::Author(accessor) => changes.author = accessor,
             Operation::RecordLeader(leader, term) => {
                 self.history
                     .record_leader((leader, term), changes.catalog.time, ctx);
@@ -406,7 +440,8 @@ impl State {
         }
         // React within the same command, so that a change and its consequences share one log index.
         for transition in changes.catalog.transitions.drain(..) {
-            self.history.react(&transition, changes.catalog.time, ctx);
+            self.history
+                .react(&transition, changes.catalog.time, &changes.author, ctx);
         }
         for event in changes.catalog.events.drain(..) {
             self.react(&event, ctx);
@@ -464,4 +499,6 @@ struct Changes {
     catalog: catalog::Changes,
     /// The changed rows of the tables other than the catalog.
     names: Vec<NameScope>,
+    /// The accessor ID of the token behind the command being applied, or empty.
+    author: Arc<str>,
 }

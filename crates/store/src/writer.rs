@@ -114,6 +114,7 @@ impl Writer {
         let changes = Changes {
             catalog: take_over(&self.published.catalog, Arc::make_mut(&mut state.catalog)),
             names: Vec::new(),
+            author: Arc::default(),
         };
         self.state = state;
         let old_state = self.publish(&changes)?;
@@ -148,8 +149,8 @@ impl Writer {
         }
         // A rejected command still consumes its log index.
         self.state.applied = index;
-        // Do not let this command inherit the timestamp of the previous one.
-        changes.catalog.time = Timestamp::default();
+        // Do not let this command inherit the timestamp and author of the previous one.
+        (changes.catalog.time, changes.author) = (Timestamp::default(), Arc::default());
         let published = &self.published;
         let applied = self.state.with_revision(changes, |state, changes| {
             apply_all(state, command.operations, published, changes)

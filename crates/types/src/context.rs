@@ -29,12 +29,23 @@ pub struct CachePolicy {
     pub stale_if_error: Duration,
 }
 
+/// The secret of an ACL token. `Debug` does not show it, and there is no `Display`.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug, derive_more::Deref, derive_more::From)]
+#[debug("TokenSecret(..)")]
+#[deref(forward)]
+#[from(forward)]
+pub struct TokenSecret(Arc<str>);
+
 /// Per-request options for access control, routing and consistency. They are passed to every call
 /// into the crate `herald_api`. Except for `cache`, servers forward them unchanged to each other.
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
-    /// The caller's secret token; `None` is anonymous.
-    pub token: Option<Arc<str>>,
+    /// The caller's token; `None` is anonymous.
+    pub token: Option<TokenSecret>,
+    /// The accessor ID of that token, once a server has authorized a write. Never forwarded.
+    pub author: Option<Arc<str>>,
+    /// Whether the call came from a server of another datacenter.
+    pub crossed_wan: bool,
     /// The target datacenter; `None` is the local one.
     pub datacenter: Option<Datacenter>,
     /// The peered cluster to read from; `None` means the local cluster. herald has no peers, so a
@@ -55,4 +66,14 @@ pub struct RequestContext {
     pub leader_only: bool,
     /// The caller's address; `None` is the agent itself.
     pub source: Option<IpAddr>,
+}
+
+impl RequestContext {
+    /// Creates a context with defaults for everything but the token.
+    pub fn with_token(token: Option<TokenSecret>) -> Self {
+        Self {
+            token,
+            ..Self::default()
+        }
+    }
 }

@@ -5,6 +5,7 @@
 //!   (address translation and failover).
 //! - Gossip: `member`, `coordinate`.
 //! - Requests: `context` (token, consistency mode, blocking query), `index`, `timestamp`.
+//! - Access control: `name_rules`.
 //! - Strings: `duration` and `pattern` (both in Go's syntax), `excerpt`, `inline_string`.
 //!
 //! Every type is valid by construction: a value has passed the checks that its constructor
@@ -25,6 +26,7 @@ mod inline_string;
 mod member;
 mod meta;
 mod name;
+mod name_rules;
 mod network;
 mod node;
 mod passthrough;
@@ -38,7 +40,7 @@ pub use check::{
     Check, CheckDefinition, CheckType, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_DRAIN,
     SERVICE_MAINTENANCE, Status, StatusError, maintained_service,
 };
-pub use context::{CachePolicy, Consistency, RequestContext};
+pub use context::{CachePolicy, Consistency, RequestContext, TokenSecret};
 pub use coordinate::{Coordinate, CoordinateError};
 pub use index::Index;
 pub use inline_string::InlineString;
@@ -47,6 +49,7 @@ pub use meta::{Meta, MetaError};
 pub use name::{
     CheckId, Datacenter, DatacenterError, NameError, NodeName, ServiceId, ServiceName, is_dns_label,
 };
+pub use name_rules::{NameRules, Visibility};
 pub use network::{Network, NetworkError};
 pub use node::{Node, NodeId, NodeIdError};
 pub use passthrough::PassthroughFields;

@@ -1,4 +1,4 @@
-//! Wall-clock timestamps, used only for display.
+//! Wall-clock timestamps, for display and for the expiry of tokens.
 
 /// Milliseconds since 1970-01-01 UTC. Zero, the default, stands for an unknown time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

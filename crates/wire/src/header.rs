@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use herald_base::msgpack::{Reader, Writer};
@@ -62,10 +63,11 @@ impl<'a> Header<'a> {
     /// Converts the header to the context of a call from `source`. An invalid datacenter name
     /// becomes `None`.
     pub fn into_context(self, source: IpAddr) -> RequestContext {
-        let non_empty = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
+        let non_empty = |text: Text<'_>| (!text.is_empty()).then(|| Arc::<str>::from(text));
         let wait = self.max_query_time.try_into().map(Duration::from_nanos);
         RequestContext {
-            token: non_empty(self.shared.token),
+            token: non_empty(self.shared.token).map(Into::into),
+            crossed_wan: self.shared.crossed_wan,
             datacenter: self.shared.datacenter.parse().ok(),
             peer: non_empty(self.peer),
             consistency: match (self.require_consistent, self.allow_stale) {
@@ -84,6 +86,9 @@ impl<'a> Header<'a> {
 }
 
 /// Sets the fields of `header` in an encoded request, leaving the other fields unchanged.
+///
+/// # Errors
+/// [`DecodeError`] if the request is not a map.
 pub fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
     let (header, mut fields) = (encode(header), BTreeMap::new());
     // The header is read last, so its fields win. The map also sorts the keys, as Go does.

@@ -4,12 +4,6 @@
 //! Clients distinguish `null`, `[]`, `{}` and a missing key. A rule is a function that `record!`
 //! applies to a field marked `=> rule`. It returns the value to serialize, or `None` to omit the
 //! key.
-#![expect(
-    clippy::ref_option,
-    clippy::unnecessary_wraps,
-    clippy::trivially_copy_pass_by_ref,
-    reason = "all rules have one signature"
-)]
 
 use std::time::Duration;
 

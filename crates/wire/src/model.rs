@@ -122,6 +122,9 @@ impl NodeService<'_> {
 
 impl HealthCheck<'_> {
     /// Converts the row to a catalog check.
+    ///
+    /// # Errors
+    /// [`RegisterError`] if a field is invalid.
     pub fn into_model(self) -> Result<Check, RegisterError> {
         let definition = definition(self.definition.clone());
         let passthrough = CheckPassthrough {

@@ -35,5 +35,6 @@ record! {
         "Index" index: u64,
         "KnownLeader" known_leader: bool,
         "LastContact" last_contact: i64,
+        "ResultsFilteredByACLs" is_filtered: bool [rpc_omit_zero] => hidden,
     }
 }

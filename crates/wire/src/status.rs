@@ -6,7 +6,6 @@ use super::{QueryMeta, Text, record};
 // record, as a Go struct does.
 record! {
     /// The progress of a server's Raft log.
-    #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
     RaftStats {
         "LastContact" last_contact: String,
         "LastIndex" last_index: u64,

@@ -28,7 +28,7 @@ check: Checks of the instance: one definition or a list.
 checks: Additional checks: one definition or a list.
 locality: Has no effect in a file.
 socket_path: Has no effect in a file.
-token: Has no effect.";
+token: ACL token to use instead of the agent's own.";
 
 /// The fields of a check, one per line.
 pub(super) const CHECK: &str = "\
@@ -68,7 +68,7 @@ shell: Shell inside the container.
 os_service: Defines a check of this operating system service.
 alias_service: Defines an alias check, which mirrors the health of the instance with this ID.
 alias_node: Node of `alias_service`. Without `alias_service`, the check mirrors that node's health.
-token: Has no effect.";
+token: ACL token to use instead of the agent's own.";
 
 /// The fields of a watch, one per line.
 pub(super) const WATCH: &str = "\
@@ -91,7 +91,7 @@ http_handler_config.method: Method of the request. Default: `POST`.
 http_handler_config.header: Additional headers of the request.
 http_handler_config.timeout: Timeout for the request. Default: 10 s.
 http_handler_config.tls_skip_verify: Accepts any certificate.
-token: Has no effect.";
+token: ACL token to use instead of the agent's own.";
 
 /// Renders the table of fields for one kind of definition. `list` is the shape of the setting that
 /// holds a list of such definitions. `descriptions` is one of the constants above, and determines

@@ -30,11 +30,13 @@ pub use self::catalog_fetch::CatalogSubset;
 use self::retries::RetryBudget;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
+use super::authorize::is_local_token;
 use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
 use herald_base::clock;
 use herald_rpc::{CallError, Caller, CallerError};
+use herald_store::Reader;
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 /// Timeout of a non-blocking call, including the wait for a leader.
@@ -50,7 +52,9 @@ const LOST_LEADER_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub(super) struct Forwarder {
     pub(super) servers: Servers,
-    config: Arc<Config>,
+    pub(super) config: Arc<Config>,
+    /// The state of this server, if the servers are those of another datacenter.
+    pub(super) home: Option<Reader>,
     /// The remote datacenter that views read from, if any. Views are this agent's copies of parts
     /// of a catalog, from which it answers DNS queries.
     view_datacenter: Option<Datacenter>,
@@ -61,6 +65,7 @@ impl Forwarder {
         Self {
             servers,
             config,
+            home: None,
             view_datacenter: None,
         }
     }
@@ -150,11 +155,23 @@ impl Forwarder {
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
         let mut header = WriteHeader::new(context, self.config.target_datacenter(context));
-        // This flag stops the receiver from forwarding the call across the WAN a second time.
-        header.crossed_wan = self.servers.path == ServerPath::Wan;
+        self.prepare_for_wan(&mut header, context);
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
         Ok(self.servers.calls.call(method, &request, deadline).await?)
+    }
+
+    /// Adapts a header if its call leaves the datacenter.
+    fn prepare_for_wan(&self, header: &mut WriteHeader<'_>, context: &RequestContext) {
+        // This flag stops the receiver from forwarding the call across the WAN a second time.
+        header.crossed_wan = self.servers.path == ServerPath::Wan;
+        // A local token stays in its datacenter. As in Consul, the caller is anonymous elsewhere.
+        let (access, token) = (&self.config.access, context.token.as_ref());
+        if (self.home.as_ref())
+            .is_some_and(|it| it.peek(|state| is_local_token(access, &state.acl, token)))
+        {
+            header.token = Cow::default();
+        }
     }
 
     /// Sends a read. If a server in a remote datacenter is slow to answer a non-blocking read,
@@ -217,7 +234,7 @@ impl Forwarder {
             let remaining = wait_deadline.saturating_duration_since(clock::now());
             let mut header =
                 Header::new(context, self.config.target_datacenter(context), remaining);
-            header.shared.crossed_wan = self.servers.path == ServerPath::Wan;
+            self.prepare_for_wan(&mut header.shared, context);
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
         let (mut retries, mut leader_wait_left) = (RetryBudget::default(), time_limit);

@@ -4,6 +4,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use herald_base::clock;
 use herald_rpc::{BoxFuture, CallError, CallerError};
 use herald_store::catalog::Catalog;
@@ -21,7 +23,7 @@ use crate::wire::{
     DatacenterRequest, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, ResponseRows,
     ServiceRequest, decode, encode, read_response,
 };
-use crate::{MethodError, Read as _, ReadMeta};
+use crate::{MethodError, Read as _, ReadMeta, TokenKind};
 
 /// How long to suspend heartbeats (calls that check that the views are still current) after a
 /// server has rejected one. Older herald versions do not support heartbeats.
@@ -43,6 +45,10 @@ impl ViewSource for Forwarder {
             }
             Ok(update)
         })
+    }
+
+    fn invalidations(&self) -> Option<watch::Receiver<()>> {
+        Some(self.config.access.dns_changes.subscribe())
     }
 
     fn take_server_changed(&self) -> bool {
@@ -221,6 +227,7 @@ impl Forwarder {
 
     fn view_context(&self, options: &ReadOptions) -> RequestContext {
         RequestContext {
+            token: self.config.access.tokens.get(TokenKind::Dns),
             datacenter: self.view_datacenter.clone(),
             consistency: options.consistency,
             index: Some(options.index),

@@ -8,6 +8,7 @@ use herald_types::{Address, Datacenter};
 
 use super::select::{NodeSelector, ServiceSelector, all_instances};
 use crate::MethodError;
+use crate::Viewer;
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
 use crate::method::{Lookup, Read};
 use crate::selection::Selection;
@@ -93,6 +94,12 @@ impl Read for ListServices {
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.0.service_list_watch_keys()
+    }
+
+    /// The response names no nodes, so redaction cannot keep a filter from probing hidden ones.
+    fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
+        self.0.viewer = Some(viewer.clone());
+        Ok(())
     }
 
     fn rows<'a>(

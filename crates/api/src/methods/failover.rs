@@ -13,7 +13,7 @@ use crate::method::{Read, Row};
 use crate::methods::health::ServiceNodes;
 use crate::methods::redact::can_read_service;
 use crate::wire::{DatacenterRequest, ServiceRequest, Text, record};
-use crate::{Api, HealthFilter, MethodError, TokenPermissions};
+use crate::{Api, HealthFilter, MethodError, Viewer};
 
 /// How long to wait for one datacenter. DNS failover uses the same timeout.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ impl<'a> FailoverRecord<'a> {
 }
 
 impl Row for FailoverRecord<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_service(permissions, &self.name)
     }
 }

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use herald_acl::object::{Link, Object as _, Policy, Token, new_id};
+use herald_acl::{AccessControl, DefaultPolicy};
 use herald_base::metrics::Metrics;
 use herald_base::msgpack::{Reader, Writer};
 use herald_base::task::Tasks;
@@ -17,6 +19,7 @@ use herald_gossip::serf::{self, LocalNode};
 use herald_gossip::{swim, wire};
 use herald_raft as raft;
 use herald_rpc::{Call, CallResult, Service as _};
+use herald_store::acl::Mode;
 use herald_store::open_server;
 use herald_types::{Index, RequestContext};
 
@@ -55,6 +58,40 @@ impl Fixture {
             service: RpcService::new(api, membership),
             tasks,
         }
+    }
+
+    /// Enables ACLs, with a default policy of `deny`.
+    pub(super) fn with_acls(mut self) -> Self {
+        let mut access = AccessControl::default();
+        (access.config.enabled, access.config.default_policy) = (true, DefaultPolicy::Deny);
+        access.config.initial_management = Some("root".into());
+        let server = self.service.api.server().unwrap();
+        let config = Config {
+            access: Arc::new(access),
+            ..Config::clone(&server.config)
+        };
+        let api = Api::new(config, server.reader.clone(), server.raft.clone());
+        self.service.api = api.with_gossip(Some(self.service.membership.clone()));
+        self.service.api.start_acl_tasks(&self.tasks);
+        self
+    }
+
+    /// Creates a token with `secret`, and a policy for it with `rules`.
+    pub(super) async fn grant(&self, secret: &str, rules: &str) {
+        let mut policy = Policy {
+            id: new_id(),
+            name: new_id(),
+            rules: Some(rules.to_owned()),
+            ..Policy::default()
+        };
+        let mut token = Token::new("");
+        secret.clone_into(&mut token.secret);
+        token.policies.push(Link {
+            id: policy.id.clone(),
+            name: String::new(),
+        });
+        self.write(policy.seal(Mode::Create)).await;
+        self.write(token.seal(Mode::Create)).await;
     }
 
     /// Adds an agent to the LAN pool and waits until the server knows it.

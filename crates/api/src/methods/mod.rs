@@ -3,6 +3,7 @@
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
+pub mod acl;
 pub mod catalog;
 pub mod console;
 pub mod coordinate;
@@ -91,7 +92,7 @@ const METHODS: &[MethodEntry] = &[
     lookup::<status::Voters>(),
     lookup::<status::Stats>(),
     // These two methods neither return nor change replicated state, so they do not use `read`,
-    // `write` or `lookup`. They call the authorizer themselves.
+    // `write` or `lookup`. The first needs no token, and the second authorizes its caller itself.
     (HEARTBEAT, |service, call| {
         Box::pin(status::heartbeat(service, call))
     }),
@@ -100,15 +101,25 @@ const METHODS: &[MethodEntry] = &[
     }),
 ];
 
-/// Starts the background tasks for coordinates and sessions. `node` is this agent's node name.
+/// Starts the background tasks for coordinates, sessions and ACLs. `node` is this agent's node name.
 pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);
+    api.start_acl_tasks(tasks);
 }
 
 impl Service for RpcService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
-        match METHODS.iter().find(|(name, _)| *name == call.method) {
+        let acl_methods = if self.api.access().config.enabled {
+            acl::METHODS
+        } else {
+            &[]
+        };
+        match METHODS
+            .iter()
+            .chain(acl_methods)
+            .find(|(name, _)| *name == call.method)
+        {
             Some((_, serve)) => serve(self, call),
             // Not in the table: either a replication call from a secondary datacenter that runs
             // Consul, or an unsupported method.
@@ -127,9 +138,10 @@ impl Service for RpcService {
 /// The decoders of the agent RPC, for `fuzz/`.
 #[cfg(fuzzing)]
 pub mod fuzz {
-    use super::{catalog, coordinate, health, internal, kv, query, register, session, txn};
+    use super::{acl, catalog, coordinate, health, internal, kv, query, register, session, txn};
     use crate::wire::{Decode as _, Encode as _, decode, encode, response_field};
     use crate::{Read, Write};
+    use herald_acl::object::{AuthMethod, Token};
     use herald_base::msgpack::Writer;
 
     /// Each function decodes one kind of message and encodes it again. Returns `None` if the
@@ -143,6 +155,9 @@ pub mod fuzz {
         write_request::<txn::Apply>,
         write_request::<query::Apply>,
         write_request::<internal::EventFire>,
+        write_request::<acl::Set<Token>>,
+        write_request::<acl::Set<AuthMethod>>,
+        write_request::<acl::Login>,
         read_request::<health::ServiceNodes>,
         read_request::<kv::ListKeys>,
         response::<catalog::ServiceNodes>,

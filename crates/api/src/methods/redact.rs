@@ -8,10 +8,10 @@ use crate::wire::{
     CheckServiceNode, HealthCheck, Map, NamedService, Node, NodeInfo, NodeService, NodeServiceList,
     NodeServices, ServiceAddress, ServiceNode, Text,
 };
-use crate::{Resource, TokenPermissions};
+use crate::{Resource, Viewer};
 
 impl Row for Node<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_node(permissions, &self.node)
     }
 
@@ -21,13 +21,13 @@ impl Row for Node<'_> {
 }
 
 impl Row for NamedService<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_service(permissions, &self.name)
     }
 }
 
 impl Row for NodeService<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_service(permissions, &self.service)
     }
 
@@ -38,7 +38,7 @@ impl Row for NodeService<'_> {
 }
 
 impl Row for ServiceNode<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_node(permissions, &self.node) && can_read_service(permissions, &self.service_name)
     }
 
@@ -50,7 +50,7 @@ impl Row for ServiceNode<'_> {
 }
 
 impl Row for HealthCheck<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_node(permissions, &self.node)
             // A node check has no service, so permission on the node is enough.
             && (self.service_id.is_empty() || can_read_service(permissions, &self.service_name))
@@ -58,7 +58,7 @@ impl Row for HealthCheck<'_> {
 }
 
 impl Row for CheckServiceNode<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         self.node.redact(permissions) && self.service.redact(permissions)
     }
 
@@ -70,7 +70,7 @@ impl Row for CheckServiceNode<'_> {
 
 /// The response of `Catalog.ListServices`: service names with their tags.
 impl Row for Map<'_, Vec<Text<'_>>> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         self.0
             .retain(|(name, _)| can_read_service(permissions, name));
         // The map itself is always visible, even if no service is left in it.
@@ -79,7 +79,7 @@ impl Row for Map<'_, Vec<Text<'_>>> {
 }
 
 impl Row for NodeServices<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         if let Some(Map(services)) = &mut self.services {
             services.retain_mut(|(_, service)| service.redact(permissions));
         }
@@ -95,7 +95,7 @@ impl Row for NodeServices<'_> {
 }
 
 impl Row for NodeServiceList<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         if !self.node.redact(permissions) {
             // A hidden node must be indistinguishable from a missing one.
             *self = Self::default();
@@ -110,7 +110,7 @@ impl Row for NodeServiceList<'_> {
 }
 
 impl Row for NodeInfo<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_node(permissions, &self.node)
             && self.services.redact(permissions)
             && self.checks.redact(permissions)
@@ -118,7 +118,7 @@ impl Row for NodeInfo<'_> {
 }
 
 impl<T: Row> Row for Option<T> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         self.as_mut().is_none_or(|row| row.redact(permissions))
     }
 
@@ -128,7 +128,7 @@ impl<T: Row> Row for Option<T> {
 }
 
 impl<T: Row> Row for Vec<T> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         self.retain_mut(|row| row.redact(permissions));
         true
     }
@@ -169,10 +169,10 @@ fn find<'m, T>(map: Option<&'m Map<'_, T>>, key: &str) -> Option<&'m T> {
     pair.map(|(_, value)| value)
 }
 
-pub(super) fn can_read_node(permissions: &dyn TokenPermissions, name: &str) -> bool {
-    permissions.allows(Resource::NODE.read(name))
+pub(super) fn can_read_node(permissions: &Viewer, name: &str) -> bool {
+    permissions.allows(Resource::Node.read(name))
 }
 
-pub(super) fn can_read_service(permissions: &dyn TokenPermissions, name: &str) -> bool {
-    permissions.allows(Resource::SERVICE.read(name))
+pub(super) fn can_read_service(permissions: &Viewer, name: &str) -> bool {
+    permissions.allows(Resource::Service.read(name))
 }

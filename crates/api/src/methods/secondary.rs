@@ -1,4 +1,5 @@
-//! Answers the replication calls of a Consul secondary datacenter. herald has nothing to replicate.
+//! Answers the replication calls of a Consul secondary datacenter. herald has nothing to replicate,
+//! except for ACL objects, which the module `acl` serves while ACLs are enabled.
 //!
 //! If such a call fails, the secondary's leader retries it forever and logs each failure. Returning
 //! an empty list prevents that.
@@ -35,8 +36,8 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
             token: token(call),
             ..RequestContext::default()
         };
-        let required = [Resource::OPERATOR.write("")];
-        let authorization = service.api.authorize(&context, &required);
+        let required = [Resource::Operator.write("")];
+        let authorization = service.api.authorize(&context, &required).await;
         // Acknowledge and discard the report, so that the secondary stops retrying.
         return Some(authorization.map(|_| encode(&true)).map_err(Into::into));
     }
@@ -59,7 +60,7 @@ async fn empty_list(
     key: Option<&str>,
 ) -> Result<Vec<u8>, MethodError> {
     // No permission is required, but the token must exist.
-    service.api.authorize(context, &[])?;
+    service.api.authorize(context, &[]).await?;
     // The empty slice means that the read depends on no part of the state, so nothing but the
     // timeout or a lost leader ends the wait.
     let (_, meta) = service.api.server()?.blocking_query(context, &[]).await?;

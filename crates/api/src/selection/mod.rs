@@ -54,6 +54,8 @@ pub(crate) struct Selection {
     pub(crate) filter: Option<Filter>,
     /// The node from which distances are measured. With `None`, rows stay in name order.
     pub(crate) near: Option<NodeName>,
+    /// If set, only the nodes that it may read match.
+    pub(crate) viewer: Option<crate::Viewer>,
 }
 
 impl Selection {
@@ -180,7 +182,10 @@ impl Selection {
     /// Returns whether the node has all of the required metadata.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
         let mut required = self.node_meta.iter();
-        required.all(|(key, value)| node.meta.get(key) == Some(value))
+        let is_readable =
+            |it: &crate::Viewer| it.allows(crate::Resource::Node.read(node.name.as_str()));
+        self.viewer.as_ref().is_none_or(is_readable)
+            && required.all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
     /// Returns whether the instance has all required tags, ignoring case, and its node has the

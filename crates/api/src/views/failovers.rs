@@ -14,7 +14,7 @@ use herald_types::{Consistency, Failover, Index, RequestContext};
 
 use crate::methods::failover::List;
 use crate::wire::DatacenterRequest;
-use crate::{Api, MethodError, RemoteError};
+use crate::{Api, MethodError, RemoteError, TokenKind};
 
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -91,10 +91,15 @@ impl Replica {
     /// Keeps the copy up to date with blocking queries, starting at its first use.
     async fn watch(self: Arc<Self>, api: Api) {
         self.requested.notified().await;
-        let mut index = Index::ZERO;
+        let (mut index, mut invalidations) = (Index::ZERO, api.access().dns_changes.subscribe());
         loop {
             // `mem::take` resets `index` to zero, so that the read after a failure does not block.
-            let delay = match self.read(&api, std::mem::take(&mut index)).await {
+            let result = tokio::select! {
+                result = self.read(&api, std::mem::take(&mut index)) => result,
+                // Another token may see other services.
+                Ok(()) = invalidations.changed() => continue,
+            };
+            let delay = match result {
                 Ok(Some(new_index)) => {
                     index = new_index;
                     super::MIN_READ_INTERVAL
@@ -109,7 +114,7 @@ impl Replica {
             // Signal even if the list is unavailable, or `load` would wait forever. Later calls to
             // `set` fail harmlessly.
             drop(self.loaded.set(()));
-            tokio::time::sleep(delay).await;
+            drop(tokio::time::timeout(delay, invalidations.changed()).await);
         }
     }
 
@@ -120,7 +125,7 @@ impl Replica {
         let context = RequestContext {
             consistency: Consistency::Stale,
             index: Some(index),
-            ..RequestContext::default()
+            ..api.own_context(TokenKind::Dns)
         };
         if api.may_reach_consul(&context) {
             return Ok(None);

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_types::Index;
+use herald_types::{Index, TokenSecret};
 
 /// Maximum number of responses per datacenter. Each needs a blocking query, so this is half of the
 /// blocking queries that the datacenter's views may use.
@@ -30,7 +30,7 @@ pub struct CachedRead {
     #[debug(skip)]
     pub(crate) request: Vec<u8>,
     #[debug(skip)]
-    pub(crate) token: Option<Arc<str>>,
+    pub(crate) token: Option<TokenSecret>,
     /// Whether the read is repeated every few seconds, because its method cannot block.
     pub(crate) is_polled: bool,
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 
 use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
@@ -75,6 +76,11 @@ pub(crate) type UpdateFuture<'a> = BoxFuture<'a, Result<ViewUpdate, MethodError>
 pub(crate) trait ViewSource: Debug + Send + Sync + 'static {
     /// Reads one name.
     fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a>;
+
+    /// Subscribes to changes of what the source may read, which invalidate the views of names.
+    fn invalidations(&self) -> Option<watch::Receiver<()>> {
+        None
+    }
 
     /// Returns whether calls have moved to another server since this was last called.
     fn take_server_changed(&self) -> bool;

@@ -230,6 +230,7 @@ impl ViewTask {
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<ViewRequest>) {
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
+        let mut invalidations = self.shared.source.invalidations();
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
@@ -239,6 +240,7 @@ impl ViewTask {
                 // `shared` holds a sender, so this channel never closes.
                 Some(report) = self.reports.recv() => self.handle_report(report),
                 _ = sweep.tick() => self.sweep(),
+                Some(()) = async { invalidations.as_mut()?.changed().await.ok() } => self.invalidate(),
             }
             let (missing, views) = (self.missing.len(), self.views.len());
             self.missing_count.store(missing, Ordering::Relaxed);
@@ -353,6 +355,24 @@ impl ViewTask {
                     return;
                 }
                 self.record_contact(last_contact);
+            }
+        }
+    }
+
+    /// Forgets every name, because the servers have filtered them for permissions that no longer
+    /// apply. Names are fetched again at their next use.
+    fn invalidate(&mut self) {
+        self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
+        let names = self
+            .views
+            .keys()
+            .filter(|it| !matches!(it, ViewKey::Read(_)));
+        for view_key in names.cloned().collect::<Vec<_>>() {
+            if let Err(error) = self.remove(&view_key) {
+                tracing::error!("{view_key} could not be evicted: {error}");
+            }
+            if is_pinned(&view_key) {
+                self.start_view(view_key, Index::ZERO, None);
             }
         }
     }

@@ -169,7 +169,9 @@ impl ViewWatcher {
         };
         // After a response with an older index, the view task may have accepted the older data. It
         // must then see this update, even if the index seems unchanged.
-        let has_changed = is_polled || update.index != self.index || self.regressions > 0;
+        // A response can also change with its token's permissions, which does not move its index.
+        let may_differ = is_polled || matches!(self.key, ViewKey::Read(_));
+        let has_changed = may_differ || update.index != self.index || self.regressions > 0;
         // The view task decides in the same way whether to accept an older index (see
         // `ViewTask::apply_update`), so that both tasks agree on the view's index.
         if update.index < self.index && !(update.has_leader && self.regressions >= MAX_REGRESSIONS)

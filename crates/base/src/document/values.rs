@@ -201,6 +201,7 @@ from_field! {
         Dialect::Journal => Some(Self::from_text(&field.get::<String>()?)),
         _ => field.parse("an IP address or host name as a string", str::parse),
     },
+    herald_types::TokenSecret => |field| field.non_empty()?.get::<String>().map(Self::from),
     NodeName => |field| field.non_empty()?.parse("a node name as a string", str::parse),
     NodeId => |field| field.non_empty()?.parse("a UUID as a string", str::parse),
     Datacenter => |field| field.non_empty()?.parse("a datacenter name as a string", str::parse),

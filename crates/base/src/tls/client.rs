@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::RootCertStore;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -59,6 +60,25 @@ impl TlsClient {
         Ok(Self {
             connector: TlsConnector::from(Arc::new(config)),
             server_name: server_name.map(parse_server_name).transpose()?,
+        })
+    }
+
+    /// Creates a client that trusts only the CAs in `pem`, and presents no certificate.
+    ///
+    /// # Errors
+    /// [`TlsError`] if `pem` has no usable certificate.
+    pub fn trusting(pem: &str) -> Result<Self, TlsError> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+        if roots.is_empty() {
+            return Err(TlsError::Combination(
+                "the CA is not a certificate in PEM format",
+            ));
+        }
+        let config = Trust::MatchingName(Arc::new(roots)).client_config(None)?;
+        Ok(Self {
+            connector: TlsConnector::from(Arc::new(config)),
+            server_name: None,
         })
     }
 

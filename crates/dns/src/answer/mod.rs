@@ -20,6 +20,7 @@ pub(crate) mod prepared;
 pub(crate) mod query_name;
 pub(crate) mod records;
 mod remote;
+pub(crate) mod restriction;
 mod sources;
 mod staleness;
 pub(crate) mod state;
@@ -34,6 +35,7 @@ use herald_types::Datacenter;
 use self::prepared::PreparedQuestion;
 use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
+use self::restriction::Access;
 pub use self::sources::Sources;
 use self::staleness::Staleness;
 use self::state::{ClientKind, Context, Outcome, WhenEmpty, WorkerState};
@@ -83,6 +85,7 @@ impl Responder {
             sources.partial_answer_log,
         );
         state.datacenters = sources.datacenters;
+        state.filter = settings.access.filter();
         Self {
             latest_settings: arc_swap::Cache::new(sources.settings),
             settings,
@@ -111,6 +114,7 @@ impl Responder {
             // The caches hold TTLs from the old settings, so drop them.
             self.settings = Arc::clone(self.latest_settings.load());
             self.state.services.clear();
+            self.state.filter = self.settings.access.filter();
             self.remotes.clear();
         }
         self.remotes.refresh();
@@ -241,6 +245,9 @@ impl Exchange<'_> {
             ZoneMatch::External => self.forward(buffer),
             // Static zones are answered on the slow path.
             ZoneMatch::Static => Action::SlowPath,
+            ZoneMatch::Catalog(zone) if matches!(self.settings.access, Access::Unavailable) => {
+                self.answer_without_token(state, buffer, zone)
+            }
             ZoneMatch::Catalog(zone) => self.answer_catalog(state, remotes, buffer, zone),
             ZoneMatch::Reverse(zone) => self.answer_reverse(state, buffer, zone),
         }
@@ -474,7 +481,8 @@ impl Exchange<'_> {
         let edns = self.edns;
         // RFC 8914 has no code for an answer that omits instances, so it gets "Other" with a text.
         let partial_code = state.query.coverage.map(|_| EdeCode::Other);
-        let errors = [stale_code, outcome.error.or(partial_code)];
+        let prohibited = state.query.is_filtered.then_some(EdeCode::Prohibited);
+        let errors = [stale_code, prohibited.or(outcome.error).or(partial_code)];
         // Extended errors travel in the OPT record, which only an EDNS client gets.
         let length = if edns.is_none() || errors == [None, None] {
             message.finish(header, edns, &[])

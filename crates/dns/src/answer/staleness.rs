@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use super::Exchange;
 use super::state::{CatalogMode, WorkerState};
+use crate::config::settings::Zone;
+use crate::handler::Action;
 use crate::upstream::{LeaderSync, LookupMiss};
 use crate::wire::edns::EdeCode;
 
@@ -21,6 +23,22 @@ pub(super) enum Staleness {
 }
 
 impl Exchange<'_> {
+    /// Answers a name in a catalog zone while the DNS token is not resolved. At startup the query
+    /// waits for that, as it does for the catalog.
+    #[cold]
+    pub(super) fn answer_without_token(
+        &self,
+        state: &mut WorkerState,
+        buffer: &mut [u8],
+        zone: &Zone,
+    ) -> Action {
+        match (self.results, self.freshness.is_loaded()) {
+            (None, _) => Action::SlowPath,
+            (Some(_), false) => self.fail(state, buffer, zone, EdeCode::NotReady),
+            (Some(_), true) => self.fail(state, buffer, zone, EdeCode::Prohibited),
+        }
+    }
+
     /// Decides whether the catalog is fresh enough to answer from. On a client agent with stale
     /// data, this also restricts `state` to the names that a server has confirmed for this query.
     #[inline]

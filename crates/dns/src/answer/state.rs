@@ -25,6 +25,7 @@ use super::instances::random::Random;
 use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
 use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
+use super::restriction::Filter;
 use crate::config::settings::Settings;
 use crate::upstream::remote_dc::Datacenters;
 use crate::upstream::{LookupMiss, UpstreamResults};
@@ -59,10 +60,13 @@ pub(crate) struct WorkerState {
     pub(crate) negative_cache: Option<AbsentNames>,
     /// The remote datacenters, and each service's list of datacenters to fail over to.
     pub(crate) datacenters: Datacenters,
+    /// Hides what the DNS token may not read. The servers of a remote datacenter do that themselves.
+    pub(crate) filter: Option<Filter>,
 }
 
 /// What a worker has found out about its current query. It is reset as a whole for each query.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(crate) struct QueryState {
     /// Set if the answer ends in a CNAME whose target the worker could not resolve.
     pub(crate) pending_alias: Option<PendingAlias>,
@@ -72,6 +76,8 @@ pub(crate) struct QueryState {
     pub(crate) stale: bool,
     /// Whether the answer omits instances.
     pub(crate) is_partial: bool,
+    /// Whether something was hidden because of the DNS token.
+    pub(crate) is_filtered: bool,
     /// How many instances an answer that omits some contains, if that can be reported to the
     /// client.
     pub(crate) coverage: Option<Coverage>,
@@ -218,6 +224,7 @@ impl WorkerState {
             saved_query: Vec::new(),
             negative_cache: None,
             datacenters: Datacenters::default(),
+            filter: None,
             catalog,
             services: SlotCache::new(random.next_u64()),
             nodes: SlotCache::new(random.next_u64()),
@@ -255,7 +262,13 @@ impl WorkerState {
         if found.is_none() && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Service));
         }
-        found
+        let Some(filter) = &mut self.filter else {
+            return found;
+        };
+        let (view, ttl) = found.unzip();
+        let (visible, is_filtered) = filter.service(folded, view);
+        self.query.is_filtered |= is_filtered;
+        visible.zip(ttl)
     }
 
     /// Looks up a node by lowercased name.
@@ -272,7 +285,8 @@ impl WorkerState {
         if found.is_none() && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Node));
         }
-        found.map(|(view, _)| view)
+        let view = found.map(|(view, _)| view);
+        view.filter(|it| !hides_node(self.filter.as_ref(), Some(it), folded, &mut self.query))
     }
 
     /// Looks up the node named by the labels in `wire`. If there is no such node, returns the RCODE
@@ -285,8 +299,17 @@ impl WorkerState {
             || was_resolved(&self.resolved_names, |key| is_node(key, folded));
         // An outdated view must not be served, so treat it as a miss.
         let find = || Some((dns.node(folded)?, 0));
-        if is_usable && let Some((view, _)) = self.nodes.view(folded, find) {
-            return Ok(view);
+        let view = is_usable
+            .then(|| self.nodes.view(folded, find))
+            .flatten()
+            .map(|(view, _)| view);
+        let is_hidden = hides_node(self.filter.as_ref(), view.as_ref(), folded, &mut self.query);
+        if let Some(view) = view {
+            return if is_hidden {
+                Err(Rcode::NxDomain)
+            } else {
+                Ok(view)
+            };
         }
         let rcode = if dns.is_node_suffix(folded) {
             Rcode::NoError
@@ -311,7 +334,13 @@ impl WorkerState {
         if owner.is_none() && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(Some(ViewKey::Address(ip)));
         }
-        owner
+        // No extended error here: it would reveal that the address has an owner.
+        owner.filter(|owner| {
+            self.filter.as_ref().is_none_or(|filter| match owner {
+                AddressOwner::Node(name) => !filter.hides_node(name.as_str()),
+                AddressOwner::Service(name) => !filter.hides_service(name.as_str()),
+            })
+        })
     }
 
     /// Returns whether any instance has this tag. Always true if the in-memory catalog is
@@ -383,6 +412,22 @@ impl WorkerState {
     pub(crate) fn count_unencodable(&self) {
         self.unencodable.inc();
     }
+}
+
+/// Returns whether `filter` hides the node that a query names as `folded`, and notes that in `query`.
+/// Rules apply to the name as it was registered, if there is a `view`.
+fn hides_node(
+    filter: Option<&Filter>,
+    view: Option<&View<NodeView>>,
+    folded: &[u8],
+    query: &mut QueryState,
+) -> bool {
+    let Some(filter) = filter else { return false };
+    let registered = view.and_then(|it| it.as_deref()).map(|it| it.name.as_str());
+    let is_hidden =
+        filter.hides_node(registered.unwrap_or_else(|| str::from_utf8(folded).unwrap_or_default()));
+    query.is_filtered |= is_hidden;
+    is_hidden
 }
 
 fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {

@@ -191,6 +191,9 @@ impl Explainer {
         };
         let mut notes = rule.notes;
         notes.extend(failover_note);
+        let service = rule.service.as_ref().map(|it| it.name.as_str());
+        let access_note = settings.access.explain(service, rule.node.as_deref());
+        notes.extend(access_note.filter(|_| !settings.is_remote));
         if sources.unencodable.get() > 0 {
             notes.push("records that cannot be encoded were omitted".to_owned());
         }

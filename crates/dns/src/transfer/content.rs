@@ -58,7 +58,11 @@ impl Content<'_> {
     /// memory at a time.
     pub(super) fn all_records(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
-        let nodes = self.catalog.nodes().flat_map(|it| origin.node(it.view()));
+        let nodes = self
+            .catalog
+            .nodes()
+            .filter(|it| origin.settings.shows_node(&it.node.name));
+        let nodes = nodes.flat_map(|it| origin.node(it.view()));
         let services = self.catalog.services();
         let services = services.flat_map(|it| self.service(&it.name).records);
         let targets = targets.into_iter().flat_map(|ip| origin.address(ip));
@@ -74,6 +78,7 @@ impl Content<'_> {
         let mut difference = Difference::default();
         for (name, old_node) in revision.nodes() {
             let new_node = self.catalog.node(name).map(|it| &**it.view());
+            let new_node = new_node.filter(|it| origin.settings.shows_node(&it.name));
             let [old, new] =
                 [old_node, new_node].map(|it| it.map(|it| origin.node(it)).unwrap_or_default());
             difference.add(old.into_iter().sorted(), new.into_iter().sorted());

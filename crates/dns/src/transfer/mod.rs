@@ -40,6 +40,7 @@ use self::records::Origin;
 use self::response::Response;
 use self::tsig::Signer;
 use super::handler::{ReceivedQuery, Transport};
+use crate::Access;
 use crate::config::settings::Settings;
 
 /// Maximum number of concurrent transfers. Each has its own thread.
@@ -171,7 +172,15 @@ impl Primary {
                 return reject(ResponseCode::Refused, "its request is not signed");
             }
         }
-        let Some((serial, origin)) = origin(&self.0.reader.state(), settings) else {
+        let published = origin(&self.0.reader.state(), settings);
+        // The zone may still be the one from before ACLs were enabled, or from before the DNS token
+        // was deleted.
+        let is_current = |(_, origin): &(Serial, Origin)| match settings.access {
+            Access::All => true,
+            Access::Only(_) => origin.settings.visibility.is_some(),
+            Access::Unavailable => false,
+        };
+        let Some((serial, origin)) = published.filter(is_current) else {
             self.count("unpublished");
             return Plan::Fail(ResponseCode::ServFail);
         };

@@ -1,6 +1,6 @@
 //! Tracks how far this server's memory may lag behind the cluster.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::SetOnce;
@@ -9,6 +9,10 @@ use herald_base::clock;
 
 /// Sentinel stored instead of a time while this server is the leader.
 const LEADING: i64 = i64::MAX;
+/// The bit for the catalog.
+const STATE: u8 = 1;
+/// The bit for the permissions of the DNS token.
+const ACCESS: u8 = 2;
 
 /// The time of the last contact with a leader. The agent writes it and DNS workers read it, without
 /// locks.
@@ -16,6 +20,9 @@ const LEADING: i64 = i64::MAX;
 pub struct Freshness {
     /// Set once the initial state is in memory.
     loaded: SetOnce<()>,
+    /// What is still missing for that: [`STATE`], and with ACLs also [`ACCESS`].
+    #[default(AtomicU8::new(STATE))]
+    missing: AtomicU8,
     /// Milliseconds from `start` to the last contact with a leader, or [`LEADING`].
     #[default(AtomicI64::new(LEADING))]
     last_contact: AtomicI64,
@@ -45,7 +52,21 @@ impl Freshness {
 
     /// Marks the initial catalog state as loaded. Until then, queries for names wait.
     pub fn set_loaded(&self) {
-        if !self.is_loaded() {
+        self.arrive(STATE);
+    }
+
+    /// Makes queries also wait for [`Freshness::set_access_known`]. Call this before anything else.
+    pub fn require_access(&self) {
+        self.missing.fetch_or(ACCESS, Ordering::AcqRel);
+    }
+
+    /// Reports that the settings have the permissions of the DNS token.
+    pub fn set_access_known(&self) {
+        self.arrive(ACCESS);
+    }
+
+    fn arrive(&self, part: u8) {
+        if !self.is_loaded() && self.missing.fetch_and(!part, Ordering::AcqRel) & !part == 0 {
             // Another thread may have set it first.
             drop(self.loaded.set(()));
         }

@@ -142,6 +142,8 @@ pub(crate) enum EdeCode {
     StaleAnswer = 3,
     /// No state is loaded yet.
     NotReady = 14,
+    /// The DNS token may not read the name, or some of its instances.
+    Prohibited = 18,
     /// Like `StaleAnswer`, but for an NXDOMAIN answer.
     StaleNxdomain = 19,
     /// Neither the leader nor a server with the data can be reached.

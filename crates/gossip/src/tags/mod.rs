@@ -32,6 +32,15 @@ pub fn consul_release() -> &'static str {
     release
 }
 
+/// Marks `tags` as those of an agent on which ACLs are enabled, if they are. Consul's agents
+/// resolve tokens only once the servers have this mark.
+pub fn with_acls(mut tags: Tags, are_enabled: bool) -> Tags {
+    tags.insert(ACLS.to_owned(), u8::from(are_enabled).to_string());
+    tags
+}
+
+/// The tag that is `1` if ACLs are enabled, and `0` otherwise.
+const ACLS: &str = "acls";
 /// Prefix of the `impl` tag of herald agents. The herald version follows the prefix.
 const HERALD_IMPL_PREFIX: &str = "herald/";
 /// The `role` tag of a server.
@@ -102,8 +111,8 @@ impl AgentTags {
 
     fn common_tags(&self, role: &str) -> Tags {
         let base = [
-            // Access control is off.
-            ("acls", "0".to_owned()),
+            // See `with_acls`.
+            (ACLS, "0".to_owned()),
             ("build", BUILD.to_owned()),
             ("dc", self.datacenter.to_string()),
             ("id", self.id.to_string()),

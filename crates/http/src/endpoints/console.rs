@@ -106,6 +106,12 @@ async fn overview(get: Get) -> ApiResult<Response> {
         // leader.
         let peers = app.api.lookup::<Peers>(context).await;
         if peers.map_err(ApiError::from_read)?.is_empty() {
+            // No token can exist yet, so only the default policy can allow this.
+            let acl = &app.api.access().config;
+            if acl.enabled && acl.default_policy == herald_acl::DefaultPolicy::Deny {
+                get.authorize(&[herald_acl::Resource::Operator.read("")])
+                    .await?;
+            }
             let overview = Overview::before_bootstrap(datacenter, &members());
             return respond(&overview, ReadMeta::NEVER_CONTACTED);
         }

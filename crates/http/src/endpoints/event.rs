@@ -6,8 +6,8 @@ use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
 use serde::Serialize;
 
-use herald_api::broadcast_error_message;
 use herald_api::methods::internal::EventFire;
+use herald_api::{Resource, broadcast_error_message};
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
 use herald_gossip::pool::PoolError;
@@ -15,6 +15,7 @@ use herald_gossip::serf::SerfError;
 use herald_local::events::{Event, EventError};
 use herald_types::Index;
 
+use super::agent::visible_rows;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, RawBody};
 use crate::json::Json;
@@ -86,6 +87,7 @@ async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
         let (name, payload) = (call.tail.clone(), event.encode());
         call.write(EventFire { name, payload }).await?;
     } else {
+        call.authorize(&[Resource::Event.write(&call.tail)]).await?;
         let fired = event.fire(&call.app.membership()?.lan).await;
         fired.map_err(|error| fire_error(&error))?;
     }
@@ -113,11 +115,13 @@ async fn list(call: Call) -> ApiResult<Response> {
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
+        let viewer = call.viewer().await?;
         // Clone the list, so that the channel's lock is not held across the wait.
         let events = recent.borrow_and_update().clone();
         let matching = events
             .iter()
-            .filter(|event| name_filter.is_none_or(|name| event.name == name));
+            .filter(|event| name_filter.is_none_or(|name| event.name == name))
+            .filter(|event| viewer.allows(Resource::Event.read(&event.name)));
         let matching: Vec<&Arc<Event>> = matching.collect();
         let last_event = matching.last();
         let index = Index(last_event.map_or(EMPTY_LIST_INDEX, |event| event.index()));
@@ -133,6 +137,7 @@ async fn list(call: Call) -> ApiResult<Response> {
                 () = app.stopping.cancelled() => {
                     return Err(ApiError::stopping().with_connection_close());
                 }
+                () = Box::pin(app.api.permissions_changed(context, &viewer)) => {}
                 next = tokio::time::timeout_at(deadline, change) => timed_out = next.is_err(),
             }
             // Read the events again even after a timeout, so that the response has the current
@@ -140,7 +145,7 @@ async fn list(call: Call) -> ApiResult<Response> {
             continue;
         }
         let rows = matching.into_iter().map(|event| EventResponse::new(event));
-        let mut response = Json(rows.collect::<Vec<_>>()).into_response();
+        let mut response = visible_rows(rows.collect::<Vec<_>>(), &viewer);
         reply::set_index_header(response.headers_mut(), index);
         return Ok(response);
     }

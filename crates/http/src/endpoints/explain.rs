@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 
+use herald_api::Resource;
 use herald_api::methods::health::ServiceNodes;
 use herald_api::wire::ServiceRequest;
 use herald_api::wire::json::time;
@@ -35,6 +36,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: the name or the type is invalid. 404: DNS is disabled on this agent.
 async fn explain(call: Call) -> ApiResult<Response> {
+    // An explanation may name any instance, node or similar name.
+    call.authorize(&[Resource::Service.read_all(), Resource::Node.read_all()])
+        .await?;
     let (app, context, query) = (call.app, call.context, call.query);
     // The explanation is about this agent's own DNS server, so it cannot be forwarded.
     app.api.require_local(&context)?;

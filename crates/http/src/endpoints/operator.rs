@@ -5,6 +5,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::delete;
 use serde::Serialize;
 
+use herald_api::Resource;
 use herald_api::methods::status::{Configuration, RaftServers};
 use herald_gossip::tags;
 use herald_types::{Member, MemberStatus, NodeId};
@@ -58,6 +59,7 @@ async fn configuration(call: Call) -> ApiResult<Json<RaftServers>> {
 /// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
 /// or this server is not the leader.
 async fn remove_peer(call: Call) -> ApiResult<()> {
+    call.authorize(&[Resource::Operator.write("")]).await?;
     call.app.api.require_local(&call.context)?;
     let selector = PeerSelector::from_query(&call.query)?;
     let id = selector.find(&cluster_servers(&call.app)?)?;
@@ -74,12 +76,15 @@ async fn remove_peer(call: Call) -> ApiResult<()> {
 /// # Errors
 /// 500: this is a client agent, or the agent is stopping. 503: too many large responses are being
 /// encoded.
-async fn digest(Call { app, context, .. }: Call) -> ApiResult<Response> {
+async fn digest(call: Call) -> ApiResult<Response> {
+    // The error of a client agent names servers.
+    call.authorize(&[Resource::Operator.read("")]).await?;
+    let Call { app, context, .. } = call;
     app.api.require_local(&context)?;
     // The list of servers is not needed. This call fails on a client agent, which rejects the
     // request.
     cluster_servers(&app)?;
-    let state = app.api.local_state(&context)?;
+    let state = app.api.local_state(&context).await?;
     // Hashing the whole catalog is slow. So it runs on another thread, under the limit on how many
     // large responses are encoded at once.
     let work = move || DigestResponse {

@@ -46,7 +46,8 @@ const READ_HEADERS: &str = "\
 X-Consul-Index: Index of the returned state; pass it as `index` in the next blocking query.
 X-Consul-KnownLeader: Whether the responding server knows of a leader.
 X-Consul-LastContact: Milliseconds since that server last heard from the leader.
-X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Omitted for coordinate, KV and session reads.";
+X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Omitted for coordinate, KV and session reads.
+X-Consul-Results-Filtered-By-ACLs: `true` if the request has a token of its own and no `filter`, and rows were hidden from it.";
 
 /// The errors that any read of the replicated state can return.
 const READ_ERRORS: &str = "\
@@ -56,9 +57,7 @@ const READ_ERRORS: &str = "\
 
 #[test]
 fn documented_operations_match_routes() {
-    let routes = GROUPS
-        .iter()
-        .flat_map(|(add, _)| add(Routes::default()).listed);
+    let routes = GROUPS.iter().flat_map(|add| add(Routes::default()).listed);
     let mut served = BTreeSet::new();
     // A path that ends in a variable, such as `/v1/kv/{*tail}`, has a second route without the
     // variable (`/v1/kv/`). Skip that second route.
@@ -231,7 +230,7 @@ fn parameters(operation: &Operation) -> Vec<Json> {
 fn responses(operation: &Operation, named: &NamedSchemas) -> Json {
     let mut responses = json!({
         "200": {"description": "Success."},
-        "default": {"description": "An error.", "content": schemas::content("text", named)},
+        "default": {"description": "An error. With ACLs, 403 names the permission that the token lacks.", "content": schemas::content("text", named)},
     });
     if let Some(kind) = &operation.response {
         responses["200"]["content"] = schemas::content(kind, named);

@@ -52,7 +52,7 @@ pub(super) struct Operation {
 impl Operation {
     /// Returns all operations documented in the sources, sorted by path.
     pub(super) fn all() -> Vec<Self> {
-        let code = ["", "endpoints", "endpoints/agent"]
+        let code = ["", "endpoints", "endpoints/acl", "endpoints/agent"]
             .map(|folder| sources(&format!("crates/http/src/{folder}")).concat())
             .concat();
         let mut lines = code.lines().map(str::trim).peekable();

@@ -2,6 +2,8 @@
 
 use serde_json::{Value as Json, json};
 
+use herald_acl::object as acl;
+use herald_api::methods::acl::{LoginRequest, ReplicationStatus, Suggestion};
 use herald_api::methods::console;
 use herald_api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
 use herald_api::methods::query::PreparedQuery;
@@ -12,6 +14,8 @@ use herald_api::wire::{self, DeregisterRequest, RegisterRequest};
 use herald_base::document::shape::Shape;
 use herald_base::document::{self, Dialect};
 
+use crate::endpoints::acl::objects::ObjectBody;
+use crate::endpoints::acl::{AgentTokenBody, BootstrapBody};
 use crate::endpoints::agent::body::{CheckBody, ServiceBody, UpdateBody};
 use crate::endpoints::keyring::KeyBody;
 use crate::endpoints::prometheus::TargetGroup;
@@ -22,6 +26,15 @@ use crate::extract::ApiBody;
 /// Returns the schemas of request bodies, response rows and their nested records.
 pub(super) fn named_schemas() -> NamedSchemas {
     let mut named = NamedSchemas::from([
+        ("AgentTokenBody", body::<AgentTokenBody>()),
+        ("AuthMethodBody", body::<ObjectBody<acl::AuthMethod>>()),
+        ("BindingRuleBody", body::<ObjectBody<acl::BindingRule>>()),
+        ("BootstrapBody", body::<BootstrapBody>()),
+        ("LoginBody", body::<LoginRequest<'_>>()),
+        ("PolicyBody", body::<ObjectBody<acl::Policy>>()),
+        ("RoleBody", body::<ObjectBody<acl::Role>>()),
+        ("TemplateVariablesBody", body::<acl::TemplateVariables>()),
+        ("TokenBody", body::<ObjectBody<acl::Token>>()),
         ("CheckBody", body::<CheckBody>()),
         ("CoordinateUpdate", body::<CoordinateUpdate<'_>>()),
         ("DeregisterRequest", body::<DeregisterRequest<'_>>()),
@@ -36,6 +49,13 @@ pub(super) fn named_schemas() -> NamedSchemas {
         ),
         ("UpdateBody", body::<UpdateBody>()),
     ]);
+    acl::AuthMethod::schema(&mut named);
+    acl::BindingRule::schema(&mut named);
+    acl::Policy::schema(&mut named);
+    acl::Role::schema(&mut named);
+    acl::Token::schema(&mut named);
+    ReplicationStatus::schema(&mut named);
+    Suggestion::schema(&mut named);
     wire::AgentService::schema(&mut named);
     wire::CheckServiceNode::schema(&mut named);
     wire::NodeServiceList::schema(&mut named);

@@ -48,17 +48,24 @@ impl HostPolicy {
         }
     }
 
-    /// Validates the host and origin of `request`, which arrived on the address `local`.
+    /// Validates the host and origin of `request`, which arrived on the address `local`. Any
+    /// host is accepted if the request `has_token`.
     ///
     /// # Errors
     /// 400: the `Host` header is missing where required, repeated or malformed (RFC 9112 §3.2).
     /// 403: an untrusted name was used on a loopback address, or a page of another site sent a
     /// write.
-    pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> ApiResult<()> {
+    pub(crate) fn check<B>(
+        &self,
+        request: &Request<B>,
+        local: IpAddr,
+        has_token: bool,
+    ) -> ApiResult<()> {
         let host = request_host(request)?;
         // Only loopback is protected: other addresses are legitimately reached under any DNS name.
         if let Some(host) = host.as_ref().map(Authority::host)
             && local.to_canonical().is_loopback()
+            && !has_token
             && !self.is_trusted(host)
         {
             let text = format!(
@@ -182,7 +189,7 @@ mod tests {
     }
 
     fn check_status(request: &Request<()>, local: [u8; 4]) -> u16 {
-        let checked = hosts().check(request, local.into());
+        let checked = hosts().check(request, local.into(), false);
         checked.map_or_else(|error| error.status().as_u16(), |()| 200)
     }
 
@@ -214,7 +221,7 @@ mod tests {
             assert_eq!(status([10, 0, 0, 1], "/", &[host]), 200, "{host}");
         }
         let request = Request::get("/").header(HOST, "evil.example");
-        let result = hosts().check(&request.body(()).unwrap(), LOOPBACK.into());
+        let result = hosts().check(&request.body(()).unwrap(), LOOPBACK.into(), false);
         let text = result.unwrap_err().text().to_owned();
         assert!(text.contains("http_config.allowed_hosts"), "{text}");
     }

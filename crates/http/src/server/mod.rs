@@ -32,6 +32,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+use herald_api::Api;
 use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::log::OncePerAddress;
@@ -44,6 +45,7 @@ use self::host::HostPolicy;
 use self::metrics::{HttpMetrics, Limit};
 use self::path::{KV_PREFIX, clean, escape_html};
 use self::response_budget::{OverBudget, ResponseBudget};
+use super::authorize::has_valid_token;
 use super::error::ApiError;
 use super::extract::ClientAddr;
 use super::{Config, StartError};
@@ -92,7 +94,7 @@ pub(crate) fn serve(
     config: Config,
     listeners: Vec<(SocketAddr, TcpListener)>,
     tls_listeners: Vec<(SocketAddr, TcpListener)>,
-    router: Router,
+    (router, api): (Router, Api),
     metrics: HttpMetrics,
     tasks: &Tasks,
 ) -> Arc<ConnectionLimiter> {
@@ -108,6 +110,7 @@ pub(crate) fn serve(
         rejection_log: OncePerAddress::default(),
         response_budget: ResponseBudget::new(config.max_response_bytes),
         router,
+        api,
         metrics,
         tasks: tasks.clone(),
         stopping: tasks.stopping(),
@@ -130,6 +133,8 @@ struct Server {
     config: Config,
     host_policy: HostPolicy,
     router: Router,
+    /// Resolves the token of a request whose host is not trusted.
+    api: Api,
     metrics: HttpMetrics,
     clients: Arc<ConnectionLimiter>,
     /// Limits the HTTP/2 requests in flight, as `clients` does for HTTP/1.1.
@@ -322,7 +327,12 @@ async fn handle_request(
     // Take a second handle to the body now, because the router consumes the request.
     let (unread_body, is_read) = (request.body().share(), request.method().is_safe());
     let version = request.version();
-    let mut response = if let Err(error) = server.host_policy.check(&request, local) {
+    let mut checked = server.host_policy.check(&request, local, false);
+    // A web page that rebinds its name has no token, so a request with one may use any name.
+    if checked.is_err() && has_valid_token(&server.api, request.uri(), request.headers()).await {
+        checked = server.host_policy.check(&request, local, true);
+    }
+    let mut response = if let Err(error) = checked {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
         response

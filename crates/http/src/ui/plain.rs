@@ -37,6 +37,12 @@ const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 /// # Errors
 /// 500: a client agent cannot reach a server.
 pub(super) async fn page(LocalCall(call): LocalCall, uri: Uri) -> ApiResult<Response> {
+    // The page is not filtered.
+    call.authorize(&[
+        herald_api::Resource::Service.read_all(),
+        herald_api::Resource::Node.read_all(),
+    ])
+    .await?;
     let (app, mut context, query) = (call.app, call.context, call.query);
     // Use a stale read, so that the page also works without a leader.
     context.consistency = Consistency::Stale;

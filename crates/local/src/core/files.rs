@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use herald_types::{CheckId, CheckType, Service, ServiceId};
+use herald_types::{CheckId, CheckType, Service, ServiceId, TokenSecret};
 
 use super::super::definition::{self, CheckDefinition, Checks, ServiceDefinition};
 use super::super::error::RegisterError;
@@ -81,6 +81,8 @@ impl FileEntries {
 /// A validated set of files, ready to apply.
 #[derive(Debug, Default)]
 struct Plan {
+    /// The token of each service.
+    tokens: BTreeMap<ServiceId, Option<TokenSecret>>,
     services: BTreeMap<ServiceId, (Arc<Service>, Checks)>,
     checks: Checks,
     /// Existing checks that must move (be renamed) to another ID, because two services request the
@@ -135,6 +137,7 @@ impl Core {
             if plan.services.remove(&id).is_some() {
                 tracing::warn!(service = %id, "{location}: this service is defined more than once, using the last definition");
             }
+            plan.tokens.insert(id.clone(), definition.token.clone());
             plan.services.insert(id, (Arc::new(service), checks));
         }
         // The services were planned first, because standalone checks may refer to them.
@@ -335,7 +338,10 @@ impl Core {
         for (id, (service, mut checks)) in plan.services {
             // A standalone check overrides a nested one with the same ID.
             checks.retain(|check, _| !plan.checks.contains_key(check));
-            let is_unchanged = old_files.services.get(&id) == Some(&service);
+            // A new token may be what a service that could not be synced was waiting for.
+            let has_new_token =
+                self.set_service_token(&id, plan.tokens.get(&id).cloned().flatten());
+            let is_unchanged = !has_new_token && old_files.services.get(&id) == Some(&service);
             self.put_service(now, service, checks, is_unchanged);
         }
         for (id, check) in plan.checks {

@@ -1,4 +1,6 @@
 //! The state machine of local registrations and check timers, without tasks, locks or I/O.
+//!
+//! This file is long because registrations, timers and results all change the same few maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +11,9 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
 use herald_health::{CheckInput, CheckMachine, CheckResult, Timers};
-use herald_types::{Check, CheckId, NodeName, SERVERS_SERVICE, Service, ServiceId, Status};
+use herald_types::{
+    Check, CheckId, NodeName, SERVERS_SERVICE, Service, ServiceId, Status, TokenSecret,
+};
 
 mod files;
 mod ids;
@@ -17,6 +21,7 @@ mod log;
 mod maintenance;
 mod persist;
 mod runs;
+mod tokens;
 
 use super::Limits;
 use super::aliases::AliasIndex;
@@ -30,6 +35,7 @@ pub use maintenance::ServiceMaintenance;
 use maintenance::{is_removed_by_registration, reject_reserved_check};
 use persist::UnsavedChanges;
 use runs::FirstRunLimiter;
+pub(crate) use tokens::{EntryToken, EntryTokens};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -69,6 +75,10 @@ pub(super) struct Core {
     /// The drains whose service registered again during the hold time. They end when that time is
     /// over.
     expiring_drains: BTreeSet<CheckId>,
+    /// The tokens that services were registered with.
+    service_tokens: BTreeMap<ServiceId, TokenSecret>,
+    /// The tokens of removed entries whose removal has yet to be synced.
+    removed_tokens: EntryTokens,
 }
 
 impl Core {
@@ -90,6 +100,8 @@ impl Core {
             files: FileEntries::default(),
             unsaved: UnsavedChanges::default(),
             expiring_drains: BTreeSet::new(),
+            service_tokens: BTreeMap::new(),
+            removed_tokens: EntryTokens::default(),
         }
     }
 
@@ -117,6 +129,7 @@ impl Core {
         definition: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), RegisterError> {
+        let token = definition.token.clone();
         let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
@@ -132,6 +145,7 @@ impl Core {
         definition::add_tagged_addresses(&mut service);
         let (id, service) = (service.id.clone(), Arc::new(service));
         self.unsaved.mark_service(&id);
+        self.set_service_token(&id, token);
         let old_service = self.state.services.insert(id.clone(), Arc::clone(&service));
         log::service_registered(old_service.as_deref(), &service);
         for existing_id in self.state.checks_of(&id) {
@@ -163,6 +177,7 @@ impl Core {
         now: Instant,
         id: &ServiceId,
     ) -> Result<(), UnknownService> {
+        self.retire_service_token(id);
         let Some(service) = self.state.services.remove(id) else {
             return Err(UnknownService { id: id.to_string() });
         };
@@ -450,6 +465,7 @@ impl Core {
         if let Some(local) = self.state.check(id) {
             self.aliases.remove(id, &local.definition.kind);
         }
+        self.retire_check_token(id);
         self.state.remove_check(id);
         self.unsaved.mark_check(id);
         self.machines.remove(id);

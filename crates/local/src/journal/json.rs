@@ -100,6 +100,7 @@ pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Objec
     out.optional("failures_before_critical", &check.failures_before_critical);
     // The key says "octets" for bytes. That spelling is part of the file format.
     out.optional("output_octets_max", &check.max_output_bytes);
+    out.optional("token", &check.token.as_deref());
     if let Some(schedule) = check.kind.schedule() {
         out.required("interval", schedule.interval);
         out.required("timeout", schedule.timeout);

@@ -15,7 +15,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use herald_types::{CheckId, Service, ServiceId};
+use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
 use super::definition::CheckDefinition;
 
@@ -88,7 +88,7 @@ pub enum OpenError {
 /// The state that replaying the journals produces.
 #[derive(Debug, Default)]
 pub(super) struct JournalContent {
-    pub(super) services: BTreeMap<ServiceId, Arc<Service>>,
+    pub(super) services: BTreeMap<ServiceId, (Arc<Service>, Option<TokenSecret>)>,
     pub(super) checks: BTreeMap<CheckId, Arc<CheckDefinition>>,
     /// The last result of each check.
     pub(super) states: BTreeMap<CheckId, SavedHealth>,
@@ -98,7 +98,9 @@ impl JournalContent {
     /// Applies a record. Later records override earlier ones.
     pub(super) fn apply(&mut self, record: Record) {
         match record {
-            Record::Service(service) => drop(self.services.insert(service.id.clone(), service)),
+            Record::Service(service, token) => {
+                self.services.insert(service.id.clone(), (service, token));
+            }
             Record::Check(id, check) => drop(self.checks.insert(id, check)),
             Record::RemoveService(id) => drop(self.services.remove(&id)),
             Record::RemoveCheck(id) => drop(self.checks.remove(&id)),
@@ -132,7 +134,7 @@ impl StoredIds {
     /// once in a write, so a removal never refers to an entry of the same write.
     fn is_changed_by(&self, record: &Record) -> bool {
         match record {
-            Record::Service(_) | Record::Check(..) | Record::State(..) => true,
+            Record::Service(..) | Record::Check(..) | Record::State(..) => true,
             Record::RemoveService(id) => self.services.contains(id),
             Record::RemoveCheck(id) => self.checks.contains(id),
             Record::RemoveState(id) => self.states.contains(id),
@@ -141,7 +143,7 @@ impl StoredIds {
 
     fn apply(&mut self, record: &Record) {
         match record {
-            Record::Service(service) => drop(self.services.insert(service.id.clone())),
+            Record::Service(service, _) => drop(self.services.insert(service.id.clone())),
             Record::Check(id, _) => drop(self.checks.insert(id.clone())),
             Record::State(id, _) => drop(self.states.insert(id.clone())),
             Record::RemoveService(id) => drop(self.services.remove(id)),

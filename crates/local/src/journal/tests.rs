@@ -48,7 +48,7 @@ impl Drop for DataDir {
 
 /// Returns a record that registers instance `id` of the service `web`.
 fn web(id: &str) -> Record {
-    Record::Service(Arc::new(service("web", id)))
+    Record::Service(Arc::new(service("web", id)), None)
 }
 
 /// Returns a data directory with the services `a`, `b` and `c`, each on its own journal line.
@@ -92,7 +92,7 @@ fn persisted_records_are_read_back() {
     let (_files, content) = data_dir.open();
     assert_eq!(content.services.len(), 1);
     assert_eq!(
-        *content.services[&"a".parse().unwrap()],
+        *content.services[&"a".parse().unwrap()].0,
         service("web", "a")
     );
     assert_eq!(content.checks[&check].kind.ttl().unwrap().as_secs(), 10);

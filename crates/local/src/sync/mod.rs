@@ -8,6 +8,10 @@
 //! for this node. Full syncs are less frequent in larger clusters. A full sync also follows soon
 //! after a server joins, since that server may know nothing of this node.
 //!
+//! With ACLs, each entry is sent with its own token (see `core::tokens`). The agent's token goes first
+//! for removals and is the fallback for checks, so that a token which is deleted before its service
+//! leaves neither the service nor an outdated status behind.
+//!
 //! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
 //! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
 //! because it has reached its size limit are retried separately, by the module `deferred`.
@@ -24,12 +28,13 @@ use deferred::{CapacityEvent, DeferredEntries};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use herald_api::{Api, CatalogSubset, MethodError};
+use herald_api::{Api, MethodError, TokenKind};
 use herald_base::clock;
 use herald_base::metrics::metrics;
-use herald_store::catalog::Operation;
-use herald_types::{Consistency, RequestContext};
+use herald_store::catalog::{Deregistration, Operation};
+use herald_types::{Consistency, RequestContext, TokenSecret};
 
+use super::core::{EntryToken, EntryTokens};
 use super::pending::DirtyEntries;
 use super::state::LocalState;
 use super::{Shared, SyncConfig, sleep_until};
@@ -37,6 +42,9 @@ pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds the command's size in the Raft log.
 const MAX_OPERATIONS: usize = 128;
+
+/// Maximum number of refused entries that one log line names.
+const MAX_LOGGED_ENTRIES: usize = 8;
 
 /// How long an agent may take to find a server before a warning is logged.
 const JOIN_GRACE: Duration = Duration::from_secs(10);
@@ -103,11 +111,14 @@ impl Syncer {
         let mut last_failure = LastFailure::default();
         let mut has_synced = false;
         let mut deferred = DeferredEntries::new(&self.config);
+        let mut tokens = self.api.access().tokens.subscribe();
         loop {
             tokio::select! {
                 () = self.shared.sync_wake.notified() => {}
                 () = sleep_until(deferred.retry_at()) => self.shared.core().pending().merge(deferred.take()),
                 () = tokio::time::sleep_until(full_sync_at) => {}
+                // A new token may allow what was refused so far.
+                Ok(()) = tokens.changed() => full_sync_at = clock::now(),
                 () = self.shared.servers_wake.notified() => {
                     // The random delay keeps all agents from syncing with the new server at the
                     // same moment.
@@ -166,8 +177,13 @@ impl Syncer {
         let is_full_sync =
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
         let (work, state, generation) = self.collect_work(is_full_sync).await?;
-        match self.send_entries(&work, &state, deferred).await {
+        let tokens = self.shared.core().tokens_of(&work);
+        match self
+            .send_entries((&work, &tokens), &state, is_full_sync, deferred)
+            .await
+        {
             Ok(all_accepted) => {
+                self.shared.core().forget_removed_tokens(&work);
                 // Release the callers that wait for this generation (the sequence number of their
                 // change), even if some entries were rejected.
                 self.shared.synced.send_replace(generation);
@@ -201,10 +217,13 @@ impl Syncer {
             // A stale read spares the leader; an outdated response is corrected by a later sync.
             let context = RequestContext {
                 consistency: Consistency::Stale,
-                ..RequestContext::default()
+                ..self.api.own_context(TokenKind::Agent)
             };
-            let subset = CatalogSubset::Node(&node.name);
-            Some(self.api.fetch_catalog(&context, subset).await?)
+            Some(match self.api.fetch_own_node(&context, &node.name).await {
+                // An unusable agent token must not hold back the services that have their own.
+                Err(error) if error.is_denied() => Arc::default(),
+                catalog => catalog?,
+            })
         } else {
             None
         };
@@ -228,45 +247,103 @@ impl Syncer {
     /// the next full sync. Entries that exceed the catalog's capacity are deferred.
     async fn send_entries(
         &self,
-        work: &DirtyEntries,
+        (work, tokens): (&DirtyEntries, &EntryTokens),
         state: &LocalState,
+        is_full_sync: bool,
         deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
         let operations = plan::operations(&self.shared.node.load(), state, work);
-        let mut any_rejected = false;
-        let mut permission_error = None;
-        for chunk in operations.chunks(MAX_OPERATIONS) {
-            if self.write(chunk).await?.is_none() {
+        let first_token = |it: &Operation| self.tokens_for(it, tokens).swap_remove(0);
+        let runs = operations.chunk_by(|left, right| first_token(left) == first_token(right));
+        let chunks: Vec<_> = runs.flat_map(|run| run.chunks(MAX_OPERATIONS)).collect();
+        let (mut any_rejected, mut refused, mut refusal) = (false, Vec::new(), None);
+        for chunk in chunks {
+            if self.write(chunk, first_token(&chunk[0])).await?.is_none() {
                 continue;
             }
             for operation in chunk {
-                let single = std::slice::from_ref(operation);
-                let Some(rejection) = self.write(single).await? else {
+                let Some(rejection) = self.write_alone(operation, tokens).await? else {
                     continue;
                 };
                 self.metrics.rejections.inc();
-                if rejection.is_full() {
-                    deferred.defer(operation, rejection);
-                    // Send the checks on their own, so that a status change does not wait for an
-                    // entry that needs more capacity.
-                    for check in plan::split_checks(operation) {
-                        self.write(&[check]).await?;
-                    }
-                } else if rejection.is_denied() {
-                    permission_error = Some(rejection);
-                } else {
+                if !(rejection.is_full() || rejection.is_denied()) {
                     tracing::error!("the catalog rejected an entry of this node: {rejection}");
                     any_rejected = true;
+                    continue;
+                }
+                // Send the checks on their own, so that a status change does not wait for an entry
+                // that needs more capacity or another token.
+                for check in plan::split_checks(operation) {
+                    self.write_alone(&check, tokens).await?;
+                }
+                if rejection.is_full() {
+                    deferred.defer(operation, rejection);
+                } else if let Some(entry) = plan::describe(operation, is_full_sync) {
+                    refused.push(entry);
+                    refusal = Some(rejection);
                 }
             }
         }
         // Log once per round, not per entry.
-        if let Some(permission_error) = permission_error {
+        if let Some(refusal) = refusal {
+            let more = if refused.len() > MAX_LOGGED_ENTRIES {
+                ", …"
+            } else {
+                ""
+            };
+            refused.truncate(MAX_LOGGED_ENTRIES);
+            let refused = refused.join(", ");
             tracing::warn!(
-                "this agent lacks permission to sync some of its entries to the catalog: {permission_error}"
+                "this agent lacks permission to sync some of its entries to the catalog ({refused}{more}): {refusal}"
             );
         }
         Ok(!any_rejected)
+    }
+
+    /// Returns the tokens to try for an operation, in order. There is at least one.
+    fn tokens_for(&self, operation: &Operation, tokens: &EntryTokens) -> Vec<Option<TokenSecret>> {
+        let agent = Some(&EntryToken::Agent(TokenKind::Agent));
+        let candidates = match operation {
+            Operation::Register(it) => match (&it.service, it.checks.first()) {
+                // A new service must not get in on the agent's token.
+                (Some(service), _) => [
+                    tokens
+                        .services
+                        .get(&service.id)
+                        .or(Some(&EntryToken::Agent(TokenKind::Default))),
+                    None,
+                ],
+                (None, check) => [check.and_then(|it| tokens.checks.get(&it.id)), agent],
+            },
+            Operation::Deregister(Deregistration::Service(_, id)) => {
+                [agent, tokens.services.get(id)]
+            }
+            Operation::Deregister(Deregistration::Check(_, id)) => [agent, tokens.checks.get(id)],
+            _ => [agent, None],
+        };
+        let mut secrets: Vec<_> = candidates
+            .into_iter()
+            .flatten()
+            .map(|it| it.secret(&self.api))
+            .collect();
+        secrets.dedup();
+        secrets
+    }
+
+    /// Sends one operation with each of its tokens, until one is not refused.
+    async fn write_alone(
+        &self,
+        operation: &Operation,
+        tokens: &EntryTokens,
+    ) -> Result<Option<MethodError>, MethodError> {
+        let mut rejection = None;
+        for token in self.tokens_for(operation, tokens) {
+            rejection = self.write(std::slice::from_ref(operation), token).await?;
+            if !rejection.as_ref().is_some_and(MethodError::is_denied) {
+                break;
+            }
+        }
+        Ok(rejection)
     }
 
     /// Sends one command, which takes effect only if the catalog's node of this name belongs to
@@ -275,7 +352,11 @@ impl Syncer {
     /// # Errors
     /// The command could not be sent, or the node belongs to another agent. In the latter case
     /// nothing can be written until that agent is gone.
-    async fn write(&self, operations: &[Operation]) -> Result<Option<MethodError>, MethodError> {
+    async fn write(
+        &self,
+        operations: &[Operation],
+        token: Option<TokenSecret>,
+    ) -> Result<Option<MethodError>, MethodError> {
         self.metrics.commands.inc();
         let node = self.shared.node.load();
         // Deregistrations and registrations with `skip_node_update` do not verify the node ID.
@@ -283,7 +364,7 @@ impl Syncer {
         let check_ownership = |id| Operation::CheckOwnership(node.name.clone(), id);
         let ownership = node.id.map(check_ownership);
         let operations = ownership.into_iter().chain(operations.iter().cloned());
-        let context = RequestContext::default();
+        let context = RequestContext::with_token(token);
         match self.api.apply(&context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),

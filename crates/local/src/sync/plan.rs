@@ -79,6 +79,23 @@ pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
     }
 }
 
+/// Names the entry of a refused operation for the log. Outside a full sync, this omits the removal
+/// of a check, which has usually gone with its service.
+pub(super) fn describe(operation: &Operation, is_full_sync: bool) -> Option<String> {
+    Some(match operation {
+        Operation::Register(it) => match (&it.service, it.checks.first()) {
+            (Some(service), _) => format!("service {}", service.id),
+            (None, Some(check)) => format!("check {}", check.id),
+            (None, None) => "its node, which needs acl.tokens.agent".to_owned(),
+        },
+        Operation::Deregister(Deregistration::Service(_, id)) => format!("removal of service {id}"),
+        Operation::Deregister(Deregistration::Check(_, id)) if is_full_sync => {
+            format!("removal of check {id}")
+        }
+        _ => return None,
+    })
+}
+
 fn register(
     node: &Node,
     skip_node_update: bool,

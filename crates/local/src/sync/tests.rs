@@ -42,15 +42,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
     let (tasks, raft_tasks, metrics) = (Tasks::new(), Tasks::new(), Metrics::new());
     let (writer, reader) = store::open_server();
     let proposer = raft::start_single_node(writer, &metrics, &raft_tasks).await;
-    let api = herald_api::Config {
-        datacenter: "dc1".parse().unwrap(),
-        address: ([127, 0, 0, 1], 8300).into(),
-        default_query_time: NEVER,
-        max_query_time: NEVER,
-        translate_wan_addrs: false,
-        limits: herald_api::Limits::default(),
-    };
-    let api = Api::new(api, reader.clone(), proposer.clone());
+    let api = Api::new(api_config(), reader.clone(), proposer.clone());
     api.apply(&RequestContext::default(), before).await.unwrap();
     let node = node("n1");
     let reconciler_config = leader::ReconcilerConfig {
@@ -126,6 +118,7 @@ impl TestAgent {
         let definition = ServiceDefinition {
             service: service(name, name),
             checks: checks.to_vec(),
+            token: None,
         };
         self.local
             .register_service(definition, false)
@@ -345,6 +338,7 @@ async fn overridden_tags_are_adopted() {
     let definition = ServiceDefinition {
         service: overridable.clone(),
         checks: Vec::new(),
+        token: None,
     };
     agent
         .local
@@ -453,14 +447,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
     // Stop Raft, so that no write can succeed.
     assert!(tasks.stop(NEVER).await);
-    let api = herald_api::Config {
-        datacenter: "dc1".parse().unwrap(),
-        address: ([127, 0, 0, 1], 8300).into(),
-        default_query_time: NEVER,
-        max_query_time: NEVER,
-        translate_wan_addrs: false,
-        limits: herald_api::Limits::default(),
-    };
+    let api = api_config();
     let config = Config {
         node: node("n1"),
         server: true,
@@ -475,6 +462,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     let definition = ServiceDefinition {
         service: service("web", "web"),
         checks: vec![ttl("", 10)],
+        token: None,
     };
     local.register_service(definition, false).await.unwrap();
     // The registration waited for the sync until the default `ack_timeout` expired, and then
@@ -501,14 +489,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
 #[tokio::test(start_paused = true)]
 async fn client_agent_without_servers_keeps_its_services() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
-    let api = api_without_servers(herald_api::Config {
-        datacenter: "dc1".parse().unwrap(),
-        address: ([127, 0, 0, 1], 8300).into(),
-        default_query_time: NEVER,
-        max_query_time: NEVER,
-        translate_wan_addrs: false,
-        limits: herald_api::Limits::default(),
-    });
+    let api = api_without_servers(api_config());
     let config = Config {
         node: node("c1"),
         server: false,
@@ -520,6 +501,7 @@ async fn client_agent_without_servers_keeps_its_services() {
     let definition = ServiceDefinition {
         service: service("web", "web"),
         checks: vec![ttl("", 10)],
+        token: None,
     };
     local.register_service(definition, false).await.unwrap();
     assert!(local.state().service(&"web".parse().unwrap()).is_some());
@@ -542,14 +524,7 @@ async fn client_agent_without_servers_keeps_its_services() {
 #[tokio::test(start_paused = true)]
 async fn sync_is_retried_soon_after_a_server_joins() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
-    let api = api_without_servers(herald_api::Config {
-        datacenter: "dc1".parse().unwrap(),
-        address: ([127, 0, 0, 1], 8300).into(),
-        default_query_time: NEVER,
-        max_query_time: NEVER,
-        translate_wan_addrs: false,
-        limits: herald_api::Limits::default(),
-    });
+    let api = api_without_servers(api_config());
     let config = Config {
         node: node("c1"),
         server: false,
@@ -612,6 +587,7 @@ fn service_and_its_checks_form_one_registration() {
     let definition = ServiceDefinition {
         service: service("web", "web"),
         checks: vec![ttl("", 10), ttl("", 10)],
+        token: None,
     };
     core.register_service(clock::now(), definition, false)
         .unwrap();
@@ -630,6 +606,7 @@ fn checks_are_removed_after_their_service_is_changed_or_removed() {
     let definition = |id, checks| ServiceDefinition {
         service: service("web", id),
         checks,
+        token: None,
     };
     for id in ["changed", "gone"] {
         core.register_service(clock::now(), definition(id, vec![ttl("", 10)]), false)
@@ -658,4 +635,12 @@ fn api_without_servers(config: herald_api::Config) -> Api {
     let pools = herald_rpc::PoolConfig::default();
     let servers = herald_api::Servers::new(&pools, &Metrics::new(), &Tasks::new());
     Api::for_client(config, servers)
+}
+
+fn api_config() -> herald_api::Config {
+    herald_api::Config {
+        default_query_time: NEVER,
+        max_query_time: NEVER,
+        ..herald_api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into())
+    }
 }

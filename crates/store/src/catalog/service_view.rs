@@ -62,6 +62,18 @@ impl ServiceView {
         })
     }
 
+    /// Returns a view without the eligible instances that `keep` rejects. Returns `None` if it
+    /// rejects all of them.
+    pub fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
+        let by_tag = self.by_tag.iter();
+        let by_tag = by_tag.filter_map(|(tag, it)| Some((tag.clone(), it.filtered(&keep)?)));
+        Some(Self {
+            name: self.name.clone(),
+            all: self.all.filtered(&keep)?,
+            by_tag: by_tag.map(|(tag, it)| (tag, Arc::new(it))).collect(),
+        })
+    }
+
     /// Builds the view of a service from its `count` instances.
     pub(super) fn build<'a>(
         name: &ServiceName,

@@ -110,6 +110,24 @@ impl Subset {
         subset
     }
 
+    /// Returns a subset without the eligible instances that `keep` rejects. Returns `None` if it
+    /// rejects all of them.
+    pub(super) fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
+        let groups = [Some(&self.reachable), self.unreachable.as_deref()];
+        let views = groups
+            .into_iter()
+            .flatten()
+            .flat_map(|it| it.instances.iter());
+        let kept: Vec<_> = views.filter(|view| keep(view)).cloned().map(Ok).collect();
+        let had_eligible = self.registered() > self.excluded();
+        (!(had_eligible && kept.is_empty())).then(|| Self {
+            critical: self.critical,
+            maintenance: self.maintenance,
+            unencodable: self.unencodable,
+            ..Self::build(kept)
+        })
+    }
+
     /// Adds a member.
     pub(super) fn insert(&mut self, member: Eligibility) {
         match member {

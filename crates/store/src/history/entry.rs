@@ -1,6 +1,7 @@
 //! A history entry, and how catalog changes map to entries.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use herald_types::excerpt::truncate_utf8;
 use herald_types::{
@@ -55,6 +56,9 @@ pub struct Entry {
     pub to: Box<str>,
     /// The beginning of a check's output, the tags of an instance, or a leader's term.
     pub output: Box<str>,
+    /// The accessor ID of the token that made the change. Empty without ACLs, and for changes that
+    /// the servers made by themselves.
+    pub author: Arc<str>,
 }
 
 /// The kinds of change.
@@ -183,6 +187,7 @@ impl Entry {
             from: Box::default(),
             to: Box::default(),
             output: Box::default(),
+            author: Arc::default(),
         }
     }
 
@@ -223,4 +228,5 @@ record!(Entry, "bytes after the last field of a change" {
     from: field,
     to: field,
     output: field,
+    author: field,
 });

@@ -29,6 +29,8 @@ pub(super) const KIND_TIME: u16 = 22;
 /// The kind of the operation that records a new leader. Any server that supports this kind
 /// maintains the history.
 pub const KIND_LEAD: u16 = 23;
+/// The kind of the operation that names the author of a command.
+pub(super) const KIND_AUTHOR: u16 = 33;
 
 /// Maximum number of entries. A new entry evicts the oldest.
 pub const MAX_ENTRIES: usize = 10_000;
@@ -66,9 +68,13 @@ impl History {
         &mut self,
         transition: &Transition,
         time: Timestamp,
+        author: &Arc<str>,
         ctx: &mut ApplyContext<'_>,
     ) {
-        Entry::describe(transition, |entry| self.add(entry, time, ctx));
+        Entry::describe(transition, |mut entry| {
+            entry.author = Arc::clone(author);
+            self.add(entry, time, ctx);
+        });
     }
 
     /// Records that a server became the leader for a term. If the same leader and term are proposed

@@ -25,10 +25,12 @@ use super::catalog::{Catalog, DirtySet};
 use super::change::ApplyContext;
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
-use herald_types::Timestamp;
+use herald_types::{NameRules, NodeName, Timestamp, Visibility};
 
 /// The number that identifies this table among the tables, and its operation in the Raft log.
 pub const KIND: u16 = 25;
+/// The kind of the operation if the zone hides names, which earlier releases cannot do.
+pub(super) const KIND_RESTRICTED: u16 = 32;
 /// Maximum age of a command in the journal, in milliseconds.
 const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
 /// Maximum number of nodes and instances in the journal.
@@ -75,9 +77,24 @@ pub struct Settings {
     pub only_passing: bool,
     /// Maximum number of records per name and type.
     pub max_records: u16,
+    /// What the leader's DNS token may read, or `None` for everything.
+    pub visibility: Option<Visibility>,
+}
+
+impl Version {
+    pub(super) fn kind(&self) -> u16 {
+        let visibility = self.settings.visibility.as_ref();
+        visibility.map_or(KIND, |_| KIND_RESTRICTED)
+    }
 }
 
 impl Settings {
+    /// Returns whether the zone contains the node with this name, if it exists.
+    pub fn shows_node(&self, name: &NodeName) -> bool {
+        let visibility = self.visibility.as_ref();
+        visibility.is_none_or(|it| it.nodes.allows(name.as_str()))
+    }
+
     /// Encodes the four timers at the end of the SOA RDATA (RFC 1035 §3.3.13).
     pub fn timers(&self) -> [[u8; 4]; 4] {
         [self.refresh, self.retry, self.expire, self.negative_ttl].map(u32::to_be_bytes)
@@ -201,6 +218,15 @@ record!(Settings, "bytes after the last setting of a zone" {
     service_ttl: required,
     only_passing: required,
     max_records: required,
+    visibility: field,
+});
+record!(Visibility, "bytes after the visible names of a zone" {
+    services: required,
+    nodes: required,
+});
+record!(NameRules<bool>, "bytes after the rules for names" {
+    exact: required,
+    prefixes: required,
 });
 
 #[cfg(test)]

@@ -32,7 +32,10 @@ impl PreviousState {
     ) -> Vec<Self> {
         let mut previous_states = Vec::new();
         for name in &dirty.nodes {
-            let [before, after] = [old, new].map(|it| it.node(name).map(|node| node.view()));
+            let [before, after] = [old, new].map(|catalog| {
+                let view = catalog.node(name).map(|node| node.view());
+                view.filter(|it| settings.shows_node(&it.name))
+            });
             if before.map(|it| addresses(it)) != after.map(|it| addresses(it)) {
                 previous_states.push(Self::Node(name.clone(), before.cloned()));
             }
@@ -120,7 +123,11 @@ impl Settings {
     /// zone.
     fn view(&self, catalog: &Catalog, instance: &Instance) -> Option<Arc<InstanceView>> {
         let view = eligibility(catalog.node(&instance.node)?, instance).ok();
-        view.filter(|view| !(self.only_passing && view.warning))
+        let service = instance.service.name.as_str();
+        let is_visible = (self.visibility.as_ref()).is_none_or(|it| it.services.allows(service));
+        view.filter(|view| {
+            is_visible && self.shows_node(&view.node.name) && !(self.only_passing && view.warning)
+        })
     }
 }
 

@@ -7,7 +7,7 @@ use crate::wire::{
     Decode as _, DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, decode, encode,
     response_field,
 };
-use crate::{AllowAll, HealthFilter, Read};
+use crate::{HealthFilter, Permissions, Read, Viewer};
 
 /// Renders a server's response as JSON, as a client agent does for a request with the filter
 /// `health`.
@@ -22,7 +22,7 @@ fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, 
         method: M::new(&decode(&request)?).unwrap(),
         source: RowSource::Forwarded(response.to_vec().into()),
         datacenter: "dc1".parse().unwrap(),
-        permissions: Arc::new(AllowAll),
+        viewer: Viewer::new(Arc::new(Permissions::unrestricted())),
         translate_addresses: false,
     };
     response.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())

@@ -17,7 +17,7 @@ use crate::method::{Read, Row};
 use crate::methods::internal::all_catalog_keys;
 use crate::methods::redact::{can_read_node, can_read_service};
 use crate::wire::{DatacenterRequest, Map, Text, meta_to_wire, record};
-use crate::{MethodError, Resource, TokenPermissions};
+use crate::{MethodError, Resource, Viewer};
 
 // In `record!`, each field starts with its name on the wire. A marker after the type applies only
 // to JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, `hidden` always
@@ -114,7 +114,7 @@ impl<'a> ServiceHealth<'a> {
 }
 
 impl Row for ServiceHealth<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         // If the fault is a node's, the output names that node, so hide it from a caller that may
         // not read the node.
         if !self.node.is_empty() && !can_read_node(permissions, &self.node) {
@@ -150,14 +150,14 @@ impl<'a> NodeHealth<'a> {
 }
 
 impl Row for NodeHealth<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_node(permissions, &self.name)
     }
 }
 
 impl Row for LockHolder<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        permissions.allows(Resource::KEY.read(&self.key))
+    fn redact(&mut self, permissions: &Viewer) -> bool {
+        permissions.allows(Resource::Key.read(&self.key))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::method::{Read, Row};
 use crate::methods::redact::{can_read_node, can_read_service};
 use crate::selection::instances_of;
 use crate::wire::{QueryOptions, Text, parse_non_empty, record};
-use crate::{MethodError, TokenPermissions};
+use crate::{MethodError, Viewer};
 
 /// Number of changes returned if the request sets no limit.
 const DEFAULT_LIMIT: usize = 100;
@@ -36,7 +36,7 @@ record! {
     }
 
     /// One entry of the change history, converted from the store's [`Entry`]. `Index` is the Raft
-    /// index of the change.
+    /// index of the change, and `Author` the accessor ID of the token that made it.
     Change<'a> {
         "ID" id: u64,
         "Index" index: u64,
@@ -50,6 +50,7 @@ record! {
         "From" from: Text<'a>,
         "To" to: Text<'a>,
         "Output" output: Text<'a> => omit_zero,
+        "Author" author: Text<'a> [rpc_omit_zero] => omit_zero,
     }
 }
 
@@ -140,6 +141,7 @@ impl<'a> Change<'a> {
             from: (&*entry.from).into(),
             to: (&*entry.to).into(),
             output: (&*entry.output).into(),
+            author: (&*entry.author).into(),
         }
     }
 }
@@ -173,7 +175,7 @@ fn describe(entry: &Entry) -> String {
 }
 
 impl Row for Change<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         can_read_node(permissions, &self.node)
             && (self.service.is_empty() || can_read_service(permissions, &self.service))
     }

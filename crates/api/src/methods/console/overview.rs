@@ -21,7 +21,7 @@ use crate::method::{Read, Row};
 use crate::methods::failover::FailoverRecord;
 use crate::methods::redact::{can_read_node, can_read_service};
 use crate::wire::{DatacenterRequest, Text, record};
-use crate::{MethodError, TokenPermissions};
+use crate::{MethodError, Viewer};
 
 const MAX_CAUSES: usize = 20;
 const MAX_UNHEALTHY_SERVICES: usize = 200;
@@ -123,6 +123,11 @@ impl Read for GetOverview {
 
     fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
         Ok(Self)
+    }
+
+    /// The counts cover the whole datacenter, and the response names its servers.
+    fn required_permissions(&self) -> Vec<crate::Permission<'_>> {
+        vec![crate::Resource::Operator.read("")]
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -376,7 +381,7 @@ fn group_causes<'a>(
 }
 
 impl Row for Overview<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         let count_rows = |it: &Self| {
             count(&it.causes) + count(&it.troubled) + count(&it.failing_over) + count(&it.recent)
         };
@@ -392,7 +397,7 @@ impl Row for Overview<'_> {
 }
 
 impl Row for Cause<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
         let listed_before = count(&self.services);
         self.services
             .retain(|it| can_read_service(permissions, &it.name));

@@ -85,7 +85,6 @@ impl Api {
     /// Periodically reports this node's coordinate. `sample` returns the number of LAN members and
     /// the current coordinate.
     async fn report_coordinates(&self, node: NodeName, sample: impl Fn() -> (usize, Coordinate)) {
-        let context = RequestContext::default();
         let mut has_warned = false;
         // The last coordinate that was reported, and the number of reports skipped since.
         let (mut last_reported, mut skips) = (None, 0);
@@ -103,6 +102,7 @@ impl Api {
                 continue;
             }
             let node_coordinate = NodeCoordinate { node, coordinate };
+            let context = self.own_context(crate::TokenKind::Agent);
             match self.write(&context, Update(node_coordinate)).await {
                 Ok(()) => (has_warned, last_reported, skips) = (false, Some(coordinate), 0),
                 // Having no known server is not a coordinate problem, so do not warn.

@@ -14,7 +14,7 @@ use crate::wire::{
     DatacenterRequest, Decode, DecodeError, Encode, NodeRequest, QueryOptions, Text, encode,
     parse_non_empty, record,
 };
-use crate::{MethodError, Permission, Resource, TokenPermissions};
+use crate::{MethodError, Permission, Resource, Viewer};
 use herald_base::document::Fields;
 use herald_base::msgpack::{Reader, Writer};
 use herald_gossip::pool::Pool;
@@ -97,8 +97,8 @@ impl Read for GetNode {
 }
 
 impl Row for LocationRecord {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        permissions.allows(Resource::NODE.read(&self.node))
+    fn redact(&mut self, permissions: &Viewer) -> bool {
+        permissions.allows(Resource::Node.read(&self.node))
     }
 }
 
@@ -109,6 +109,7 @@ pub struct Update(pub NodeCoordinate);
 
 impl Write for Update {
     const METHOD: &'static str = "Coordinate.Update";
+    const CHANGES_STATE: bool = false;
     type Request<'a> = CoordinateUpdate<'a>;
     type Reply = ();
 
@@ -126,7 +127,7 @@ impl Write for Update {
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
-        vec![Resource::NODE.write(self.0.node.as_str())]
+        vec![Resource::Node.write(self.0.node.as_str())]
     }
 
     async fn run(self, server: &Server, _: &RequestContext) -> Result<(), MethodError> {

@@ -65,7 +65,7 @@ impl Write for EventFire {
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
-        vec![Resource::EVENT.write(&self.name)]
+        vec![Resource::Event.write(&self.name)]
     }
 
     async fn run(self, server: &Server, _: &RequestContext) -> Result<Encoded, MethodError> {
@@ -289,15 +289,12 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
         let reason = "argument LocalOnly can only be used for list operations";
         return Err(invalid_request(reason));
     }
-    let context = RequestContext {
-        token: token(call),
-        ..RequestContext::default()
+    let context = RequestContext::with_token(token(call));
+    let permission = match operation {
+        KeyOperation::List => Resource::Keyring.read(""),
+        _ => Resource::Keyring.write(""),
     };
-    let permission = Permission {
-        writes: operation != KeyOperation::List,
-        ..Resource::KEYRING.read("")
-    };
-    service.api.authorize(&context, &[permission])?;
+    service.api.authorize(&context, &[permission]).await?;
     // For a forwarded request, the server that forwarded it queries the WAN pool and the other
     // datacenters itself.
     let lan_only = request.local_only || request.forwarded;

@@ -5,6 +5,7 @@ mod key;
 use std::sync::Arc;
 use std::time::Duration;
 
+use herald_acl::Access;
 use herald_store::kv::{Entries, Entry, KvError, LockDelays, Operation, Verb};
 use herald_store::{self as store, Scope, State};
 use herald_types::{Datacenter, Index, RequestContext};
@@ -12,7 +13,7 @@ use herald_types::{Datacenter, Index, RequestContext};
 use crate::method::{Read, Row, Write};
 use crate::server::Server;
 use crate::wire::{Blob, QueryOptions, Text, encode, record, text_or_empty};
-use crate::{Limits, MethodError, Permission, Resource, TokenPermissions};
+use crate::{Limits, MethodError, Permission, Resource, Viewer};
 
 /// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
 /// failing. Clients set 1 ms when they want no delay, but even that delay lasts until its end has
@@ -103,17 +104,13 @@ impl<'a> KeyRecord<'a> {
 }
 
 impl Row for KeyRecord<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        self.key.redact(permissions)
+    fn redact(&mut self, permissions: &Viewer) -> bool {
+        permissions.allows(Resource::Key.read(&self.key))
     }
 }
 
-/// The name of a key.
-impl Row for Text<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        permissions.allows(Resource::KEY.read(self))
-    }
-}
+/// The name of a key or of a folder. [`ListKeys`] omits the hidden keys itself.
+impl Row for Text<'_> {}
 
 /// Writes a key or a prefix. The reply says whether the condition of the verb (the operation, such
 /// as `cas` or `lock`) held. It is `false` for an unconditional verb such as `set`.
@@ -149,7 +146,11 @@ impl Write for Apply {
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
-        vec![Resource::KEY.write(&self.0.key)]
+        vec![write_permission(&self.0)]
+    }
+
+    fn subject(&self) -> String {
+        <&str>::from(self.0.verb).to_owned()
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<bool, MethodError> {
@@ -165,6 +166,14 @@ impl Write for Apply {
             },
             Err(error) => Err(error),
         }
+    }
+}
+
+/// Returns the permission to write what `operation` applies to.
+pub(super) fn write_permission(operation: &Operation) -> Permission<'_> {
+    Permission {
+        is_tree: operation.verb == Verb::DeleteTree,
+        ..Resource::Key.write(&operation.key)
     }
 }
 
@@ -219,7 +228,7 @@ impl Read for Get {
     }
 
     fn required_permissions(&self) -> Vec<Permission<'_>> {
-        vec![Resource::KEY.read(&self.0)]
+        vec![Resource::Key.read(&self.0)]
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -254,6 +263,10 @@ impl Read for List {
         Ok(Self(request.key.to_string()))
     }
 
+    fn required_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Key.access(Access::List, &self.0)]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![Entries::prefix_scope(&self.0)]
     }
@@ -278,6 +291,9 @@ impl Read for List {
 pub struct ListKeys {
     prefix: String,
     separator: String,
+    /// Set by `check_state`. Keys are filtered before they are truncated, so that a folder is listed
+    /// exactly if a key in it is readable.
+    viewer: Option<Viewer>,
 }
 
 impl Read for ListKeys {
@@ -290,7 +306,17 @@ impl Read for ListKeys {
         Ok(Self {
             prefix: request.prefix.to_string(),
             separator: request.separator.to_string(),
+            viewer: None,
         })
+    }
+
+    fn required_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Key.access(Access::List, &self.prefix)]
+    }
+
+    fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
+        self.viewer = Some(viewer.clone());
+        Ok(())
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -303,15 +329,27 @@ impl Read for ListKeys {
     }
 
     fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Text<'a>> {
-        let Self { prefix, separator } = self;
-        let names = state.kv.entries.list(prefix).map(move |(name, _)| {
-            let separator_offset = name[prefix.len()..].find(separator);
-            // An empty separator would match at offset 0, but means no truncation.
-            let separator_offset = separator_offset.filter(|_| !separator.is_empty());
-            separator_offset.map_or(name, |offset| {
-                &name[..prefix.len() + offset + separator.len()]
-            })
-        });
+        let Self {
+            prefix,
+            separator,
+            viewer,
+        } = self;
+        let is_readable = |name| {
+            viewer
+                .as_ref()
+                .is_some_and(|it| it.allows(Resource::Key.read(name)))
+        };
+        let entries = state.kv.entries.list(prefix);
+        let names = entries
+            .filter(move |(name, _)| is_readable(name))
+            .map(move |(name, _)| {
+                let separator_offset = name[prefix.len()..].find(separator);
+                // An empty separator would match at offset 0, but means no truncation.
+                let separator_offset = separator_offset.filter(|_| !separator.is_empty());
+                separator_offset.map_or(name, |offset| {
+                    &name[..prefix.len() + offset + separator.len()]
+                })
+            });
         // The keys are sorted, so equal truncated names are adjacent.
         itertools::Itertools::dedup(names).map(Text::from)
     }

@@ -9,7 +9,7 @@ use herald_types::duration::{self, SignedDuration};
 
 use crate::method::Row;
 use crate::wire::{Map, Text, decode, encode, parse_non_empty, record};
-use crate::{MethodError, Resource, TokenPermissions};
+use crate::{MethodError, Resource, Viewer};
 
 /// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
 const MAX_DEFINITION_BYTES: usize = 8 * 1024;
@@ -234,12 +234,12 @@ impl QueryDns<'_> {
     }
 }
 
-/// Hides the query's token from a caller that may not write the query. The query itself is never
+/// Hides the query's token from a caller that may not manage tokens. The query itself is never
 /// hidden here: each method decides whether the caller may read it, because the methods require
 /// different permissions.
 impl Row for PreparedQuery<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        if !self.token.is_empty() && !permissions.allows(Resource::QUERY.write(&self.name)) {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
+        if !self.token.is_empty() && !permissions.would_allow(Resource::Acl.write("")) {
             self.token = HIDDEN.into();
         }
         true

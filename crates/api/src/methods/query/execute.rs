@@ -30,7 +30,7 @@ use crate::selection::{HealthFilter, Selection, instances_of};
 use crate::wire::{
     CheckServiceNode, QueryMeta, QuerySource, decode, decode_response, encode, with_header,
 };
-use crate::{Api, MethodError, ReadMeta, TokenPermissions};
+use crate::{Api, MethodError, ReadMeta, Viewer};
 
 /// The agent RPC method name.
 pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
@@ -106,7 +106,7 @@ impl Api {
         let patterns = server.unreplicated_state::<PatternCache>();
         let query = resolve(&state, &request.name, &patterns);
         // Authorize first: an unknown token must not learn which queries exist.
-        let permissions = self.query_permissions(context, query.as_ref().ok())?;
+        let permissions = self.query_permissions(context, query.as_ref().ok()).await?;
         let query = query?;
         let can_fail_over = query.service.failover.has_targets();
         let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
@@ -136,6 +136,7 @@ impl Api {
         context: &RequestContext,
         request: &[u8],
     ) -> Result<(Bytes, ReadMeta), MethodError> {
+        self.authorize_cached(context).await?;
         let policy = context.cache.unwrap_or_default();
         // An execution cannot be a blocking query, so the cache refreshes its result by polling
         // (the `true` below).
@@ -166,16 +167,16 @@ impl Api {
     }
 
     /// Returns the permissions of the query's own token if it has one, or else those of the caller.
-    fn query_permissions(
+    async fn query_permissions(
         &self,
         context: &RequestContext,
         query: Option<&PreparedQuery<'_>>,
-    ) -> Result<Arc<dyn TokenPermissions>, MethodError> {
+    ) -> Result<Viewer, MethodError> {
         let mut query_context = context.clone();
         if let Some(query) = query.filter(|query| !query.token.is_empty()) {
             query_context.token = Some((&*query.token).into());
         }
-        self.authorize(&query_context, &[])
+        Ok(Viewer::new(self.authorize(&query_context, &[]).await?))
     }
 }
 
@@ -213,7 +214,9 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     let api = &service.api;
     // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
-    let permissions = api.query_permissions(&context, Some(&request.query))?;
+    let permissions = api
+        .query_permissions(&context, Some(&request.query))
+        .await?;
     request.query.validate_size()?;
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;
@@ -268,7 +271,7 @@ struct Execution {
     /// Whether mesh proxies are requested, which herald does not have.
     is_mesh_request: bool,
     datacenter: Datacenter,
-    permissions: Arc<dyn TokenPermissions>,
+    permissions: Viewer,
 }
 
 impl Execution {
@@ -277,7 +280,7 @@ impl Execution {
         query: &PreparedQuery<'_>,
         request: &ExecuteRequest<'_>,
         datacenter: &Datacenter,
-        permissions: Arc<dyn TokenPermissions>,
+        permissions: Viewer,
     ) -> Self {
         let service = query.service.service.parse().ok();
         let entry = service.and_then(|name| state.catalog.service(&name));
@@ -329,7 +332,7 @@ impl Execution {
             .with_node_options(query.node_meta.as_ref(), &QuerySource::default());
         selection.near.clone_from(&self.near);
         let instances = name.iter().flat_map(|name| instances_of(state, name));
-        let permissions = &*self.permissions;
+        let permissions = &self.permissions;
         let instances = instances.filter(|(node, instance)| {
             selection.matches_node(&node.node)
                 && matches_query(query, node, instance)

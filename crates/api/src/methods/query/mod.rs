@@ -22,7 +22,7 @@ use crate::error::QueryLookupError;
 use crate::method::{Read, Write};
 use crate::server::Server;
 use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record, text_or_empty};
-use crate::{AccessDenied, MethodError, Permission, Resource, TokenPermissions};
+use crate::{MethodError, Permission, Resource, Viewer};
 use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Query, QueryRow};
 use herald_store::{self as store, Scope, State};
 use herald_types::{Datacenter, RequestContext};
@@ -128,16 +128,16 @@ impl Write for Apply {
         let permission_for =
             |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
                 Some(session) if !query.is_named() => {
-                    Resource::SESSION.write(session.value.node.as_str())
+                    Resource::Session.write(session.value.node.as_str())
                 }
-                _ => Resource::QUERY.write(&query.name),
+                _ => Resource::Query.write(&query.name),
             };
         let queries = old_query.into_iter().chain(self.new_query());
         let mut required: Vec<_> = queries.map(permission_for).collect();
         if old_query.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
             // yet. So require write permission on all queries.
-            required.push(Resource::QUERY.write(""));
+            required.push(Resource::Query.write_all());
         }
         required
     }
@@ -174,8 +174,8 @@ impl Write for Apply {
     }
 }
 
-/// Lists the queries, ordered by ID. Listing unnamed queries requires permission to read all
-/// queries, because their IDs are secrets.
+/// Lists the queries, ordered by ID. Listing unnamed queries requires `acl:write`,
+/// because their IDs are secrets.
 ///
 /// The field holds the IDs of the queries that the caller may read; `check_state` fills it in.
 #[derive(Debug)]
@@ -195,13 +195,15 @@ impl Read for List {
         vec![Queries::scope()]
     }
 
-    fn check_state(
-        &mut self,
-        state: &State,
-        permissions: &dyn TokenPermissions,
-    ) -> Result<(), MethodError> {
+    fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
         let queries = state.queries.all().map(|row| &row.value.0);
-        let visible = queries.filter(|query| permissions.allows(Resource::QUERY.read(&query.name)));
+        let visible = queries.filter(|query| {
+            if query.is_named() {
+                permissions.allows(Resource::Query.read(&query.name))
+            } else {
+                permissions.allows(Resource::Acl.write(""))
+            }
+        });
         // Select the rows here, because `rows` has no access to the permissions.
         self.0 = visible.map(|query| Arc::clone(&query.id)).collect();
         Ok(())
@@ -239,11 +241,7 @@ impl Read for Get {
         vec![Queries::scope()]
     }
 
-    fn check_state(
-        &mut self,
-        state: &State,
-        permissions: &dyn TokenPermissions,
-    ) -> Result<(), MethodError> {
+    fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
         let row = state.queries.find(&self.0);
         require_read(row.ok_or(QueryLookupError::NotFound)?, permissions)
     }
@@ -281,11 +279,7 @@ impl Read for Explain {
         vec![Queries::scope()]
     }
 
-    fn check_state(
-        &mut self,
-        state: &State,
-        permissions: &dyn TokenPermissions,
-    ) -> Result<(), MethodError> {
+    fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
         require_read(execute::find(state, &self.0)?, permissions)
     }
 
@@ -313,10 +307,10 @@ fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
 }
 
 /// Checks permission to read a query. Anyone who knows its ID may read an unnamed query.
-fn require_read(row: &QueryRow, permissions: &dyn TokenPermissions) -> Result<(), MethodError> {
+fn require_read(row: &QueryRow, permissions: &Viewer) -> Result<(), MethodError> {
     let query = &row.value.0;
-    if query.is_named() && !permissions.allows(Resource::QUERY.read(&query.name)) {
-        return Err(AccessDenied::MissingPermission.into());
+    if query.is_named() {
+        permissions.require(&[Resource::Query.read(&query.name)])?;
     }
     Ok(())
 }

@@ -136,6 +136,14 @@ impl Write for Deregister {
         deregister_permissions(&self.target, state)
     }
 
+    fn subject(&self) -> String {
+        match &self.target {
+            Deregistration::Node(node) => format!("node {node}"),
+            Deregistration::Service(node, id) => format!("service {id} on {node}"),
+            Deregistration::Check(node, id) => format!("check {id} on {node}"),
+        }
+    }
+
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let mut operations = Vec::new();
         if self.by_agent {
@@ -156,14 +164,22 @@ pub(crate) fn register_permissions<'a>(
     let (node, service) = (&registration.node, registration.service.as_ref());
     let (mut node_entry, mut permissions) = (state.catalog.node(&node.name), Vec::new());
     // A missing node is created even with `SkipNodeUpdate`.
-    if !registration.skip_node_update || node_entry.is_none() {
-        permissions.push(Resource::NODE.write(node.name.as_str()));
+    let changes_node = |entry: &NodeEntry| {
+        !registration.skip_node_update
+            && (*entry.node != *node || !entry.node.name.same_spelling(&node.name))
+    };
+    if node_entry.is_none_or(|entry| changes_node(entry)) {
+        permissions.push(Resource::Node.write(node.name.as_str()));
+        // Rules distinguish spellings that the catalog takes to be the same name.
+        permissions.extend(node_entry.map(|entry| write_permission(entry, None)));
         // A known ID with a new name renames that node.
         let node_with_same_id = node.id.and_then(|id| state.catalog.node_by_id(id));
         permissions.extend(node_with_same_id.map(|entry| write_permission(entry, None)));
         node_entry = node_with_same_id.or(node_entry);
     }
-    permissions.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
+    permissions.extend(service.map(|service| Resource::Service.write(service.name.as_str())));
+    let joined_service = service.and_then(|service| state.catalog.service(&service.name));
+    permissions.extend(joined_service.map(|entry| Resource::Service.write(entry.name.as_str())));
     // A node that does not exist yet has no instances or checks to replace.
     let Some(node_entry) = node_entry else {
         return permissions;
@@ -179,7 +195,13 @@ pub(crate) fn register_permissions<'a>(
         let owners = checks.map(|it| it.service_id.as_ref());
         // The service being registered is already covered above.
         let other_owners = owners.filter(|owner| owner.is_none() || *owner != new_instance_id);
-        permissions.extend(other_owners.map(|owner| write_permission(node_entry, owner)));
+        // Whoever may write the node may remove this check, so it may also update it. An agent
+        // relies on that after the token of the check's service has been deleted.
+        let is_update = replaced_check.is_some_and(|old| old.service_id == check.service_id);
+        permissions.extend(other_owners.map(|owner| Permission {
+            or_node: is_update.then_some(node_entry.node.name.as_str()),
+            ..write_permission(node_entry, owner)
+        }));
     }
     permissions
 }
@@ -190,7 +212,7 @@ pub(crate) fn deregister_permissions<'a>(
     state: &'a State,
 ) -> Vec<Permission<'a>> {
     let Some(node_entry) = state.catalog.node(target.node()) else {
-        return vec![Resource::NODE.write(target.node().as_str())];
+        return vec![Resource::Node.write(target.node().as_str())];
     };
     let owner = match target {
         Deregistration::Node(_) => None,
@@ -199,15 +221,15 @@ pub(crate) fn deregister_permissions<'a>(
             .check(id)
             .and_then(|it| it.check.service_id.as_ref()),
     };
-    vec![write_permission(node_entry, owner)]
+    vec![write_permission(node_entry, owner).or_node(node_entry.node.name.as_str())]
 }
 
 /// Returns the permission to change an instance on `node_entry`, or the node itself if there is no
 /// such instance.
 fn write_permission<'a>(node_entry: &'a NodeEntry, instance: Option<&ServiceId>) -> Permission<'a> {
     match instance.and_then(|id| node_entry.instance(id)) {
-        Some(instance) => Resource::SERVICE.write(instance.service.name.as_str()),
-        None => Resource::NODE.write(node_entry.node.name.as_str()),
+        Some(instance) => Resource::Service.write(instance.service.name.as_str()),
+        None => Resource::Node.write(node_entry.node.name.as_str()),
     }
 }
 

@@ -15,10 +15,10 @@ use crate::forward::Forwarder;
 use crate::method::{Read, Row, Write};
 use crate::server::{ReadMeta, Server};
 use crate::wire::{Encoded, Map, NodeRequest, Text, encode, nanoseconds};
-use crate::{Api, Limits, MethodError, Permission, Resource, TokenPermissions};
+use crate::{Api, Limits, MethodError, Permission, Resource, Viewer};
 use herald_store::session::{Operation, Session, SessionId, Sessions};
 use herald_store::{Scope, State};
-use herald_types::{Datacenter, NodeName, RequestContext, duration};
+use herald_types::{Consistency, Datacenter, NodeName, RequestContext, duration};
 
 /// Creating a session with a lock-delay longer than this logs a warning.
 const LOCK_DELAY_WARN_THRESHOLD: Duration = Duration::from_secs(60);
@@ -29,8 +29,8 @@ const TIME_LEFT_TIMEOUT: Duration = Duration::from_secs(1);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Row for SessionRecord<'_> {
-    fn redact(&mut self, permissions: &dyn TokenPermissions) -> bool {
-        permissions.allows(Resource::SESSION.read(&self.node))
+    fn redact(&mut self, permissions: &Viewer) -> bool {
+        permissions.allows(Resource::Session.read(&self.node))
     }
 }
 
@@ -69,15 +69,16 @@ impl Write for Apply {
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match &self.operation {
             Some(Operation::Create(session)) => {
-                vec![Resource::SESSION.write(session.node.as_str())]
+                vec![Resource::Session.write(session.node.as_str())]
             }
-            // This server may not have seen the session yet, and then cannot know its node. In that
-            // case, require permission on all nodes.
-            Some(Operation::Invalidate(id)) => {
-                vec![write_permission(*id, state).unwrap_or(Resource::SESSION.write(""))]
-            }
+            Some(Operation::Invalidate(id)) => Vec::from_iter(write_permission(*id, state)),
             None => Vec::new(),
         }
+    }
+
+    fn subject(&self) -> String {
+        let is_create = matches!(self.operation, Some(Operation::Create(_)));
+        if is_create { "create" } else { "destroy" }.to_owned()
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
@@ -85,6 +86,18 @@ impl Write for Apply {
         if let Some(Operation::Create(session)) = &self.operation {
             check_limits(session, &server.reader.state(), server.config.limits)?;
             id = session.id.to_string();
+        }
+        // Destroying an unknown session needs no permission, so make sure that it is not merely
+        // unknown to this server.
+        if context.author.is_some() && self.required_permissions(&server.reader.state()).is_empty()
+        {
+            server.ensure_consistency(Consistency::Default).await?;
+        }
+        if context.author.is_some() && matches!(self.operation, Some(Operation::Invalidate(_))) {
+            let state = server.reader.state();
+            server
+                .authorize(context, &self.required_permissions(&state))
+                .await?;
         }
         if let Some(operation) = self.operation {
             server.commit(context, vec![operation]).await?;
@@ -124,7 +137,7 @@ fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), 
 /// Returns the permission to change a session, if this server has the session.
 fn write_permission(id: SessionId, state: &State) -> Option<Permission<'_>> {
     let row = state.sessions.find(id)?;
-    Some(Resource::SESSION.write(row.value.node.as_str()))
+    Some(Resource::Session.write(row.value.node.as_str()))
 }
 
 /// Resets a session's TTL, in the leader's memory only. The reply is a [`RenewReply`].
@@ -135,6 +148,7 @@ pub struct Renew(Option<SessionId>);
 
 impl Write for Renew {
     const METHOD: &'static str = "Session.Renew";
+    const CHANGES_STATE: bool = false;
     type Request<'a> = SessionRequest<'a>;
     type Reply = Encoded;
 
@@ -178,6 +192,7 @@ impl Write for Renew {
             known_leader: true,
             last_contact: Duration::ZERO,
             cache_age: None,
+            is_filtered: false,
         };
         Ok(Encoded(encode(&RenewReply {
             sessions: row.map(|row| vec![SessionRecord::new(row)]),
@@ -195,6 +210,7 @@ pub(crate) struct TimeLeft(String);
 
 impl Write for TimeLeft {
     const METHOD: &'static str = "Session.TimeLeft";
+    const CHANGES_STATE: bool = false;
     type Request<'a> = KeyRequest<'a>;
     type Reply = Encoded;
 
@@ -211,8 +227,8 @@ impl Write for TimeLeft {
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
         vec![match self.0.as_str() {
-            "" => Resource::SESSION.read(""),
-            key => Resource::KEY.read(key),
+            "" => Resource::Session.read_all(),
+            key => Resource::Key.read(key),
         }]
     }
 

@@ -8,7 +8,7 @@ use herald_store::catalog::WatchKey;
 use herald_types::{Consistency, Index, NodeId, RequestContext, SERVERS_SERVICE};
 
 use crate::method::Lookup;
-use crate::rpc::{RpcService, decode, token};
+use crate::rpc::{RpcService, decode};
 use crate::server::Server;
 use crate::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
 use crate::{MethodError, Permission, Resource};
@@ -85,7 +85,7 @@ impl Lookup for Configuration {
     type Reply = RaftServers;
 
     fn required_permission() -> Option<Permission<'static>> {
-        Some(Resource::OPERATOR.read(""))
+        Some(Resource::Operator.read(""))
     }
 
     fn respond(server: &Server) -> Self::Reply {
@@ -146,7 +146,6 @@ pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResul
     let scopes =
         [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
     let non_blocking = RequestContext {
-        token: token(call),
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
@@ -155,7 +154,6 @@ pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResul
         wait: Some(Duration::from_nanos(request.wait)),
         ..non_blocking.clone()
     };
-    service.api.authorize(&non_blocking, &[])?;
     let server = service.api.server()?;
     let mut status = server.raft.subscribe_status();
     tokio::select! {

@@ -1,6 +1,6 @@
-//! Checks that every method consults the authorizer, and returns or changes only what it allows.
+//! Checks that every method has a rule, and returns or changes only what the token allows.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
@@ -10,26 +10,16 @@ use herald_store::Operation;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::Coordinate;
 
-use crate::methods::METHODS;
 use crate::methods::fixture::Fixture;
-use crate::{Authorizer, Permission, TokenPermissions, wire};
+use crate::methods::{METHODS, acl};
+use crate::wire;
 
-/// Treats a token as the one name that its holder may not access, and allows every other name.
-/// Rejects anonymous callers.
-#[derive(Debug)]
-struct AllBut(String);
+/// The methods that do not look at the token.
+const OPEN: &str = "Catalog.ListDatacenters Coordinate.ListDatacenters Status.Ping Status.Leader \
+    Status.Peers Status.RaftStats ACL.ReplicationStatus";
 
-impl Authorizer for AllBut {
-    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
-        Some(Arc::new(Self(token?.to_owned())))
-    }
-}
-
-impl TokenPermissions for AllBut {
-    fn allows(&self, permission: Permission<'_>) -> bool {
-        permission.name != self.0
-    }
-}
+/// The methods that any valid token may call. Their results are filtered.
+const FILTERED: &str = "";
 
 /// Calls `method` with a request that is valid for every method. The request refers to the service
 /// `vault` on the node `safe`. The fields of `overrides` replace those of the request.
@@ -64,9 +54,10 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
     fixture.call(method, &body).await
 }
 
-/// Starts a server that has the entries which `call` refers to, and that authorizes with `AllBut`.
+/// Starts a server that has the entries which `call` refers to. The tokens `safe`, `vault` and
+/// `other` may do everything, except with that name. The token `none` has no permission.
 async fn fixture_with_acl() -> Fixture {
-    let mut fixture = Fixture::new().await;
+    let fixture = Fixture::new().await;
     let server = fixture.service.api.server().unwrap();
     // Make this server add a timestamp to every command.
     server.raft.set_timestamp_rule(|_| true);
@@ -78,26 +69,48 @@ async fn fixture_with_acl() -> Fixture {
         coordinate: Coordinate::ORIGIN,
     };
     fixture.write(Operation::Coordinate(vec![location])).await;
-    fixture.service.api = fixture
-        .service
-        .api
-        .with_authorizer(Arc::new(AllBut(String::new())));
+    let fixture = fixture.with_acls();
+    fixture.grant("none", "").await;
+    for name in ["safe", "vault", "other"] {
+        let rules = ["event", "key", "node", "query", "service", "session"].map(|resource| {
+            format!(r#"{resource}_prefix "" {{ policy = "write" }} {resource} "{name}" {{ policy = "deny" }}"#)
+        });
+        fixture.grant(name, &rules.join("\n")).await;
+    }
+    // A refusal waits until the server has stored its built-in objects.
+    call(&fixture, "KVS.Get", "none", Value::Null)
+        .await
+        .unwrap_err();
     fixture
 }
 
+/// Returns the methods whose response to `token` is not an error that starts with `refusal`.
+async fn methods_without(refusal: &str, fixture: &Fixture, token: &str) -> BTreeSet<&'static str> {
+    let mut methods = BTreeSet::new();
+    for (method, _) in METHODS.iter().chain(acl::METHODS) {
+        match call(fixture, method, token, Value::Null).await {
+            Err(ServiceError::Method(text)) if text.contains(refusal) => {}
+            _ => _ = methods.insert(*method),
+        }
+    }
+    methods
+}
+
+/// A new method fails this test until it either requires a permission or is listed above.
 #[tokio::test]
-async fn every_method_rejects_an_unknown_token() {
+async fn every_method_has_a_rule() {
     let fixture = fixture_with_acl().await;
     let applied = fixture.service.api.reader().applied();
-    for (method, _) in METHODS {
-        // An empty token is an anonymous caller, which `AllBut` treats as unknown.
-        let response = call(&fixture, method, "", Value::Null).await;
-        assert_eq!(
-            response,
-            Err(ServiceError::Method("ACL not found".into())),
-            "{method}"
-        );
-    }
+    let mut expected: BTreeSet<_> = OPEN.split_whitespace().collect();
+    assert_eq!(
+        methods_without("ACL not found", &fixture, "unknown").await,
+        expected
+    );
+    expected.extend(FILTERED.split_whitespace());
+    assert_eq!(
+        methods_without("Permission denied", &fixture, "none").await,
+        expected
+    );
     assert_eq!(fixture.service.api.reader().applied(), applied);
 }
 
@@ -134,7 +147,7 @@ async fn no_write_changes_a_forbidden_entry() {
     let applied = fixture.service.api.reader().applied();
     // Each token is the one name that its holder may not write.
     for (method, token, overrides) in [
-        ("Catalog.Register", "safe", Value::Null),
+        ("Catalog.Register", "safe", json!({"Address": "10.0.0.2"})),
         ("Catalog.Register", "vault", Value::Null),
         (
             // Overwrites the instance `v` of `vault` with one of another service.
@@ -168,10 +181,14 @@ async fn no_write_changes_a_forbidden_entry() {
         ),
     ] {
         let response = call(&fixture, method, token, overrides.clone()).await;
-        assert_eq!(
-            response,
-            Err(ServiceError::Method("Permission denied".into())),
-            "{method} {overrides}"
+        // A transaction reports the refusal in its result.
+        let text = response.map_or_else(
+            |it| it.to_string(),
+            |it| String::from_utf8_lossy(&it).into_owned(),
+        );
+        assert!(
+            text.contains("Permission denied"),
+            "{method} {overrides}: {text}"
         );
     }
     assert_eq!(fixture.service.api.reader().applied(), applied);

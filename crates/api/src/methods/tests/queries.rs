@@ -1,8 +1,6 @@
 //! Tests of prepared queries over the agent RPC: calls recorded from Consul, permissions and
 //! unreachable nodes.
 
-use std::sync::Arc;
-
 use serde_json::{Value, json};
 
 use herald_base::msgpack::{Reader, Writer};
@@ -10,7 +8,7 @@ use herald_store::catalog::Operation;
 
 use super::tree::Tree;
 use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls};
-use crate::{Authorizer, Permission, TokenPermissions, wire};
+use crate::wire;
 
 /// Calls `method` in the fixture's datacenter, with the request and the response as JSON.
 pub(super) async fn call(
@@ -99,27 +97,6 @@ async fn responses_match_the_recordings() {
     assert_eq!(compared, 21);
 }
 
-/// Treats a token as a list of permissions such as `query:read`, each valid for every name except
-/// the empty one.
-#[derive(Debug)]
-struct ListAuthorizer(String);
-
-impl Authorizer for ListAuthorizer {
-    fn resolve_token(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn TokenPermissions>> {
-        Some(Arc::new(Self(token?.to_owned())))
-    }
-}
-
-impl TokenPermissions for ListAuthorizer {
-    fn allows(&self, permission: Permission<'_>) -> bool {
-        let access = if permission.writes { "write" } else { "read" };
-        !permission.name.is_empty()
-            && self
-                .0
-                .contains(&format!("{}:{access}", permission.resource.0))
-    }
-}
-
 /// Registers `db` on the nodes `a` and `b`, and a query `q` for it that stores `token`. Returns the
 /// server and the query's ID.
 async fn with_query(token: &str) -> (Fixture, Value) {
@@ -138,12 +115,26 @@ async fn with_query(token: &str) -> (Fixture, Value) {
     (fixture, id.unwrap())
 }
 
+/// As `with_query`, with ACLs. The secret of each token is the list of its permissions.
 async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
-    let (mut fixture, id) = with_query(token).await;
-    fixture.service.api = fixture
-        .service
-        .api
-        .with_authorizer(Arc::new(ListAuthorizer(String::new())));
+    let (fixture, id) = with_query(token).await;
+    let fixture = fixture.with_acls();
+    fixture.grant("none", "").await;
+    for secret in [
+        "query:read",
+        "query:write",
+        "node:read",
+        "service:read",
+        "node:read service:read",
+    ] {
+        let rules = secret.split(' ').map(|permission| {
+            let (resource, access) = permission.split_once(':').unwrap();
+            format!("{resource}_prefix \"\" {{ policy = \"{access}\" }}")
+        });
+        fixture
+            .grant(secret, &rules.collect::<Vec<_>>().join("\n"))
+            .await;
+    }
     (fixture, id)
 }
 
@@ -158,37 +149,32 @@ async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn readers_see_a_query_but_only_writers_see_its_token() {
+async fn readers_see_a_query_but_only_management_sees_its_token() {
     let (fixture, id) = with_query_and_acl("secret").await;
     // Each method, with the position of the token in its response, and the outcome for a caller
     // without any permission.
     for (method, token_pointer, without_permission) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
-        (
-            "PreparedQuery.Get",
-            "/Queries/0/Token",
-            Err("Permission denied".to_owned()),
-        ),
-        (
-            "PreparedQuery.Explain",
-            "/Query/Token",
-            Err("Permission denied".to_owned()),
-        ),
+        ("PreparedQuery.Get", "/Queries/0/Token", Err(true)),
+        ("PreparedQuery.Explain", "/Query/Token", Err(true)),
     ] {
         let visible_token = async |token: &str| {
             let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
             call(&fixture, method, request)
                 .await
                 .map(|it| it.pointer(token_pointer).cloned())
+                .map_err(|error| error.contains("lacks permission 'query:read' on \"q\""))
         };
         assert_eq!(visible_token("none").await, without_permission, "{method}");
+        for token in ["query:read", "query:write"] {
+            assert_eq!(
+                visible_token(token).await,
+                Ok(Some("<hidden>".into())),
+                "{method}"
+            );
+        }
         assert_eq!(
-            visible_token("query:read").await,
-            Ok(Some("<hidden>".into())),
-            "{method}"
-        );
-        assert_eq!(
-            visible_token("query:read query:write").await,
+            visible_token("root").await,
             Ok(Some("secret".into())),
             "{method}"
         );
@@ -206,7 +192,7 @@ async fn only_writers_can_change_a_query() {
         let query = json!({"ID": id, "Name": name, "Service": {"Service": "web"}});
         let apply = |token| json!({"Op": verb, "Query": query, "Token": token});
         let denied = call(&fixture, "PreparedQuery.Apply", apply("query:read")).await;
-        assert_eq!(denied, Err("Permission denied".to_owned()), "{verb}");
+        assert!(denied.unwrap_err().contains("'query:write'"), "{verb}");
         call(&fixture, "PreparedQuery.Apply", apply("query:write"))
             .await
             .unwrap();

@@ -12,11 +12,13 @@ pub use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
 use super::register::{deregister_permissions, register_permissions};
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
-use crate::method::Write;
+use crate::method::{Enforcement, Write};
 use crate::server::{ReadMeta, Server};
 use crate::wire::{Encoded, QueryMeta, encode, non_empty};
-use crate::{MethodError, Permission, RemoteError, Resource};
+use crate::{MethodError, Permission, Permissions, RemoteError, Resource};
+use herald_acl::Access;
 use herald_raft::LOCAL_APPLY_TIMEOUT;
+use herald_store::kv::Verb;
 use herald_store::txn::{Step, StepResult, TxnFailures, TxnResults};
 use herald_store::{self as store, Operation, Reply, State};
 use herald_types::{Consistency, Datacenter, RequestContext};
@@ -45,6 +47,8 @@ pub struct Transaction<const WRITES: bool> {
 
 impl<const WRITES: bool> Write for Transaction<WRITES> {
     const METHOD: &'static str = if WRITES { "Txn.Apply" } else { "Txn.Read" };
+    const ENFORCEMENT: Enforcement = Enforcement::Reply;
+    const CHANGES_STATE: bool = WRITES;
     type Request<'a> = TxnRequest<'a>;
     type Reply = Encoded;
 
@@ -80,27 +84,25 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
     }
 
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
-        let mut required = Vec::new();
-        for step in self.steps.iter().flatten() {
-            let permissions = match step {
-                Step::Key(operation) => vec![Resource::KEY.write(&operation.key)],
-                Step::Catalog(step) => match &step.registration {
-                    Some(registration) => register_permissions(registration, state),
-                    None => deregister_permissions(&step.entry, state),
-                },
-            };
-            // A read verb needs only read permission on the same resources.
-            let writes = step.verb().is_write();
-            required.extend(permissions.into_iter().map(|permission| Permission {
-                writes,
-                ..permission
-            }));
-        }
-        required
+        let steps = self.steps.iter().flatten();
+        steps
+            .flat_map(|step| step_permissions(step, state))
+            .collect()
+    }
+
+    fn outcome(reply: &Encoded) -> Result<&str, String> {
+        let errors = reply.decode::<TxnReply<'_>>().ok().and_then(|it| it.errors);
+        errors
+            .into_iter()
+            .flatten()
+            .next()
+            .map_or(Ok(""), |it| Err(it.reason))
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
         let mut meta = None;
+        let permissions = server.authorize(context, &[]).await?;
+        let authorize = |steps| authorize_steps(steps, &permissions, &server.reader.state());
         let outcome = match self.steps {
             Err(rejected) => Err(rejected),
             Ok(steps) if WRITES => {
@@ -112,11 +114,14 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     drop(tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await);
                     return Ok(Encoded(response));
                 }
-                commit(steps, server, context).await?
+                match authorize(steps) {
+                    Ok(steps) => commit(steps, server, context).await?,
+                    Err(refused) => Err(refused),
+                }
             }
             Ok(steps) => {
                 meta = Some(server.ensure_consistency(context.consistency).await?);
-                server.reader.state().dry_run(steps)
+                authorize(steps).and_then(|steps| server.reader.state().dry_run(steps))
             }
         };
         let (step_results, failures) = match outcome {
@@ -136,12 +141,74 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
             return Err(results_unavailable(WRITES, &reason));
         }
-        let encode = move || encode_reply(&step_results, failures, meta, &datacenter);
+        let encode = move || encode_reply(&step_results, failures, meta, &datacenter, &permissions);
         let limiter = server.unreplicated_state::<EncodeLimiter>();
         let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
         let encoded = limiter.run_sized(rows, encode).await;
         encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))
     }
+}
+
+/// Returns the permissions that one step needs.
+fn step_permissions<'a>(step: &'a Step, state: &'a State) -> Vec<Permission<'a>> {
+    let mut permissions = match step {
+        Step::Key(operation) => vec![kv::write_permission(operation)],
+        Step::Catalog(step) => match &step.registration {
+            Some(registration) => register_permissions(registration, state),
+            None => deregister_permissions(&step.entry, state),
+        },
+    };
+    // As in Consul, `check-not-exists` counts as a write.
+    if !step.verb().is_write() && step.verb() != Verb::CheckNotExists {
+        for permission in &mut permissions {
+            permission.access = Access::Read;
+        }
+    }
+    permissions
+}
+
+/// Fails each step that lacks a permission, except for gets, whose results are filtered instead.
+fn authorize_steps(
+    mut steps: Vec<Step>,
+    permissions: &Permissions,
+    state: &State,
+) -> Result<Vec<Step>, TxnFailures> {
+    let mut failures = Vec::new();
+    for (position, step) in steps
+        .iter_mut()
+        .enumerate()
+        .filter(|_| permissions.accessor.is_some())
+    {
+        let Err(refusal) = permissions.require(&step_permissions(step, state)) else {
+            continue;
+        };
+        match (step.verb(), step) {
+            // A missing key would fail the transaction, and so reveal that it is missing.
+            (Verb::Get, Step::Key(operation)) => operation.verb = Verb::GetOrEmpty,
+            (Verb::Get | Verb::GetOrEmpty | Verb::GetTree, _) => {}
+            _ => failures.push((position, refusal.to_string())),
+        }
+    }
+    if failures.is_empty() {
+        Ok(steps)
+    } else {
+        Err(TxnFailures(failures))
+    }
+}
+
+/// Returns the permission to see one result.
+fn result_permission<'a>(result: &'a TxnResult<'_>) -> Option<Permission<'a>> {
+    let of_check = result.check.as_ref().map(|check| match &*check.service_id {
+        "" => Resource::Node.read(&check.node),
+        _ => Resource::Service.read(&check.service_name),
+    });
+    of_check
+        .or(result.key.as_ref().map(|it| Resource::Key.read(&it.key)))
+        .or(result.node.as_ref().map(|it| Resource::Node.read(&it.node)))
+        .or(result
+            .service
+            .as_ref()
+            .map(|it| Resource::Service.read(&it.service)))
 }
 
 /// Commits a transaction on the leader. The inner error means that it was rolled back.
@@ -206,9 +273,12 @@ fn encode_reply(
     failures: Vec<(usize, String)>,
     meta: Option<ReadMeta>,
     datacenter: &Datacenter,
+    permissions: &Permissions,
 ) -> Encoded {
     let results = step_results.iter();
     let results = results.flat_map(|it| TxnResult::from_step_result(it, datacenter));
+    let results =
+        results.filter(|it| result_permission(it).is_some_and(|it| permissions.allows(it)));
     let errors = failures.into_iter().map(|(position, reason)| TxnError {
         op_index: position as u64,
         reason,

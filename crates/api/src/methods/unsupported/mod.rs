@@ -5,7 +5,7 @@
 //! | a name without a dot | `rpc: service/method request ill-formed: X` |
 //! | another method of a group that herald has | `rpc: can't find method X.Y` |
 //! | `ACL.GetPolicy` | `ACL not found` |
-//! | the other methods of `ACL` | `ACL support disabled` |
+//! | the other methods of `ACL`, while ACLs are disabled | `ACL support disabled` |
 //! | `ConnectCA.Roots`, `Sign`, `ConfigurationGet`, `ConfigurationSet`, `SignIntermediate` | `Connect must be enabled in order to use this endpoint` |
 //! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
 //! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and any other group | `rpc: can't find service X.Y` |

@@ -25,9 +25,26 @@ use crate::document::{Entry, MAX_DEPTH, Node, Problem, SourceLocation, Value};
 /// # Errors
 /// Returns the first syntax error, with its line.
 pub fn parse(source: &str, text: &str) -> Result<Node, Problem> {
+    parse_document(source, text, true)
+}
+
+/// Parses a document in which every member counts, as in the rules of an ACL policy. Repeated keys
+/// are all retained, and every label becomes the key of a nested object.
+///
+/// # Errors
+/// Returns the first syntax error, with its line.
+pub fn parse_unmerged(source: &str, text: &str) -> Result<Node, Problem> {
+    parse_document(source, text, false)
+}
+
+fn parse_document(source: &str, text: &str, merges: bool) -> Result<Node, Problem> {
     // HCL version 1 accepts JSON too.
     if text.trim_start().starts_with('{') {
-        return Node::parse(source, text);
+        return if merges {
+            Node::parse(source, text)
+        } else {
+            super::json::parse_file(source, text)
+        };
     }
     // Normalise CRLF line endings, so that no value contains the carriage return.
     let text = &text.replace("\r\n", "\n");
@@ -35,6 +52,7 @@ pub fn parse(source: &str, text: &str) -> Result<Node, Problem> {
         source: source.into(),
         scanner: Scanner::new(text),
         peeked: None,
+        merges,
     };
     let entries = parser.items(&Token::End, 0)?;
     Ok(parser.node(1, Value::Object(entries)))
@@ -45,6 +63,8 @@ struct Parser<'a> {
     scanner: Scanner<'a>,
     /// A token that was peeked but not consumed, with its line.
     peeked: Option<(Token, usize)>,
+    /// Whether repeated keys are merged, and the label of a service or check is its name.
+    merges: bool,
 }
 
 impl Parser<'_> {
@@ -84,7 +104,11 @@ impl Parser<'_> {
         let mut entries = Vec::new();
         while !self.consume_if(end)? {
             let entry = self.item(depth)?;
-            add_member(&mut entries, entry);
+            if self.merges {
+                add_member(&mut entries, entry);
+            } else {
+                entries.push(entry);
+            }
             // Commas between members are optional.
             self.consume_if(&Token::Comma)?;
         }
@@ -134,6 +158,7 @@ impl Parser<'_> {
         let mut node = self.node(line, Value::Object(entries));
         // The repeatable keys are `service`, `services`, `check` and `checks`.
         if let [name] = labels
+            && self.merges
             && is_repeatable(&key)
         {
             // `service "web" { … }` names the service.

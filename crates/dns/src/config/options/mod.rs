@@ -91,6 +91,8 @@ keys! {
                 .reloads(),
         /// The networks of this machine's interfaces.
         local_networks: Vec<Network> => derived().reloads(),
+        /// What the DNS token may read. The running agent sets this.
+        access: crate::Access,
         /// Reverse zones, such as `10.in-addr.arpa`, in which the agent answers for partial
         /// addresses itself instead of asking a recursor. SOA records in answers carry the name of
         /// the zone.

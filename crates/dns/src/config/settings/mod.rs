@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald_store::zone;
-use herald_types::{Datacenter, Network};
+use herald_types::{Datacenter, Network, Visibility};
 
 use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
 use super::ttls::ServiceTtls;
+use crate::Access;
 use crate::wire::name::{MAX_NAME_BYTES, Name, count_labels, labels, wire_from_text};
 
 /// Maximum TTL, in seconds (RFC 2181 §8).
@@ -124,6 +125,7 @@ pub struct Settings {
     max_udp_size: (u16, u16),
     local_networks: Vec<Network>,
     pub(crate) edns_size: u16,
+    pub(crate) access: Access,
     pub(crate) recursors: RecursorOptions,
     pub(crate) transfer: TransferOptions,
     transfer_settings: Option<Arc<zone::Settings>>,
@@ -159,6 +161,7 @@ impl Settings {
             max_static_zone_labels: static_zones.iter().map(|wire| count_labels(wire)).max(),
             static_zones,
             datacenter: options.datacenter,
+            access: options.access,
             is_remote: false,
             datacenter_label,
             node_folded: options.node_name.folded(),
@@ -424,6 +427,11 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
         service_ttl: service_ttl.collect::<Result<_, _>>()?,
         only_passing: options.only_passing,
         max_records: options.transfer.max_records_per_type,
+        visibility: match &options.access {
+            Access::All => None,
+            Access::Only(restriction) => Some(restriction.visibility.clone()),
+            Access::Unavailable => Some(Visibility::default()),
+        },
     })
 }
 

@@ -4,8 +4,11 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use herald_api::Resource;
+
 use crate::app::{SharedApp, run_blocking};
 use crate::error::ApiResult;
+use crate::extract::LocalCall;
 use crate::json::Json;
 use crate::routes::Routes;
 
@@ -23,8 +26,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 500: the agent is stopping.
-async fn host(State(app): State<SharedApp>) -> ApiResult<Response> {
-    let control = app.control.clone();
+async fn host(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    call.authorize(&[Resource::Operator.read("")]).await?;
+    let control = call.app.control.clone();
     // This reads many files, so keep it off the async workers.
     let info = run_blocking(move || control.host_info()).await?;
     Ok(Json(info).into_response())

@@ -6,10 +6,12 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use herald_api::wire::AgentService;
+use herald_api::{Resource, Viewer};
 use herald_local::{Health, Local, LocalState};
 use herald_types::Service;
 
 use super::shape::AgentCheck;
+use crate::authorize::can_read_check;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::LocalCall;
 use crate::json::Json;
@@ -36,9 +38,11 @@ struct ServiceHealth<'a> {
 }
 
 impl<'a> ServiceHealth<'a> {
-    fn new(local: &'a Local, state: &'a LocalState, service: &'a Service) -> Self {
+    fn new(local: &'a Local, state: &'a LocalState, service: &'a Service, viewer: &Viewer) -> Self {
         let node = local.node_name().as_str();
         let checks = state.checks_affecting(&service.id).into_iter();
+        // The node's checks count towards the status, but their output is not the service's.
+        let checks = checks.filter(|check| can_read_check(viewer, node, check));
         let converted = checks.map(|check| AgentCheck::new(node, check).into_health_form());
         Self {
             aggregated_status: state.health(&service.id).as_str(),
@@ -67,6 +71,10 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
     let as_text = wants_text(&call.query, &headers);
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
+    let needed = service
+        .as_ref()
+        .map(|it| Resource::Service.read(it.name.as_str()));
+    let permissions = call.authorize(needed.as_slice()).await?;
     let Some(service) = service else {
         // The 404 has the same JSON shape as any other response, so clients can always decode it.
         let unknown = ServiceHealth {
@@ -78,7 +86,7 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
         return Ok(health_response(status, reason, as_text, unknown));
     };
     let health = state.health(&service.id);
-    let body = ServiceHealth::new(&app.local, &state, &service);
+    let body = ServiceHealth::new(&app.local, &state, &service, &Viewer::new(permissions));
     let (status, reason) = (status_code(health), health.as_str().to_owned());
     Ok(health_response(status, reason, as_text, body))
 }
@@ -105,6 +113,13 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         .services()
         .filter(|service| service.name.as_str().eq_ignore_ascii_case(name))
         .collect();
+    // The instances may spell the name differently from the request.
+    let names = instances
+        .iter()
+        .map(|it| it.name.as_str())
+        .chain([name.as_str()]);
+    let needed: Vec<_> = names.map(|name| Resource::Service.read(name)).collect();
+    let viewer = Viewer::new(call.authorize(&needed).await?);
     // `Health` is ordered from best to worst.
     let healths = instances.iter().map(|service| state.health(&service.id));
     let worst = healths.max();
@@ -115,7 +130,7 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
     };
     let body: Vec<_> = instances
         .into_iter()
-        .map(|service| ServiceHealth::new(&app.local, &state, service))
+        .map(|service| ServiceHealth::new(&app.local, &state, service, &viewer))
         .collect();
     Ok(health_response(status, reason, as_text, body))
 }

@@ -4,14 +4,12 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
-
+use herald_api::TokenKind;
 use herald_base::clock;
 use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
 use herald_types::{CheckId, RequestContext, duration};
 
-use crate::SharedApp;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, LocalCall};
 use crate::json::Json;
@@ -37,10 +35,11 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid.
-async fn node_maintenance(State(app): State<SharedApp>, query: Query) -> ApiResult<()> {
-    let reason = maintenance_reason(&query)?;
+async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
+    call.authorize_owner(None).await?;
+    let reason = maintenance_reason(&call.query)?;
     // A change of node maintenance is never rejected; only writing it to disk can fail.
-    match app.local.set_node_maintenance(reason).await {
+    match call.app.local.set_node_maintenance(reason).await {
         Ok(()) => Ok(()),
         Err(ChangeError::Persist(error)) => Err(error.into()),
     }
@@ -56,7 +55,7 @@ async fn node_maintenance(State(app): State<SharedApp>, query: Query) -> ApiResu
 async fn service_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     let id = call.required_tail("service ID")?;
     let reason = maintenance_reason(&call.query)?;
-    set_maintenance(&call.app, id, ServiceMaintenance::Manual, reason).await?;
+    set_maintenance(&call, id, ServiceMaintenance::Manual, reason).await?;
     Ok(())
 }
 
@@ -82,9 +81,17 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
     let enable = is_enabled(&call.query)?;
     let deadline = clock::now() + drain_wait(context)?;
     let reason = enable.then_some(DRAIN_REASON);
-    let check = set_maintenance(app, id, ServiceMaintenance::Drain, reason).await?;
+    let check = set_maintenance(&call, id, ServiceMaintenance::Drain, reason).await?;
     let node = app.local.node_name();
     // Wait until each live server has applied the change, since any of them may answer DNS queries.
+    // The caller may lack the permission to read the node, which the agent's own token has.
+    let token = app
+        .api
+        .access()
+        .tokens
+        .get(TokenKind::Agent)
+        .or_else(|| context.token.clone());
+    let context = &RequestContext::with_token(token);
     let confirmation = app
         .api
         .confirm_check(context, node, &check, enable, deadline);
@@ -98,7 +105,7 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
 /// Enables a service's maintenance if `reason` is `Some`, and disables it otherwise. Returns the ID
 /// of the maintenance check.
 async fn set_maintenance(
-    app: &SharedApp,
+    call: &Call,
     id: &str,
     kind: ServiceMaintenance,
     reason: Option<&str>,
@@ -106,9 +113,10 @@ async fn set_maintenance(
     let unknown_service = || ApiError::not_found(format!("No service registered with ID {id:?}"));
     // The maintenance check's ID is built from the service ID as it was registered, not as it is
     // written in the request.
-    let state = app.local.state();
+    let (app, state) = (&call.app, call.app.local.state());
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown_service)?.id.clone();
+    call.authorize_owner(Some(&service)).await?;
     let change = app.local.set_service_maintenance(&service, kind, reason);
     change.await.map_err(|error| match error {
         ChangeError::Rejected(MaintenanceError::Unknown(_)) => unknown_service(),

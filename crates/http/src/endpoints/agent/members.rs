@@ -1,8 +1,8 @@
 //! `/v1/agent/members`, `join`, `leave` and `force-leave`: gossip pool membership.
 
-use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 
+use herald_acl::{Access, Resource};
 use herald_api::filter::{MemberRow, RowKind};
 use herald_api::multi_error;
 use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, Pool, PoolError};
@@ -10,12 +10,12 @@ use herald_gossip::serf::SerfError;
 
 use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
+use super::visible_rows;
+use crate::App;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::LocalCall;
-use crate::json::Json;
 use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
-use crate::{App, SharedApp};
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -36,7 +36,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: the request names a segment, or the filter is invalid.
-async fn members(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
+async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    let viewer = call.viewer().await?;
+    let (app, query) = (call.app, call.query);
     if let Some(segment) = query.get_non_empty("segment")
         && segment != "_all"
     {
@@ -49,11 +51,12 @@ async fn members(State(app): State<SharedApp>, query: Query) -> ApiResult<Respon
     respond_filtered(&app, filter, move |filter| {
         let matching = members
             .iter()
+            .filter(|member| viewer.allows(Resource::Node.read(&member.name)))
             .filter(|member| filter.is_none_or(|filter| filter.matches(&MemberRow(member))));
         let rows: Vec<_> = matching.map(AgentMember::new).collect();
         // A pool always contains this agent, so an empty list means that the agent is not in the
         // requested pool. The response is then `null`.
-        Json((!members.is_empty()).then_some(rows)).into_response()
+        visible_rows((!members.is_empty()).then_some(rows), &viewer)
     })
     .await
 }
@@ -64,6 +67,7 @@ async fn members(State(app): State<SharedApp>, query: Query) -> ApiResult<Respon
 /// 400: the address is missing. 500: the other agent is unreachable, or either side rejected the
 /// join; nothing changed.
 async fn join(LocalCall(call): LocalCall) -> ApiResult<()> {
+    call.authorize_agent(Access::Write).await?;
     let address = call.required_tail("address to join")?.to_owned();
     let membership = call.app.membership()?;
     let pool = if is_wan(&call.query) {
@@ -96,8 +100,9 @@ fn join_error(failed: &[(JoinTarget, JoinFailure)]) -> ApiError {
 ///
 /// # Errors
 /// 500: the agent could not leave and keeps running.
-async fn leave(State(app): State<SharedApp>) -> ApiResult<()> {
-    Ok(app.control.leave().await?)
+async fn leave(LocalCall(call): LocalCall) -> ApiResult<()> {
+    call.authorize_agent(Access::Write).await?;
+    Ok(call.app.control.leave().await?)
 }
 
 /// `PUT /v1/agent/force-leave/:node?wan`: Marks a failed member as left.
@@ -111,6 +116,7 @@ async fn leave(State(app): State<SharedApp>) -> ApiResult<()> {
 /// # Errors
 /// 500: there is no such member, or the agent is stopping; nothing changed.
 async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<()> {
+    call.authorize(&[Resource::Operator.write("")]).await?;
     let (app, node) = (&call.app, &call.tail);
     let prune = call.query.has("prune");
     let membership = app.membership()?;

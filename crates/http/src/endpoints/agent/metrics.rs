@@ -43,6 +43,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: the format is unknown. 415: Prometheus output is disabled
 /// (`telemetry.prometheus_retention_time` is 0).
 async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
+    call.authorize_agent(herald_acl::Access::Read).await?;
     let (app, query) = (&call.app, &call.query);
     let wants_open_metrics = accepts_open_metrics(&headers);
     // Without `?format`, the `Accept` header of a Prometheus scrape selects the text format.

@@ -17,12 +17,12 @@ pub(crate) mod shape;
 
 use std::collections::BTreeMap;
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use herald_acl::{Access, Resource, Viewer};
 use herald_api::filter::{CheckRow, RowKind, ServiceRow};
 use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
@@ -38,10 +38,11 @@ use self::body::{CheckBody, ServiceBody};
 use self::filter::{parse_filter, respond_filtered};
 use self::shape::{AgentCheck, AgentMember};
 use crate::SharedApp;
+use crate::authorize::can_read_check;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, LocalCall, RawBody};
 use crate::json::{self, Json};
-use crate::query::Query;
+use crate::reply;
 use crate::routes::Routes;
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -91,7 +92,9 @@ struct SelfConfig<'a> {
 /// `GET /v1/agent/self`: Returns the agent's configuration, member entry, statistics and metadata.
 ///
 /// Answer: object.
-async fn agent_self(State(app): State<SharedApp>) -> Response {
+async fn agent_self(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    call.authorize_agent(Access::Read).await?;
+    let app = call.app;
     let description = app.control.description();
     // `false` selects the LAN pool.
     let members = app.control.members(false);
@@ -123,7 +126,7 @@ async fn agent_self(State(app): State<SharedApp>) -> Response {
         stats,
         meta: node.meta.iter().collect(),
     };
-    Json(response).into_response()
+    Ok(Json(response).into_response())
 }
 
 fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
@@ -145,19 +148,21 @@ fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
 /// `GET /v1/agent/services?filter`: Lists the services registered with this agent, keyed by ID.
 ///
 /// Answer: map of `AgentService`.
-async fn services(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
-    let filter = parse_filter(&query, RowKind::Service)?;
+async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    let (app, viewer) = (&call.app, call.viewer().await?);
+    let filter = parse_filter(&call.query, RowKind::Service)?;
     // The state is an immutable snapshot, so it can move to another thread if the filter is
     // expensive.
     let state = app.local.state();
-    respond_filtered(&app, filter, move |filter| {
+    respond_filtered(app, filter, move |filter| {
         let matching = state
             .services()
+            .filter(|service| viewer.allows(Resource::Service.read(service.name.as_str())))
             .filter(|service| filter.is_none_or(|filter| filter.matches(&ServiceRow(service))));
         let response: BTreeMap<_, _> = matching
             .map(|service| (service.id.as_str(), AgentService::new(service)))
             .collect();
-        Json(response).into_response()
+        visible_rows(response, &viewer)
     })
     .await
 }
@@ -165,10 +170,11 @@ async fn services(State(app): State<SharedApp>, query: Query) -> ApiResult<Respo
 /// `GET /v1/agent/checks?filter`: Lists the checks registered with this agent, keyed by ID.
 ///
 /// Answer: map of object.
-async fn checks(State(app): State<SharedApp>, query: Query) -> ApiResult<Response> {
-    let filter = parse_filter(&query, RowKind::Check)?;
+async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    let (app, viewer) = (&call.app, call.viewer().await?);
+    let filter = parse_filter(&call.query, RowKind::Check)?;
     let (local, state) = (app.local.clone(), app.local.state());
-    respond_filtered(&app, filter, move |filter| {
+    respond_filtered(app, filter, move |filter| {
         let node = local.node_name().as_str();
         let matching = state.checks().filter(|entry| {
             let service_name = entry.service_name.as_ref();
@@ -178,14 +184,21 @@ async fn checks(State(app): State<SharedApp>, query: Query) -> ApiResult<Respons
                 service_name: service_name.map_or("", |name| name.as_str()),
                 service_tags: &entry.service_tags,
             };
-            filter.is_none_or(|filter| filter.matches(&row))
+            can_read_check(&viewer, node, entry) && filter.is_none_or(|filter| filter.matches(&row))
         });
         let response: BTreeMap<_, _> = matching
             .map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry)))
             .collect();
-        Json(response).into_response()
+        visible_rows(response, &viewer)
     })
     .await
+}
+
+/// Responds with the rows that `viewer` has let through.
+pub(crate) fn visible_rows(rows: impl Serialize, viewer: &Viewer) -> Response {
+    let mut response = Json(rows).into_response();
+    reply::set_filtered_header(response.headers_mut(), viewer.has_hidden());
+    response
 }
 
 /// `GET /v1/agent/service/:id?wait`: Returns one service registered with this agent.
@@ -211,10 +224,14 @@ async fn service(call: Call) -> ApiResult<Response> {
         let state = app.local.state();
         // An invalid ID cannot be registered, so it is reported as unknown.
         let registered = id.parse().ok().and_then(|id| state.service(&id).cloned());
-        let Some(service) = registered else {
+        let needed = registered
+            .as_ref()
+            .map(|it| Resource::Service.read(it.name.as_str()));
+        call.authorize(needed.as_slice()).await?;
+        let Some(service) = &registered else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
-        let mut response = AgentService::new(&service);
+        let mut response = AgentService::new(service);
         // Local services have no Raft index, so blocking queries compare a hash of the content.
         let hash = content_hash(&response)?;
         if known_hash == Some(&hash) {
@@ -222,6 +239,7 @@ async fn service(call: Call) -> ApiResult<Response> {
             let next = tokio::time::timeout_at(deadline, changed.changed());
             let timed_out = tokio::select! {
                 () = stopped => return Err(ApiError::stopping().with_connection_close()),
+                refusal = Box::pin(call.revoked(needed.as_slice())) => return Err(refusal),
                 next = next => next.is_err(),
             };
             // On timeout, fall through and return the unchanged service.
@@ -259,8 +277,18 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
     let (local, log) = (&call.app.local, &call.app.rejection_log);
     // Existing checks are replaced only if the parameter is true or has no value.
     let replace = call.query.flag("replace-existing-checks").unwrap_or(false);
+    let call = &call;
     let register = |body: ServiceBody| async move {
-        local.register_service(body.validate()?, replace).await?;
+        let mut definition = body.validate()?;
+        call.authorize(&[Resource::Service.write(definition.service.name.as_str())])
+            .await?;
+        // The registration may replace another service, or take over the ID of another's check.
+        call.authorize_owner(Some(&definition.service.id)).await?;
+        for id in definition.checks.iter().filter_map(|it| it.id.as_ref()) {
+            call.authorize_check(id).await?;
+        }
+        definition.token = call.own_token.clone();
+        local.register_service(definition, replace).await?;
         ApiResult::Ok(())
     };
     log.run_registration("registration of service", call.caller, body, register)
@@ -272,12 +300,13 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
 /// # Errors
 /// 404: the agent has no such service.
 async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
-    let id = call.tail;
+    let id = call.tail.clone();
     if id.is_empty() {
         return Err(ApiError::bad_request("ServiceID missing"));
     }
     // An invalid ID cannot be registered, so it is reported as unknown.
     let service_id = id.parse().map_err(|_| UnknownService { id })?;
+    call.authorize_owner(Some(&service_id)).await?;
     call.app.local.deregister_service(&service_id).await?;
     Ok(())
 }
@@ -286,8 +315,9 @@ async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
 ///
 /// # Errors
 /// 500: the configuration was rejected; nothing changed.
-async fn reload(State(app): State<SharedApp>) -> ApiResult<()> {
-    Ok(app.control.reload().await?)
+async fn reload(LocalCall(call): LocalCall) -> ApiResult<()> {
+    call.authorize_agent(Access::Write).await?;
+    Ok(call.app.control.reload().await?)
 }
 
 /// `PUT /v1/agent/check/register`: Registers a check with this agent.
@@ -299,8 +329,20 @@ async fn reload(State(app): State<SharedApp>) -> ApiResult<()> {
 /// or is busy. 500: script checks are disabled, or a disk write failed.
 async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) -> ApiResult<()> {
     let (local, log) = (&call.app.local, &call.app.rejection_log);
+    let call = &call;
     let register = |body: CheckBody| async move {
-        local.register_check(body.validate()?).await?;
+        let mut definition = body.validate()?;
+        call.authorize_owner(definition.service_id.as_ref()).await?;
+        // The registration may replace a check that has another owner. The ID defaults to the name.
+        if let Some(id) = definition
+            .id
+            .clone()
+            .or_else(|| definition.name.parse().ok())
+        {
+            call.authorize_check(&id).await?;
+        }
+        definition.token = call.own_token.clone();
+        local.register_check(definition).await?;
         ApiResult::Ok(())
     };
     log.run_registration("registration of check", call.caller, body, register)
@@ -312,11 +354,12 @@ async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) ->
 /// # Errors
 /// 404: the agent has no such check.
 async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
-    let id = call.tail;
+    let id = call.tail.clone();
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let check_id = id.parse().map_err(|_| UnknownCheck { id })?;
+    call.authorize_check(&check_id).await?;
     call.app.local.deregister_check(&check_id).await?;
     Ok(())
 }

@@ -4,20 +4,20 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{Extension, State};
+use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Frame;
 use tracing::Level;
 
+use herald_acl::{Access, Resource};
 use herald_base::conn_limit::ConnectionPermit;
 use herald_base::log::{Format, Listener};
 
-use crate::SharedApp;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::ClientAddr;
-use crate::query::{Query, escape_truncated};
+use crate::extract::{ClientAddr, LocalCall};
+use crate::query::escape_truncated;
 use crate::routes::Routes;
 
 const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -43,10 +43,11 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: the level is unknown. 429: too many clients are streaming the log.
 async fn monitor(
-    State(app): State<SharedApp>,
+    LocalCall(call): LocalCall,
     Extension(ClientAddr(client)): Extension<ClientAddr>,
-    query: Query,
 ) -> ApiResult<Response> {
+    call.authorize_agent(Access::Read).await?;
+    let (app, query) = (&call.app, &call.query);
     let level = parse_level(query.get_non_empty("loglevel").unwrap_or("info"))?;
     let format = if query.has("logjson") {
         Format::Json
@@ -65,7 +66,15 @@ async fn monitor(
     let lines = LogStream {
         listener: listener.map_err(|error| reject(error.to_string()))?,
         _permit: permit,
-        stopping: Box::pin(app.stopping.clone().cancelled_owned()),
+        stopping: Box::pin(async move {
+            let needed = [Resource::Agent.read(call.app.local.node_name().as_str())];
+            drop(
+                call.app
+                    .stopping
+                    .run_until_cancelled(call.revoked(&needed))
+                    .await,
+            );
+        }),
     };
     Ok(([(CONTENT_TYPE, MEDIA_TYPE)], Body::new(lines)).into_response())
 }
@@ -85,7 +94,7 @@ fn parse_level(name: &str) -> ApiResult<Level> {
     }
 }
 
-/// A response body that streams log lines until the agent stops.
+/// A response body that streams log lines until the agent stops or the token is revoked.
 struct LogStream {
     listener: Listener,
     /// Counts this stream against the limit of its client address.

@@ -75,7 +75,10 @@ async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let result = match id.parse() {
-        Ok(parsed) => local.update_ttl(&parsed, report).await.map_err(Into::into),
+        Ok(parsed) => match call.authorize_check(&parsed).await {
+            Ok(()) => local.update_ttl(&parsed, report).await.map_err(Into::into),
+            refused => refused,
+        },
         // An invalid ID cannot be registered, so it is reported as unknown.
         Err(_) => Err(UnknownCheck { id: id.clone() }.into()),
     };

@@ -27,6 +27,7 @@ fn files(services: &[(&str, &str)]) -> FileDefinitions {
         definition: ServiceDefinition {
             service: service("web", id),
             checks: vec![ttl(check, 60)],
+            token: None,
         },
     });
     FileDefinitions {

@@ -102,12 +102,13 @@ impl Core {
             let saved = SavedReport { report, until };
             self.unsaved.saved_reports.insert(id, saved);
         }
-        for (id, service) in content.services {
+        for (id, (service, token)) in content.services {
             if let Err(reason) = self.admit_service(&service) {
                 tracing::error!(service = %id, "cannot restore a persisted service: {reason}");
                 continue;
             }
             self.state.services.insert(id.clone(), service);
+            self.set_service_token(&id, token);
             self.mark_service_dirty(id);
         }
         // The checks are restored after the services, because a check needs its service.
@@ -175,7 +176,7 @@ impl Core {
         services
             .map(|id| self.service_record(id))
             .chain(checks.map(|id| self.check_record(id)))
-            .filter(|record| matches!(record, Record::Service(_) | Record::Check(..)))
+            .filter(|record| matches!(record, Record::Service(..) | Record::Check(..)))
             .collect()
     }
 
@@ -219,7 +220,7 @@ impl Core {
     pub(crate) fn mark_unsaved(&mut self, records: &[Record]) {
         for record in records {
             match record {
-                Record::Service(service) => self.unsaved.mark_service(&service.id),
+                Record::Service(service, _) => self.unsaved.mark_service(&service.id),
                 Record::RemoveService(id) => self.unsaved.mark_service(id),
                 Record::Check(id, _) | Record::RemoveCheck(id) => self.unsaved.mark_check(id),
                 Record::State(id, _) | Record::RemoveState(id) => self.unsaved.mark_state(id),
@@ -233,7 +234,7 @@ impl Core {
     pub(crate) fn reconcile_written(&mut self, records: &[Record]) {
         for record in records {
             match record {
-                Record::Service(service) if self.service_record(&service.id) == *record => {
+                Record::Service(service, _) if self.service_record(&service.id) == *record => {
                     self.unsaved.services.remove(&service.id);
                 }
                 Record::RemoveService(id) if self.service_record(id) == *record => {
@@ -253,7 +254,7 @@ impl Core {
     fn service_record(&self, id: &ServiceId) -> Record {
         match self.state.service(id) {
             Some(service) if !self.files.defines_service(id) => {
-                Record::Service(Arc::clone(service))
+                Record::Service(Arc::clone(service), self.service_tokens.get(id).cloned())
             }
             // Entries from files are not journaled; this also clears an earlier HTTP registration.
             _ => Record::RemoveService(id.clone()),
@@ -323,7 +324,7 @@ impl Core {
         // Removals and moves come first, so that on replay the new checks overwrite them.
         let mut records: Vec<_> = replaced.map(to_record).collect();
         records.extend(self.move_records(&self.plan_moves(&checks)?));
-        records.push(Record::Service(Arc::new(service)));
+        records.push(Record::Service(Arc::new(service), definition.token.clone()));
         let checks = checks.into_iter();
         records.extend(checks.map(|(id, check)| Record::Check(id, Arc::new(check))));
         Ok(records)

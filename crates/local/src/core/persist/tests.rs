@@ -34,6 +34,7 @@ fn with_port(port: u16, checks: &[CheckDefinition]) -> ServiceDefinition {
     ServiceDefinition {
         service: web,
         checks: checks.to_vec(),
+        token: None,
     }
 }
 

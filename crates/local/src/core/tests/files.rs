@@ -25,6 +25,7 @@ fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
         let definition = ServiceDefinition {
             service: service("web", id),
             checks: checks.collect(),
+            token: None,
         };
         located(&format!("{id}.json:1"), definition)
     });

@@ -69,6 +69,7 @@ impl Fixture {
         let definition = ServiceDefinition {
             service: service(name, id),
             checks: checks.to_vec(),
+            token: None,
         };
         self.core.register_service(self.now, definition, replace)
     }
@@ -440,6 +441,7 @@ fn rejected_registration_changes_nothing() {
     let definition = ServiceDefinition {
         service: unspecified,
         checks: Vec::new(),
+        token: None,
     };
     let error = agent.core.register_service(agent.now, definition, true);
     assert_eq!(error, Err(RegisterError::ServiceAddress));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use herald_base::document::{self, Dialect, Fields, Problem, Value};
 use herald_health::CheckResult;
-use herald_types::{CheckId, Service, ServiceId};
+use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
 use super::super::definition::CheckDefinition;
 use super::json::{self, ObjectWriter};
@@ -19,8 +19,8 @@ use super::json::{self, ObjectWriter};
 /// A persisted entry, or its removal.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Record {
-    /// A service, without its checks.
-    Service(Arc<Service>),
+    /// A service with its token, but without its checks.
+    Service(Arc<Service>, Option<TokenSecret>),
     /// A check. The ID is stored beside the definition.
     Check(CheckId, Arc<CheckDefinition>),
     /// A service was removed. The removal of each of its checks is a separate record.
@@ -95,9 +95,10 @@ pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
 impl Record {
     fn write(&self, out: &mut ObjectWriter<'_>) {
         match self {
-            Self::Service(it) => {
-                ObjectWriter::write(out.key("service"), |out| json::write_service(it, out));
-            }
+            Self::Service(it, token) => ObjectWriter::write(out.key("service"), |out| {
+                json::write_service(it, out);
+                out.optional("token", &token.as_deref());
+            }),
             Self::Check(id, it) => {
                 ObjectWriter::write(out.key("check"), |out| json::write_check(id, it, out));
             }
@@ -115,8 +116,9 @@ impl Record {
 
     fn read(fields: &mut Fields<'_>) -> Option<Self> {
         if let Some(mut field) = fields.take("service") {
-            let service = field.object(json::read_service)?;
-            return Some(Self::Service(field.ok_or_reject(service)?.into()));
+            let (token, service) =
+                field.object(|it| (crate::parse::read_token(it), json::read_service(it)))?;
+            return Some(Self::Service(field.ok_or_reject(service)?.into(), token));
         }
         if let Some(mut field) = fields.take("check") {
             let check = field.object(json::read_check)?;

@@ -112,7 +112,7 @@ proptest! {
         let report = CheckResult { status: Status::Critical, output: output.into() };
         let until = until.map(|secs| Duration::from_secs(secs.into()));
         let records = [
-            Record::Service(Arc::new(service)),
+            Record::Service(Arc::new(service), until.map(|_| "secret".into())),
             Record::Check(id.clone(), Arc::new(check)),
             Record::RemoveService("web-1".parse().unwrap()),
             Record::RemoveCheck(id.clone()),

@@ -1,0 +1,260 @@
+//! One agent's part of access control, and the cache of compiled tokens on a server.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use itertools::chain;
+use parking_lot::RwLock;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::watch;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_store::acl::{Acl, Kind};
+use herald_types::{Datacenter, Index, NodeName, TokenSecret};
+
+use crate::agent_tokens::{AgentTokens, TokenFileError, TokenKind};
+use crate::audit::AuditLog;
+use crate::config::{Config, DefaultPolicy};
+use crate::dry_run::DryRun;
+use crate::object::{ANONYMOUS_SECRET, Digest, Object as _, Policy, Role, Token};
+use crate::permission::AccessDenied;
+use crate::permissions::{Permissions, SourcedRule};
+use crate::rule;
+
+/// The cache is emptied when its tokens have more rules than this together. Each token counts as
+/// [`TOKEN_WEIGHT`] more, for its fixed size.
+const MAX_CACHED_RULES: usize = 500_000;
+const TOKEN_WEIGHT: usize = 10;
+
+/// The settings and state of access control in one agent. The default is disabled.
+#[derive(derive_more::Debug, smart_default::SmartDefault)]
+pub struct AccessControl {
+    /// The settings at startup. The current tokens are in `tokens`.
+    pub config: Config,
+    /// The agent's own tokens.
+    pub tokens: AgentTokens,
+    /// What `default_policy = "deny"` would have refused.
+    pub dry_run: DryRun,
+    /// The audit log, if it is enabled.
+    pub audit: Option<AuditLog>,
+    /// The file in which an operator allows another bootstrap.
+    pub bootstrap_reset_file: Option<PathBuf>,
+    /// Signals that the DNS token or its permissions have changed, which invalidates whatever was
+    /// fetched with it.
+    pub dns_changes: watch::Sender<()>,
+    /// Counts the refused calls.
+    pub denials: Counter,
+    /// The permissions of any caller while access is not controlled.
+    #[default(Arc::new(Permissions::unrestricted()))]
+    pub unrestricted: Arc<Permissions>,
+    datacenter: String,
+    node: String,
+    #[debug(skip)]
+    cache: RwLock<Cache>,
+}
+
+/// Access control cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The persisted tokens cannot be read.
+    #[error(transparent)]
+    Tokens(#[from] TokenFileError),
+    /// The audit log cannot be created.
+    #[error("audit.sink: cannot write {}: {}", .0.path.display(), .0.source)]
+    Audit(herald_base::log::FileError),
+}
+
+#[derive(Default)]
+struct Cache {
+    by_digest: HashMap<Digest, Cached>,
+    weight: usize,
+}
+
+struct Cached {
+    permissions: Arc<Permissions>,
+    /// The last change of any object when this entry was last found to be current.
+    checked_at: Index,
+    /// The last change of the token, and that of any policy or role.
+    versions: (Index, Index),
+}
+
+impl AccessControl {
+    /// Loads the agent's tokens and opens the audit log, with blocking I/O. `data_dir` is `None` if
+    /// the agent persists nothing.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start(
+        config: Config,
+        (datacenter, node): (&Datacenter, &NodeName),
+        data_dir: Option<&Path>,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Result<Arc<Self>, StartError> {
+        let token_dir = data_dir.filter(|_| config.enable_token_persistence);
+        let audit_file = config.audit_file.clone().filter(|_| config.audit_enabled);
+        let audit = audit_file.map(|file| AuditLog::start(file, metrics, tasks));
+        let help = "Calls that this agent refused because of their token";
+        Ok(Arc::new(Self {
+            tokens: AgentTokens::load(&config, token_dir.map(|it| it.join("acl-tokens.json")))?,
+            audit: audit.transpose().map_err(StartError::Audit)?,
+            bootstrap_reset_file: data_dir.map(|it| it.join("acl-bootstrap-reset")),
+            denials: metrics.register("acl_denials", help, Counter::default()),
+            datacenter: datacenter.to_string(),
+            node: node.to_string(),
+            config,
+            ..Self::default()
+        }))
+    }
+
+    /// Returns the primary datacenter, unless ACLs are disabled or that is this agent's own.
+    pub fn remote_primary(&self) -> Option<&Datacenter> {
+        let primary = self.config.primary_datacenter.as_ref();
+        primary.filter(|it| self.config.enabled && it.as_str() != self.datacenter)
+    }
+
+    /// Returns the permissions of the recovery token, if `token` is that.
+    pub fn resolve_recovery(&self, token: Option<&TokenSecret>) -> Option<Permissions> {
+        let recovery = self.tokens.get(TokenKind::Recovery)?;
+        (Digest::of(token?) == Digest::of(&recovery)).then(|| {
+            let (node, source) = (serde_json::Value::from(&*self.node), "the recovery token");
+            let text = format!(
+                "agent {node} {{ policy = \"write\" }} node {node} {{ policy = \"read\" }}"
+            );
+            let rules = sourced_rules(source.to_owned(), &text).unwrap_or_default();
+            Permissions::new(&format!("agent-recovery:{}", self.node), rules)
+        })
+    }
+
+    /// Returns the permissions of a token, or of the anonymous token, from a server's state.
+    ///
+    /// # Errors
+    /// The token does not exist or has expired, or one of its policies is unusable.
+    pub fn resolve(
+        &self,
+        acl: &Acl,
+        token: Option<&TokenSecret>,
+    ) -> Result<Arc<Permissions>, AccessDenied> {
+        let digest = Digest::of(token.map_or(ANONYMOUS_SECRET, |it| it));
+        let entries = self.cache.read();
+        let cached = entries
+            .by_digest
+            .get(&digest)
+            .filter(|it| it.checked_at == acl.last_change());
+        let cached = cached.map(|it| Arc::clone(&it.permissions));
+        drop(entries);
+        let permissions = cached.map_or_else(|| self.refresh(acl, digest, token), Ok)?;
+        match permissions.expires.known() {
+            Some(expiry) if expiry <= clock::timestamp() => Err(AccessDenied::UnknownToken),
+            _ => Ok(permissions),
+        }
+    }
+
+    /// Merges the rules of `token`, whose linked objects are `roles` and `policies`.
+    ///
+    /// # Errors
+    /// A policy cannot be parsed. Skipping it could drop a `deny` rule.
+    pub fn compile(
+        &self,
+        token: &Token,
+        roles: &[Role],
+        policies: &[Policy],
+    ) -> Result<Permissions, AccessDenied> {
+        let unusable =
+            |reason| AccessDenied::Refused(format!("the token cannot be resolved: {reason}"));
+        let mut granted = Vec::new();
+        for policy in token
+            .effective_policies(roles, policies, &self.datacenter)
+            .map_err(unusable)?
+        {
+            let text = policy.rules.as_deref().unwrap_or_default();
+            let source = match &*policy.id {
+                "" => policy.description,
+                _ => format!("policy {:?}", policy.name),
+            };
+            granted.extend(sourced_rules(source, text).map_err(unusable)?);
+        }
+        let mut permissions = Permissions::new(&token.accessor, granted);
+        let role_links = roles.iter().map(|it| (&it.id, &it.hash));
+        let links = chain(role_links, policies.iter().map(|it| (&it.id, &it.hash)));
+        let hashes = chain([&token.hash], links.clone().map(|(_, hash)| hash));
+        permissions.fingerprint = hashes.flat_map(|it| it.0.iter().copied()).collect();
+        permissions.links = links.map(|(id, _)| id.clone()).collect();
+        permissions.expires = token.expires.unwrap_or_default().0;
+        permissions.is_local = token.is_local;
+        permissions.checks_key_lists = self.config.enable_key_list_policy;
+        permissions.allows_by_default = self.config.default_policy == DefaultPolicy::Allow;
+        if permissions.allows_by_default {
+            permissions.recorder = Some(self.dry_run.recorder(Some(token.secret.as_str().into())));
+        }
+        Ok(permissions)
+    }
+
+    /// Compiles a token from a server's state.
+    ///
+    /// # Errors
+    /// As [`AccessControl::compile`].
+    pub fn compile_stored(&self, acl: &Acl, token: &Token) -> Result<Permissions, AccessDenied> {
+        let roles: Vec<_> = token
+            .roles
+            .iter()
+            .filter_map(|it| Role::find(acl, &it.id))
+            .collect();
+        let ids = token.policy_ids(&roles).into_iter();
+        let policies: Vec<_> = ids.filter_map(|id| Policy::find(acl, &id)).collect();
+        self.compile(token, &roles, &policies)
+    }
+
+    /// Looks a token up after some object has changed, and compiles it unless it is unaffected.
+    fn refresh(
+        &self,
+        acl: &Acl,
+        digest: Digest,
+        secret: Option<&TokenSecret>,
+    ) -> Result<Arc<Permissions>, AccessDenied> {
+        let row = acl.find_by_name(Kind::Token, &digest.to_string());
+        let is_anonymous = secret.is_none_or(|it| &**it == ANONYMOUS_SECRET);
+        if row.is_none() && !is_anonymous {
+            return Err(match (acl.bootstrap_index(), self.remote_primary()) {
+                (None, None) => AccessDenied::NotBootstrapped,
+                _ => AccessDenied::UnknownToken,
+            });
+        }
+        let token_version = row.map_or(Index::ZERO, |it| it.modify_index);
+        let (versions, checked_at) = ((token_version, acl.last_rules_change()), acl.last_change());
+        if let Some(cached) = self.cache.write().by_digest.get_mut(&digest)
+            && cached.versions == versions
+        {
+            cached.checked_at = checked_at;
+            return Ok(Arc::clone(&cached.permissions));
+        }
+        // The anonymous token exists, without rules, even before a server has stored it.
+        let token = row.map_or_else(Token::anonymous, |row| Token::from_row(acl, row));
+        let mut permissions = self.compile_stored(acl, &token)?;
+        permissions.is_watched = true;
+        let mut entries = self.cache.write();
+        entries.weight += TOKEN_WEIGHT + permissions.rule_count();
+        // This also drops the entries of deleted tokens, which nothing looks up any more.
+        if entries.weight > MAX_CACHED_RULES {
+            *entries = Cache::default();
+        }
+        let permissions = Arc::new(permissions);
+        let entry = Cached {
+            permissions: Arc::clone(&permissions),
+            checked_at,
+            versions,
+        };
+        entries.by_digest.insert(digest, entry);
+        Ok(permissions)
+    }
+}
+
+fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, String> {
+    let parsed = rule::parse(text).map_err(|problem| format!("{source}: {problem}"))?;
+    let source: Arc<str> = source.into();
+    let rules = parsed.rules.into_iter();
+    Ok(rules.map(|rule| (rule, Arc::clone(&source))).collect())
+}

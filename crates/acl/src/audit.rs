@@ -1,0 +1,110 @@
+//! The audit log: one line of JSON for each attempt to change something.
+//!
+//! An agent records the HTTP requests that it receives, and a server also records the writes that it
+//! executes. Neither bodies nor query strings are recorded, since they may hold secrets.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use herald_base::clock::{self, Utc};
+use herald_base::log::{FileConfig, FileError, LogFile};
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_types::excerpt::truncate_utf8;
+
+/// Maximum number of lines that wait for the disk.
+const MAX_QUEUED_LINES: usize = 1_024;
+/// How long a request waits for space in the queue before its line is dropped.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum length of each text in a line, in bytes.
+const MAX_TEXT_BYTES: usize = 1_024;
+
+/// One attempt to change something.
+#[derive(Debug, Default, Serialize)]
+pub struct AuditEvent<'a> {
+    /// The accessor ID of the caller's token; `None` if the token is unknown or ACLs are disabled.
+    pub accessor: Option<&'a str>,
+    /// The caller's address; `None` is the agent itself.
+    pub client: Option<IpAddr>,
+    /// An HTTP method, or an RPC method such as `KVS.Apply`.
+    pub operation: &'a str,
+    /// The path of an HTTP request, or the verb or object of a write.
+    pub subject: &'a str,
+    /// The permissions that a write needs, which name what it changes.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub permissions: &'a [String],
+    /// The status code of an HTTP response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    /// Why a write failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<&'a str>,
+}
+
+/// A handle to the audit log.
+#[derive(Debug)]
+pub struct AuditLog {
+    lines: mpsc::Sender<Vec<u8>>,
+    dropped: Counter,
+}
+
+impl AuditLog {
+    /// Creates the log's first file, and starts the task that writes it.
+    pub(crate) fn start(
+        config: FileConfig,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Result<Self, FileError> {
+        let mut file = LogFile::create(config)?;
+        let help = "Audit log lines that were dropped because the disk was too slow";
+        let dropped = metrics.register("audit_dropped", help, Counter::default());
+        let (lines, mut queue) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_LINES);
+        let stopping = tasks.stopping();
+        tasks.spawn_draining(async move {
+            loop {
+                let mut batch = Vec::new();
+                tokio::select! {
+                    // What is queued is written even while the agent stops.
+                    biased;
+                    1.. = queue.recv_many(&mut batch, MAX_QUEUED_LINES) => {}
+                    () = stopping.cancelled() => return,
+                }
+                let write = move || {
+                    for FileError { path, source } in
+                        batch.iter().filter_map(|it| file.write(it).err())
+                    {
+                        tracing::error!("cannot write the audit log {}: {source}", path.display());
+                    }
+                    file
+                };
+                let Ok(returned) = tokio::task::spawn_blocking(write).await else {
+                    return;
+                };
+                file = returned;
+            }
+        });
+        Ok(Self { lines, dropped })
+    }
+
+    /// Records an event. Waits up to a second if the disk is behind.
+    pub async fn record(&self, mut event: AuditEvent<'_>) {
+        #[derive(Serialize)]
+        struct Line<'a> {
+            time: String,
+            #[serde(flatten)]
+            event: AuditEvent<'a>,
+        }
+        event.subject = truncate_utf8(event.subject, MAX_TEXT_BYTES);
+        event.error = event.error.map(|it| truncate_utf8(it, MAX_TEXT_BYTES));
+        let time = Utc::new(clock::since_epoch()).to_string();
+        let mut line = serde_json::to_vec(&Line { time, event }).unwrap_or_default();
+        line.push(b'\n');
+        if self.lines.send_timeout(line, QUEUE_TIMEOUT).await.is_err() {
+            self.dropped.inc();
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The `acl` and `audit` settings.
+
+use std::time::Duration;
+
+use herald_base::document::keys::Key;
+use herald_base::document::{Field, FromField, from_field, keys};
+use herald_base::log::FileConfig;
+use herald_types::{Datacenter, TokenSecret};
+
+/// Earlier names of settings, each with its current name. They are accepted with a warning.
+pub const LEGACY_KEYS: [(&str, &str); 12] = [
+    ("acl.tokens.agent_master", "acl.tokens.agent_recovery"),
+    ("acl.tokens.master", "acl.tokens.initial_management"),
+    ("acl_agent_master_token", "acl.tokens.agent_recovery"),
+    ("acl_agent_token", "acl.tokens.agent"),
+    ("acl_default_policy", "acl.default_policy"),
+    ("acl_down_policy", "acl.down_policy"),
+    ("acl_enable_key_list_policy", "acl.enable_key_list_policy"),
+    ("acl_master_token", "acl.tokens.initial_management"),
+    ("acl_replication_token", "acl.tokens.replication"),
+    ("acl_token", "acl.tokens.default"),
+    ("acl_ttl", "acl.token_ttl"),
+    ("acl_datacenter", "primary_datacenter"),
+];
+
+keys! {
+    /// The settings of access control.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// Requires tokens as the rules demand. Enable it on the servers first, then on the client
+        /// agents.
+        enabled: bool => key("acl.enabled").shown("ACLsEnabled"),
+        /// What a token may do where none of its rules applies: `allow` or `deny`. With `allow`, the
+        /// agent records what `deny` would refuse, for `herald acl suggest`. Default: `"allow"`.
+        default_policy: DefaultPolicy
+            => renamed("acl.default_policy").shown_as("ACLResolverSettings.ACLDefaultPolicy", as_string),
+        /// What a client agent allows at its own endpoints and in DNS while no server responds.
+        /// `extend-cache` and `async-cache` retain the permissions of the tokens that it knows,
+        /// `deny` refuses everything, and `allow` allows everything. Default: `"extend-cache"`.
+        down_policy: DownPolicy
+            => renamed("acl.down_policy").shown_as("ACLResolverSettings.ACLDownPolicy", as_string),
+        /// How long a client agent relies on a token without hearing from a server, before
+        /// `acl.down_policy` applies. herald servers report changes immediately; from Consul
+        /// servers, changed policies are also fetched at this interval.
+        token_ttl: Duration = Duration::from_secs(30) => renamed("acl.token_ttl"),
+        /// Saves the tokens that are set with `herald acl set-agent-token` in `data_dir`. They then
+        /// take precedence over `acl.tokens`.
+        enable_token_persistence: bool => key("acl.enable_token_persistence"),
+        /// Requires the `list` permission on a prefix for listing its keys.
+        enable_key_list_policy: bool => renamed("acl.enable_key_list_policy"),
+        /// The datacenter that owns policies, roles and global tokens. The servers of all other
+        /// datacenters replicate them. Default: this datacenter.
+        primary_datacenter: Option<Datacenter> => renamed("primary_datacenter"),
+        /// Secret of a management token that a server creates at startup if it does not exist. This
+        /// replaces `herald acl bootstrap`.
+        initial_management: Option<TokenSecret> => renamed("acl.tokens.initial_management"),
+        /// Token for requests that have none, and the fallback for the `agent`, `dns` and
+        /// `config_file_service_registration` tokens.
+        default_token: Option<TokenSecret> => renamed("acl.tokens.default").reloads(),
+        /// Token with which the agent maintains its node and removes its services. It needs the
+        /// node's identity.
+        agent_token: Option<TokenSecret> => renamed("acl.tokens.agent").reloads(),
+        /// A secret that grants `agent:write` and `node:read` on this agent alone, even while no
+        /// server responds.
+        recovery_token: Option<TokenSecret> => renamed("acl.tokens.agent_recovery").reloads(),
+        /// Token with which a server replicates from the primary datacenter. It needs `acl:write`.
+        replication_token: Option<TokenSecret> => renamed("acl.tokens.replication").reloads(),
+        /// Token for the services and checks in configuration files that have no `token`.
+        registration_token: Option<TokenSecret>
+            => key("acl.tokens.config_file_service_registration").reloads(),
+        /// Token whose permissions determine which services and nodes DNS reveals.
+        dns_token: Option<TokenSecret> => key("acl.tokens.dns").reloads(),
+        /// Writes the audit log, which records who changed what. It needs `audit.sink`.
+        audit_enabled: bool => key("audit.enabled"),
+        /// The audit log's file, as one block `sink "name" { path = "…" }`. The block also takes
+        /// `rotate_bytes`, `rotate_duration` and `rotate_max_files`, which work like the
+        /// `log_rotate_*` settings. Default: none.
+        audit_file: Option<FileConfig> => key_with("audit.sink", audit_sink),
+    }
+}
+
+/// The decision where no rule applies.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    strum::Display,
+    strum::EnumString,
+    strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "lowercase")]
+pub enum DefaultPolicy {
+    /// Everything but the `acl` resource is allowed.
+    #[default]
+    Allow,
+    /// Nothing is allowed.
+    Deny,
+}
+
+/// What a client agent allows while no server can resolve a token.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub enum DownPolicy {
+    /// A token that was resolved before retains its permissions, and any other has none.
+    #[default]
+    #[strum(to_string = "extend-cache", serialize = "async-cache")]
+    ExtendCache,
+    /// Nothing is allowed.
+    Deny,
+    /// Everything is allowed.
+    Allow,
+}
+
+from_field! {
+    DefaultPolicy => |field| field.non_empty()?.parse("a string", |text| {
+        text.parse().map_err(|_| "expected allow or deny")
+    }),
+    DownPolicy => |field| field.non_empty()?.parse("a string", |text| {
+        text.parse().map_err(|_| "expected extend-cache, async-cache, deny or allow")
+    }),
+}
+
+/// Declares a key that is also read under its [`LEGACY_KEYS`]. The current name takes precedence.
+fn renamed<T: FromField + 'static>(name: &'static str) -> Key<T> {
+    Key::new(name, move |source| {
+        let legacy = LEGACY_KEYS.iter().filter(|(_, current)| *current == name);
+        let names = legacy.map(|(legacy, _)| *legacy).chain([name]);
+        // Every name is taken, or it would count as unknown.
+        names.fold(None, |value, name| {
+            source.take(name).and_then(|mut it| it.get()).or(value)
+        })
+    })
+}
+
+#[expect(
+    clippy::option_option,
+    reason = "the outer option says whether the key is set"
+)]
+fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
+    let mut sinks = field.map(|sink| {
+        sink.object(|fields| {
+            // Consul has no other values for these either.
+            for (key, only) in [
+                ("type", "file"),
+                ("format", "json"),
+                ("delivery_guarantee", "best-effort"),
+            ] {
+                let check = |text: &str| {
+                    (text == only)
+                        .then_some(())
+                        .ok_or(format!("expected {only}"))
+                };
+                fields.get_with(key, |it| it.parse("a string", check));
+            }
+            let default = FileConfig::default();
+            let max_age: Duration = fields.get("rotate_duration");
+            let max_files: usize =
+                fields.get_with("rotate_max_files", |it| it.integer(0..=1_000_000));
+            FileConfig {
+                path: fields.get("path"),
+                max_bytes: Some(fields.get("rotate_bytes")).filter(|bytes| *bytes > 0),
+                max_age: if max_age.is_zero() {
+                    default.max_age
+                } else {
+                    max_age
+                },
+                max_rotated_files: (max_files > 0).then_some(max_files),
+            }
+        })
+    })?;
+    match (sinks.pop(), sinks.is_empty()) {
+        (Some((_, file)), true) if !file.path.as_os_str().is_empty() => Some(Some(file)),
+        (None, _) => None,
+        _ => field.reject("expected one sink, with a path"),
+    }
+}

@@ -1,0 +1,166 @@
+//! The dry run: under `default_policy = "allow"`, records what `deny` would refuse.
+//!
+//! Each agent collects the rules that its callers lack, and reports them to the servers, which store
+//! them as findings. `herald acl suggest` prints those as policies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use parking_lot::Mutex;
+
+use herald_types::TokenSecret;
+
+use crate::permission::{Access, Permission, Resource};
+use crate::rule::Rule;
+
+/// Maximum number of rules that an agent collects for one token between two reports.
+const MAX_PENDING_RULES: usize = 256;
+/// Maximum number of tokens with unreported rules.
+const MAX_PENDING_TOKENS: usize = 1_024;
+/// A token that reads more names of one type than this is presumably listing them, so one rule for
+/// all names is suggested.
+const MAX_NAMES_READ: usize = 16;
+
+/// The rules that tokens have lacked since the last report. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct DryRun(Arc<Mutex<Vec<Recorder>>>);
+
+/// Collects the rules that one token lacks.
+#[derive(Clone, derive_more::Debug)]
+pub(crate) struct Recorder {
+    token: Option<TokenSecret>,
+    lacking: Arc<Mutex<BTreeSet<Rule>>>,
+    #[debug(skip)]
+    dry_run: DryRun,
+}
+
+impl DryRun {
+    /// Returns a recorder for `token`.
+    pub(crate) fn recorder(&self, token: Option<TokenSecret>) -> Recorder {
+        Recorder {
+            token,
+            lacking: Arc::default(),
+            dry_run: self.clone(),
+        }
+    }
+
+    /// Removes and returns the recorded rules, by token.
+    pub fn take(&self) -> Vec<(Option<TokenSecret>, BTreeSet<Rule>)> {
+        let recorders = std::mem::take(&mut *self.0.lock()).into_iter();
+        let taken = recorders.map(|it| (it.token.clone(), std::mem::take(&mut *it.lacking.lock())));
+        taken.collect()
+    }
+}
+
+impl Recorder {
+    /// Records the rule that would grant `permission`. What does not fit is recorded at a later
+    /// use.
+    pub(crate) fn record(&self, permission: Permission<'_>) {
+        let (name, is_prefix) = match (permission.resource, permission.access) {
+            _ if permission.is_tree || !permission.resource.is_named() => (permission.name, true),
+            // Nodes come and go, so a policy that lists them would soon hide instances.
+            (Resource::Node | Resource::Session, Access::Read) => ("", true),
+            // Applications keep their keys below one top-level folder.
+            (Resource::Key, _) => match permission.name.find('/') {
+                Some(slash) => (&permission.name[..=slash], true),
+                None => (permission.name, permission.access == Access::List),
+            },
+            _ => (permission.name, false),
+        };
+        let mut lacking = self.lacking.lock();
+        if lacking.is_empty() {
+            let mut recorders = self.dry_run.0.lock();
+            if recorders.len() >= MAX_PENDING_TOKENS {
+                return;
+            }
+            recorders.push(self.clone());
+        }
+        if lacking.len() < MAX_PENDING_RULES {
+            let (resource, name, access) = (permission.resource, name.into(), permission.access);
+            lacking.insert(Rule {
+                resource,
+                is_prefix,
+                name,
+                access,
+            });
+        }
+    }
+}
+
+/// Returns a short list of rules that grants everything in `lacking`.
+pub fn suggest_rules(lacking: &[Rule]) -> Vec<Rule> {
+    let reads = lacking.iter().filter(|it| it.access == Access::Read);
+    let counts = reads.counts_by(|it| it.resource as usize);
+    let mut levels = BTreeMap::new();
+    for rule in lacking {
+        let is_listing =
+            rule.access == Access::Read && counts[&(rule.resource as usize)] > MAX_NAMES_READ;
+        let key = if is_listing {
+            (rule.resource, "", true)
+        } else {
+            (rule.resource, &*rule.name, rule.is_prefix)
+        };
+        let level = levels.entry(key).or_insert(rule.access);
+        *level = rule.access.max(*level);
+    }
+    let rules = levels
+        .iter()
+        .map(|(&(resource, name, is_prefix), &access)| {
+            let name = name.into();
+            Rule {
+                resource,
+                is_prefix,
+                name,
+                access,
+            }
+        });
+    let rules: Vec<_> = rules.collect();
+    // A more specific rule takes precedence, so one that is weaker than its prefix would take away
+    // what the prefix grants.
+    let is_covered = |rule: &Rule| {
+        rules.iter().any(|it| {
+            it != rule
+                && it.is_prefix
+                && it.resource == rule.resource
+                && rule.name.starts_with(&*it.name)
+                && it.access >= rule.access
+        })
+    };
+    rules.iter().filter(|it| !is_covered(it)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggestion_is_short_and_grants_what_was_used() {
+        let dry_run = DryRun::default();
+        let recorder = dry_run.recorder(None);
+        let services: Vec<_> = (0..=MAX_NAMES_READ).map(|n| format!("s{n}")).collect();
+        let mut used = vec![
+            Resource::Key.read("app/a/b"),
+            Resource::Key.write("app/c"),
+            Resource::Key.read("flag"),
+            Resource::Node.read("n1"),
+            Resource::Operator.read(""),
+            Resource::Service.write("s1"),
+        ];
+        used.extend(services.iter().map(|it| Resource::Service.read(it)));
+        for permission in used {
+            recorder.record(permission);
+        }
+        let (_, lacking) = dry_run.take().remove(0);
+        assert_eq!(
+            suggest_rules(&Vec::from_iter(lacking)).iter().join("\n"),
+            r#"key_prefix "app/" { policy = "write" }
+key "flag" { policy = "read" }
+node_prefix "" { policy = "read" }
+operator = "read"
+service_prefix "" { policy = "read" }
+service "s1" { policy = "write" }"#
+        );
+        assert!(dry_run.take().is_empty());
+    }
+}

@@ -1,0 +1,38 @@
+//! Access control: what a token may do, and the objects that determine it.
+//!
+//! This crate decides; the api crate enforces, in `Api::authorize`.
+//!
+//! - `permission` names what a call needs. `rule` parses policies, and `permissions` merges the
+//!   rules of one token and evaluates them.
+//! - `object` has tokens, policies, roles, auth methods and binding rules, as Consul encodes them,
+//!   and validates changes to them. `template` has the built-in rules.
+//! - `login` exchanges a JWT for a token.
+//! - [`AccessControl`] is one agent's part: its settings (`config`), its own tokens
+//!   (`agent_tokens`), compiled tokens, the `dry_run` and the `audit` log.
+//!
+//! # Invariants
+//!
+//! - A token that cannot be resolved has no permissions.
+//! - `default_policy` never grants the `acl` resource.
+//! - Secrets are looked up by their digest, so the time of a lookup reveals nothing about them. No
+//!   error or log line contains one.
+
+mod access_control;
+mod agent_tokens;
+mod audit;
+mod config;
+mod dry_run;
+pub mod login;
+pub mod object;
+mod permission;
+mod permissions;
+pub mod rule;
+pub mod template;
+
+pub use self::access_control::{AccessControl, StartError};
+pub use self::agent_tokens::{AgentTokens, TokenFileError, TokenKind};
+pub use self::audit::{AuditEvent, AuditLog};
+pub use self::config::{Config, DefaultPolicy, DownPolicy, LEGACY_KEYS};
+pub use self::dry_run::{DryRun, suggest_rules};
+pub use self::permission::{Access, AccessDenied, Permission, Resource};
+pub use self::permissions::{Permissions, Viewer};

@@ -1,0 +1,193 @@
+//! What a token or a role is granted: linked policies and roles, identities and templated policies.
+
+use itertools::{Itertools as _, chain};
+
+use herald_base::document::{from_field, quote_truncated};
+use herald_store::acl::{Acl, Kind};
+use herald_types::Datacenter;
+use herald_wire::{decode, record};
+
+use crate::template::{self, Template};
+
+record! {
+    /// A link to a policy or a role. A request needs only one of the two fields.
+    Link {
+        "ID" id: String,
+        "Name" name: String,
+    }
+
+    /// Grants the rules of `builtin/service`, in the listed datacenters or else in all.
+    ServiceIdentity {
+        "ServiceName" name: String,
+        "Datacenters" datacenters: Vec<String> => omit_zero,
+    }
+
+    /// Grants the rules of `builtin/node` in one datacenter.
+    NodeIdentity {
+        "NodeName" name: String,
+        "Datacenter" datacenter: String,
+    }
+
+    /// Grants the rules of a template, in the listed datacenters or else in all.
+    TemplatedPolicy {
+        "TemplateID" id: String,
+        "TemplateName" template: String,
+        "TemplateVariables" variables: Option<TemplateVariables> => omit_zero,
+        "Datacenters" datacenters: Vec<String> => omit_zero,
+    }
+
+    /// The variables of a template.
+    TemplateVariables {
+        "Name" name: String,
+    }
+}
+
+from_field! {
+    Link => |field| field.object(|it| Self { id: it.get("ID"), name: it.get("Name") }),
+    ServiceIdentity => |field| field.object(|it| Self {
+        name: it.get("ServiceName"),
+        datacenters: it.get("Datacenters"),
+    }),
+    NodeIdentity => |field| field.object(|it| Self {
+        name: it.get("NodeName"),
+        datacenter: it.get("Datacenter"),
+    }),
+    TemplatedPolicy => |field| field.object(|it| Self {
+        id: it.get("TemplateID"),
+        template: it.get("TemplateName"),
+        variables: it.get("TemplateVariables"),
+        datacenters: it.get("Datacenters"),
+    }),
+    TemplateVariables => |field| field.object(|it| Self { name: it.get("Name") }),
+}
+
+/// A template with its variable, and the datacenters in which it applies.
+pub(super) struct Instance<'a> {
+    pub(super) template: &'static Template,
+    pub(super) name: &'a str,
+    pub(super) datacenters: &'a [String],
+}
+
+/// Iterates over the identities and templated policies of a token or a role.
+pub(super) fn instances<'a>(
+    services: &'a [ServiceIdentity],
+    nodes: &'a [NodeIdentity],
+    templated: &'a [TemplatedPolicy],
+) -> impl Iterator<Item = Instance<'a>> {
+    let instance = |template, name, datacenters| Instance {
+        template,
+        name,
+        datacenters,
+    };
+    let services = services
+        .iter()
+        .map(move |it| instance(&template::SERVICE, &*it.name, &*it.datacenters));
+    let nodes = nodes.iter().map(move |it| {
+        instance(
+            &template::NODE,
+            &it.name,
+            std::slice::from_ref(&it.datacenter),
+        )
+    });
+    // A Consul primary may know more templates. They only ever grant, so skipping them is safe.
+    let templated = templated.iter().filter_map(move |it| {
+        let name = it.variables.as_ref().map_or("", |it| &it.name);
+        Some(instance(
+            Template::find(&it.template).ok()?,
+            name,
+            &it.datacenters,
+        ))
+    });
+    chain!(services, nodes, templated)
+}
+
+/// Validates identities and templated policies, and merges duplicates.
+pub(super) fn prepare_identities(
+    services: &mut Vec<ServiceIdentity>,
+    nodes: &mut Vec<NodeIdentity>,
+    templated: &mut Vec<TemplatedPolicy>,
+) -> Result<(), String> {
+    for policy in &mut *templated {
+        policy.id = Template::find(&policy.template)?.id();
+    }
+    for instance in instances(services, nodes, templated) {
+        instance.template.render(instance.name)?;
+        validate_datacenters(instance.datacenters)?;
+    }
+    services.sort_by(|left, right| left.name.cmp(&right.name));
+    services.dedup_by(|next, kept| {
+        next.name == kept.name && merge(&mut kept.datacenters, &next.datacenters)
+    });
+    nodes.sort_by_key(|it| (it.name.clone(), it.datacenter.clone()));
+    nodes.dedup();
+    let key = |it: &TemplatedPolicy| (it.id.clone(), it.variables.clone().map(|it| it.name));
+    templated.sort_by_key(key);
+    templated.dedup_by(|next, kept| {
+        key(next) == key(kept) && merge(&mut kept.datacenters, &next.datacenters)
+    });
+    Ok(())
+}
+
+/// Adds `more` to `datacenters`, and returns `true`. An empty list means all datacenters, so it
+/// wins: merging must not take permissions away.
+fn merge(datacenters: &mut Vec<String>, more: &[String]) -> bool {
+    let is_limited = !datacenters.is_empty() && !more.is_empty();
+    let both = chain(&*datacenters, more).filter(|_| is_limited);
+    *datacenters = both.cloned().sorted().dedup().collect();
+    true
+}
+
+pub(super) fn validate_datacenters(names: &[String]) -> Result<(), String> {
+    let parse = |name: &String| {
+        name.parse::<Datacenter>()
+            .map(drop)
+            .map_err(|it| it.to_string())
+    };
+    names.iter().try_for_each(parse)
+}
+
+/// Returns whether something that is limited to `datacenters` applies in `datacenter`.
+pub(super) fn applies_in(datacenters: &[String], datacenter: &str) -> bool {
+    datacenters.is_empty()
+        || datacenters
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(datacenter))
+}
+
+/// Replaces links by name with links by ID, and removes duplicates.
+pub(super) fn prepare_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) -> Result<(), String> {
+    let resolve = |link: &Link| {
+        let (row, what, key) = match &*link.id {
+            "" => (
+                acl.find_by_name(kind, &link.name.to_ascii_lowercase()),
+                "name",
+                &link.name,
+            ),
+            id => (acl.find(kind, &id.to_ascii_lowercase()), "ID", &link.id),
+        };
+        let noun = <&str>::from(kind).to_lowercase();
+        let row =
+            row.ok_or_else(|| format!("No such ACL {noun} with {what} {}", quote_truncated(key)))?;
+        Ok::<_, String>(row.value.0.id.to_string())
+    };
+    let ids: Vec<_> = links.iter().map(resolve).try_collect()?;
+    *links = ids.into_iter().unique().map(Link::to).collect();
+    Ok(())
+}
+
+/// Adds the current names to `links`, and drops those that lead nowhere.
+pub(super) fn name_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) {
+    // A policy and a role both have the two fields of a link.
+    let current = |link: &Link| decode(&acl.find(kind, &link.id)?.value.0.body).ok();
+    *links = links.iter().filter_map(current).collect();
+}
+
+impl Link {
+    /// Creates a link by ID.
+    pub fn to(id: String) -> Self {
+        Self {
+            id,
+            name: String::new(),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The objects of access control, with the fields of Consul's Go structs.
+//!
+//! Each is stored in the agent RPC encoding. Links to policies and roles are stored by ID. They are
+//! shown with the current name, and vanish with what they point to.
+
+mod auth_method;
+mod grants;
+mod policy;
+mod token;
+mod value;
+
+use std::fmt::Debug;
+
+use serde::Serialize;
+
+use herald_base::document::{Fields, quote_truncated};
+use herald_store::acl::{self as store, Acl, Kind, Mode, ObjectRow, Operation};
+use herald_wire::{Decode, Encode, decode, encode};
+
+pub use self::auth_method::{AuthMethod, BindingRule};
+pub use self::grants::{Link, NodeIdentity, ServiceIdentity, TemplateVariables, TemplatedPolicy};
+pub use self::policy::{MANAGEMENT_POLICY_ID, Policy, Role};
+pub use self::token::{ANONYMOUS_ID, ANONYMOUS_SECRET, HIDDEN_SECRET, Token};
+pub use self::value::{AnyValue, ContentHash, Digest, Time};
+
+/// The start of the IDs of built-in objects.
+const RESERVED_ID_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
+
+/// A token, policy, role, auth method or binding rule.
+pub trait Object:
+    Clone + Debug + Default + Encode + for<'a> Decode<'a> + Serialize + Send + Sync + 'static
+{
+    /// The kind under which the store has it.
+    const KIND: Kind;
+
+    /// Reads the object from a request body.
+    fn from_fields(fields: &mut Fields<'_>) -> Self;
+
+    /// Returns the field that identifies the object. It is empty for a new object whose ID the
+    /// server generates.
+    fn id(&self) -> &str;
+
+    /// Sets the field that identifies the object.
+    fn set_id(&mut self, id: String);
+
+    /// Returns the create index, the modify index and the hash.
+    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash);
+
+    /// Validates a write, and fills in what the server determines. `old` is the object that it
+    /// replaces.
+    ///
+    /// # Errors
+    /// The reason why the write is invalid.
+    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String>;
+
+    /// Returns what the store must know of the object, except for its ID and body.
+    fn keys(&self) -> store::Object;
+
+    /// Adds the current names to the object's links, and drops those that lead nowhere.
+    fn name_links(&mut self, _: &Acl) {}
+
+    /// Removes the large fields that lists do not show.
+    fn summarize(&mut self) {}
+
+    /// Decodes a stored object.
+    fn from_row(acl: &Acl, row: &ObjectRow) -> Self {
+        // This release or an earlier one wrote the body. An empty object would grant nothing.
+        let mut object: Self = decode(&row.value.0.body).unwrap_or_default();
+        let (create_index, modify_index, _) = object.versions();
+        (*create_index, *modify_index) = (row.value.1.0, row.modify_index.0);
+        object.name_links(acl);
+        object
+    }
+
+    /// Finds an object by ID, ignoring case.
+    fn find(acl: &Acl, id: &str) -> Option<Self> {
+        Some(Self::from_row(
+            acl,
+            acl.find(Self::KIND, &id.to_ascii_lowercase())?,
+        ))
+    }
+
+    /// Updates the hash after a change, and returns the operation that stores the object.
+    fn seal(&mut self, mode: Mode) -> Operation {
+        let (create_index, modify_index, hash) = self.versions();
+        (*create_index, *modify_index, *hash) = Default::default();
+        let content = encode(self);
+        *self.versions().2 = ContentHash::of(&content);
+        self.to_operation(mode)
+    }
+
+    /// Returns the operation that stores the object as it is.
+    fn to_operation(&self, mode: Mode) -> Operation {
+        let object = store::Object {
+            id: self.id().to_ascii_lowercase().into(),
+            body: encode(self).into(),
+            ..self.keys()
+        };
+        Operation::Put(Self::KIND, object, mode)
+    }
+}
+
+/// Returns the operations that create the built-in objects which `acl` lacks.
+pub fn missing_builtins(acl: &Acl) -> Vec<Operation> {
+    let policies = Policy::builtins().map(|mut it| it.seal(Mode::IfMissing));
+    let all = policies
+        .into_iter()
+        .chain([Token::anonymous().seal(Mode::IfMissing)]);
+    let is_missing = |it: &Operation| matches!(it, Operation::Put(kind, it, _) if acl.find(*kind, &it.id).is_none());
+    all.filter(is_missing).collect()
+}
+
+/// Returns whether `id` is that of a built-in object, which cannot be deleted.
+pub fn is_builtin(id: &str) -> bool {
+    id.starts_with(RESERVED_ID_PREFIX)
+}
+
+/// Returns a random UUID.
+pub fn new_id() -> String {
+    uuid::Uuid::new_v4().to_string()
+}
+
+/// Returns whether `text` is a UUID with hyphens.
+pub fn is_uuid(text: &str) -> bool {
+    text.parse::<uuid::fmt::Hyphenated>().is_ok()
+}
+
+/// Skips the fields that the server determines. Clients send back what they have read.
+fn skip_versions(fields: &mut Fields<'_>) {
+    fields.skip(&["CreateIndex", "ModifyIndex", "Hash"]);
+    fields.reject_unsupported(&["Namespace", "Partition"]);
+}
+
+/// Validates a name of at most `max_bytes`, which may contain up to `max_slashes` inside.
+fn validate_name(name: &str, max_bytes: usize, max_slashes: usize) -> Result<(), String> {
+    let is_valid = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'-' | b'_');
+    let mut parts = name.splitn(max_slashes + 1, '/');
+    if name.is_empty() {
+        Err("no Name is set".to_owned())
+    } else if name.len() > max_bytes {
+        Err(format!(
+            "invalid Name. Length must not exceed {max_bytes} characters"
+        ))
+    } else if parts.all(|part| !part.is_empty() && part.bytes().all(is_valid)) {
+        Ok(())
+    } else {
+        let slash = if max_slashes > 0 {
+            "a single '/', "
+        } else {
+            ""
+        };
+        Err(format!(
+            "invalid Name. Only alphanumeric characters, {slash}'-' and '_' are allowed"
+        ))
+    }
+}
+
+/// Rejects a name that belongs to another object than the one with `id`.
+fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<(), String> {
+    match acl.find_by_name(kind, &name.to_ascii_lowercase()) {
+        Some(row) if *row.value.0.id != *id => Err(format!(
+            "A {kind:?} with Name {} already exists",
+            quote_truncated(name)
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,190 @@
+//! Field types of the objects that need an encoding of their own.
+
+use std::fmt;
+
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
+use serde::{Serialize, Serializer};
+
+use herald_base::clock::Utc;
+use herald_base::document::from_field;
+use herald_base::msgpack::{Reader, Writer};
+use herald_types::Timestamp;
+use herald_wire::{Decode, DecodeError, Encode, json};
+
+/// Seconds from the year 1, where Go's times start, to 1970.
+const GO_EPOCH_OFFSET: u64 = 62_135_596_800;
+
+/// A time: RFC 3339 in JSON, and the binary form of Go's `time.Time` in the agent RPC. Zero is
+/// Go's zero time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Time(pub Timestamp);
+
+/// An opaque hash of an object's content, base64 in JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContentHash(pub Vec<u8>);
+
+/// A value with any structure.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct AnyValue(pub serde_json::Value);
+
+/// The SHA-256 digest of a token's secret. It displays as hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Digest([u8; 32]);
+
+impl Digest {
+    /// Hashes a secret.
+    pub fn of(secret: &str) -> Self {
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(digest(&SHA256, secret.as_bytes()).as_ref());
+        Self(bytes)
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        HEXLOWER.encode_write(&self.0, formatter)
+    }
+}
+
+impl ContentHash {
+    pub(super) fn of(content: &[u8]) -> Self {
+        Self(digest(&SHA256, content).as_ref().to_vec())
+    }
+}
+
+/// The layout is a version byte, seconds (8 bytes), nanoseconds (4) and the zone's offset in
+/// minutes (2), all big endian.
+impl Encode for Time {
+    fn write(&self, writer: &mut Writer<'_>) {
+        let Timestamp(milliseconds) = self.0;
+        let seconds = self
+            .0
+            .known()
+            .map_or(0, |_| milliseconds / 1_000 + GO_EPOCH_OFFSET);
+        let nanoseconds = (milliseconds % 1_000 * 1_000_000).to_be_bytes();
+        // An offset of -1 stands for UTC.
+        writer.bytes(
+            &[
+                &[1][..],
+                &seconds.to_be_bytes(),
+                &nanoseconds[4..],
+                &[0xff; 2],
+            ]
+            .concat(),
+        );
+    }
+}
+
+impl Decode<'_> for Time {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let bytes = reader.bytes()?;
+        let number = |range| {
+            let digits: &[u8] = bytes.get(range).unwrap_or_default();
+            digits
+                .iter()
+                .fold(0, |number, byte| number << 8 | u64::from(*byte))
+        };
+        let seconds = number(1..9).checked_sub(GO_EPOCH_OFFSET);
+        let to_milliseconds = |it: u64| {
+            it.saturating_mul(1_000)
+                .saturating_add(number(9..13) / 1_000_000)
+        };
+        Ok(Self(Timestamp(seconds.map_or(0, to_milliseconds))))
+    }
+}
+
+impl Serialize for Time {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match Utc::from_timestamp(self.0) {
+            Some(time) => out.collect_str(&time),
+            None => out.serialize_str("0001-01-01T00:00:00Z"),
+        }
+    }
+}
+
+impl Encode for ContentHash {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.bytes_or_nil(&self.0);
+    }
+}
+
+impl Decode<'_> for ContentHash {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self(reader.bytes()?.to_vec()))
+    }
+}
+
+impl Serialize for ContentHash {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&data_encoding::BASE64.encode(&self.0))
+    }
+}
+
+impl Encode for AnyValue {
+    fn write(&self, writer: &mut Writer<'_>) {
+        json::write(&self.0, writer);
+    }
+}
+
+impl Decode<'_> for AnyValue {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        // Skipping the value first enforces the limit on its depth.
+        Ok(Self(json::read(&mut Reader::new(reader.raw()?))?))
+    }
+}
+
+from_field! {
+    // Go's zero time counts as absent.
+    Time => |field| field.non_empty()?.parse("a string", |text| {
+        Utc::parse(text).ok_or("expected a time such as 2030-01-01T00:00:00Z")
+    })?.known().map(Self),
+    AnyValue => |field| field.deserialize().map(Self),
+}
+
+herald_base::if_test_support! {
+    const _: () = {
+        use herald_wire::schema::{NamedSchemas, Schema};
+        use serde_json::{Value, json};
+
+        impl Schema for Time {
+            fn schema(_: &mut NamedSchemas) -> Value {
+                json!({"type": "string", "format": "date-time"})
+            }
+        }
+
+        impl Schema for ContentHash {
+            fn schema(_: &mut NamedSchemas) -> Value {
+                json!({"type": "string", "contentEncoding": "base64"})
+            }
+        }
+
+        impl Schema for AnyValue {
+            fn schema(_: &mut NamedSchemas) -> Value {
+                json!({})
+            }
+        }
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_wire::{decode, encode};
+
+    use super::*;
+
+    #[test]
+    fn times_match_those_recorded_from_consul() {
+        let recorded = |hex: &str| encode(&&HEXLOWER.decode(hex.as_bytes()).unwrap()[..]);
+        assert_eq!(
+            encode(&Time::default()),
+            recorded("01000000000000000000000000ffff")
+        );
+        let time: Time = decode(&recorded("010000000ee294c033130c64bb0000")).unwrap();
+        assert_eq!(
+            time,
+            Time(Timestamp((0xe_e294_c033 - GO_EPOCH_OFFSET) * 1_000 + 319))
+        );
+        assert_eq!(decode(&encode(&time)), Ok(time));
+    }
+}

@@ -1,0 +1,170 @@
+//! What a call needs, and how a refusal is worded.
+
+use std::fmt;
+
+/// A type of resource that permissions apply to, named as in the rules of a policy.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    strum::Display,
+    strum::EnumCount,
+    strum::EnumString,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "lowercase")]
+pub enum Resource {
+    /// Tokens, policies and the other objects of access control.
+    Acl,
+    /// An agent, by the name of its node.
+    Agent,
+    /// A user event, by name.
+    Event,
+    /// A key.
+    Key,
+    /// The gossip keys.
+    Keyring,
+    /// A node, by name.
+    Node,
+    /// The Raft cluster, and views of the whole datacenter.
+    Operator,
+    /// A prepared query, by name.
+    Query,
+    /// A service, by name.
+    Service,
+    /// The sessions of a node, by the node's name.
+    Session,
+}
+
+/// A level of access. Each level includes those before it. If two rules are for the same name, the
+/// later variant wins, so `Deny` beats all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub enum Access {
+    /// Reading.
+    Read,
+    /// Listing the keys with a prefix. It matters only with `acl.enable_key_list_policy`.
+    List,
+    /// Writing.
+    Write,
+    /// No access at all. Only a rule has this level.
+    Deny,
+}
+
+/// Permission to access one resource. It displays as in Consul's errors: `'key:read' on "a/1"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Permission<'a> {
+    /// The type of resource.
+    pub resource: Resource,
+    /// The resource's name; empty for a type without names.
+    pub name: &'a str,
+    /// The level that is needed.
+    pub access: Access,
+    /// Whether access is needed to every name that starts with `name`.
+    pub is_tree: bool,
+    /// A node whose write permission is accepted instead.
+    pub or_node: Option<&'a str>,
+}
+
+/// An authorization failure. No state changed; a retry fails until the token's permissions change.
+/// Clients match on `ACL not found` and `Permission denied`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessDenied {
+    /// The token does not exist, or has expired.
+    #[error("ACL not found")]
+    UnknownToken,
+    /// The token that the call is about does not exist.
+    #[error("token does not exist: ACL not found")]
+    NoSuchToken,
+    /// No token exists yet.
+    #[error(
+        "ACL system must be bootstrapped before making any requests that require authorization: \
+         ACL not found"
+    )]
+    NotBootstrapped,
+    /// The call is refused for this reason, usually a missing permission.
+    #[error("Permission denied: {0}")]
+    Refused(String),
+}
+
+impl Resource {
+    /// Returns whether resources of this type have names.
+    pub fn is_named(self) -> bool {
+        !matches!(self, Self::Acl | Self::Keyring | Self::Operator)
+    }
+
+    /// Returns the permission to access `name` at the level `access`.
+    pub fn access(self, access: Access, name: &str) -> Permission<'_> {
+        Permission {
+            resource: self,
+            name,
+            access,
+            is_tree: false,
+            or_node: None,
+        }
+    }
+
+    /// Returns the permission to read `name`.
+    pub fn read(self, name: &str) -> Permission<'_> {
+        self.access(Access::Read, name)
+    }
+
+    /// Returns the permission to write `name`.
+    pub fn write(self, name: &str) -> Permission<'_> {
+        self.access(Access::Write, name)
+    }
+
+    /// Returns the permission to read all resources of this type.
+    pub fn read_all(self) -> Permission<'static> {
+        self.read("").for_tree()
+    }
+
+    /// Returns the permission to write all resources of this type.
+    pub fn write_all(self) -> Permission<'static> {
+        self.write("").for_tree()
+    }
+}
+
+impl Access {
+    /// Returns whether a rule with this level grants the level `needed`.
+    pub fn grants(self, needed: Self) -> bool {
+        self != Self::Deny && self >= needed
+    }
+}
+
+impl<'a> Permission<'a> {
+    /// Extends the permission to every name that starts with its name.
+    #[must_use]
+    pub fn for_tree(self) -> Self {
+        Self {
+            is_tree: true,
+            ..self
+        }
+    }
+
+    /// Accepts write permission on `node` instead.
+    #[must_use]
+    pub fn or_node(self, node: &'a str) -> Self {
+        Self {
+            or_node: Some(node),
+            ..self
+        }
+    }
+}
+
+impl fmt::Display for Permission<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "'{}:{}'", self.resource, self.access)?;
+        // The name comes from the caller, so bound what an error quotes.
+        let name = herald_types::excerpt::truncate_utf8(self.name, 512);
+        match (self.resource.is_named(), self.is_tree) {
+            (false, _) => Ok(()),
+            (true, false) => write!(formatter, " on {name:?}"),
+            (true, true) => write!(formatter, " on {name:?} and all names with that prefix"),
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! The merged rules of one token.
+//!
+//! For a name, an exact rule beats every prefix, and a longer prefix beats a shorter one, whatever
+//! they say. Among rules for the same name or prefix, `deny` wins, and otherwise the highest level.
+//! Without a rule, `acl.default_policy` decides.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use strum::{EnumCount as _, VariantArray as _};
+
+use herald_types::{NameRules, Timestamp, Visibility};
+
+use crate::dry_run::Recorder;
+use crate::object::ANONYMOUS_ID;
+use crate::permission::{Access, AccessDenied, Permission, Resource};
+use crate::rule::Rule;
+
+/// A rule with a description of where it comes from, such as `policy "web"`.
+pub(crate) type SourcedRule = (Rule, Arc<str>);
+
+/// What one token may do.
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct Permissions {
+    /// The token's accessor ID; `None` if access is not controlled, which allows everything.
+    pub accessor: Option<Arc<str>>,
+    /// When the token expires; zero for never.
+    pub expires: Timestamp,
+    /// Whether the token is valid in this datacenter only.
+    pub is_local: bool,
+    /// Whether this agent is notified of changes to the token. If not, it must poll.
+    pub is_watched: bool,
+    /// The IDs of the token's roles and policies, including those of its roles.
+    pub links: Vec<String>,
+    /// The hashes of the token and its links. It changes whenever one of them does.
+    pub fingerprint: Vec<u8>,
+    pub(crate) allows_by_default: bool,
+    pub(crate) checks_key_lists: bool,
+    pub(crate) recorder: Option<Recorder>,
+    rules: [NameRules<SourcedRule>; Resource::COUNT],
+    /// Whether rules make all names of a type readable, which spares large responses the lookups.
+    reads_all: [bool; Resource::COUNT],
+}
+
+/// The permissions with which one response is filtered. Clones share what they have observed.
+#[derive(Clone, Debug, derive_more::Deref)]
+pub struct Viewer {
+    #[deref(forward)]
+    permissions: Arc<Permissions>,
+    /// Whether something was hidden. An anonymous caller is not told.
+    has_hidden: Option<Arc<AtomicBool>>,
+}
+
+impl Permissions {
+    /// Returns the permissions of any caller while access is not controlled.
+    pub fn unrestricted() -> Self {
+        Self {
+            reads_all: [true; Resource::COUNT],
+            ..Self::default()
+        }
+    }
+
+    /// Merges `rules` into the permissions of the token `accessor`.
+    pub(crate) fn new(accessor: &str, rules: impl IntoIterator<Item = SourcedRule>) -> Self {
+        let mut merged = Self {
+            accessor: Some(accessor.into()),
+            ..Self::default()
+        };
+        for (rule, source) in rules {
+            let NameRules { exact, prefixes } = &mut merged.rules[rule.resource as usize];
+            let by_name = if rule.is_prefix { prefixes } else { exact };
+            let earlier = by_name.get(&rule.name);
+            if earlier.is_none_or(|(earlier, _)| earlier.access < rule.access) {
+                by_name.insert(rule.name.clone(), (rule, source));
+            }
+        }
+        for &resource in Resource::VARIANTS {
+            merged.reads_all[resource as usize] = merged.grants(resource.read_all());
+        }
+        merged
+    }
+
+    /// Returns whether the caller sent no token.
+    pub fn is_anonymous(&self) -> bool {
+        self.accessor.as_deref() == Some(ANONYMOUS_ID)
+    }
+
+    /// Returns whether the token has `permission`. During a dry run, this records a permission that
+    /// only the default policy grants.
+    #[inline]
+    pub fn allows(&self, permission: Permission<'_>) -> bool {
+        (permission.access == Access::Read && self.reads_all[permission.resource as usize])
+            || self.decide(permission, self.recorder.as_ref())
+    }
+
+    /// Like [`Permissions::allows`], but records nothing, since no call depends on the result.
+    pub fn would_allow(&self, permission: Permission<'_>) -> bool {
+        self.decide(permission, None)
+    }
+
+    /// Returns whether a rule grants `permission`, so that it does not depend on the default
+    /// policy.
+    pub fn grants(&self, permission: Permission<'_>) -> bool {
+        let rule = self.deciding_rule(permission);
+        rule.is_some_and(|(rule, _)| rule.access.grants(permission.access))
+    }
+
+    /// Requires all of `needed`.
+    ///
+    /// # Errors
+    /// [`AccessDenied::Refused`], which names the first missing permission and the accessor ID.
+    pub fn require(&self, needed: &[Permission<'_>]) -> Result<(), AccessDenied> {
+        let Some(missing) = needed.iter().find(|it| !self.allows(**it)) else {
+            return Ok(());
+        };
+        // The wording is Consul's; scripts and guides depend on it.
+        Err(AccessDenied::Refused(if self.is_anonymous() {
+            format!(
+                "anonymous token lacks permission {missing}. The anonymous token is used \
+                 implicitly when a request does not specify a token."
+            )
+        } else {
+            let accessor = self.accessor.as_deref().unwrap_or_default();
+            format!("token with AccessorID '{accessor}' lacks permission {missing}")
+        }))
+    }
+
+    /// Returns the rule that decides `permission`, and where it comes from. Returns `None` if the
+    /// default policy decides.
+    pub fn deciding_rule(&self, permission: Permission<'_>) -> Option<&(Rule, Arc<str>)> {
+        let rules = &self.rules[permission.resource as usize];
+        if !permission.is_tree {
+            return rules.find(permission.name);
+        }
+        // Any weaker rule within the tree refuses all of it, whether or not such names exist.
+        let mut within = rules.below(permission.name);
+        let weaker = within.find(|(rule, _)| !rule.access.grants(permission.access));
+        weaker.or_else(|| rules.find_prefix(permission.name))
+    }
+
+    /// Returns the services and nodes that the token may read, or `None` if it may read all.
+    pub fn visibility(&self) -> Option<Visibility> {
+        self.accessor.as_ref()?;
+        let [services, nodes] = [Resource::Service, Resource::Node].map(|resource| {
+            let rules = &self.rules[resource as usize];
+            let mut readable = rules.map(|(rule, _)| rule.access.grants(Access::Read));
+            // DNS decides without this token, so a dry run cannot see its lookups. Unless the token
+            // names what it may read, assume that it needs everything.
+            if let Some(recorder) = self.recorder.as_ref().filter(|_| !readable.allows_any()) {
+                recorder.record(resource.read_all());
+            }
+            let others = readable.prefixes.entry(Box::default());
+            others.or_insert(self.allows_by_default);
+            readable
+        });
+        (!(services.allows_all() && nodes.allows_all())).then_some(Visibility { services, nodes })
+    }
+
+    /// Returns the number of merged rules.
+    pub(crate) fn rule_count(&self) -> usize {
+        let rules = self.rules.iter();
+        rules.map(|it| it.exact.len() + it.prefixes.len()).sum()
+    }
+
+    fn decide(&self, permission: Permission<'_>, recorder: Option<&Recorder>) -> bool {
+        let writes_node = |node| self.grants(Resource::Node.write(node));
+        if self.accessor.is_none()
+            || (permission.access == Access::List && !self.checks_key_lists)
+            || permission.or_node.is_some_and(writes_node)
+        {
+            return true;
+        }
+        if let Some((rule, _)) = self.deciding_rule(permission) {
+            return rule.access.grants(permission.access);
+        }
+        // Otherwise anyone could create a management token before the cluster is closed.
+        let is_allowed = self.allows_by_default && permission.resource != Resource::Acl;
+        if let Some(recorder) = recorder.filter(|_| is_allowed) {
+            recorder.record(permission);
+        }
+        is_allowed
+    }
+}
+
+impl Viewer {
+    /// Creates a viewer that has hidden nothing yet.
+    pub fn new(permissions: Arc<Permissions>) -> Self {
+        let is_told = permissions.accessor.is_some() && !permissions.is_anonymous();
+        Self {
+            has_hidden: is_told.then(Arc::default),
+            permissions,
+        }
+    }
+
+    /// Returns whether to show what needs `permission`, and remembers if not.
+    #[inline]
+    pub fn allows(&self, permission: Permission<'_>) -> bool {
+        let is_allowed = self.permissions.allows(permission);
+        if let Some(has_hidden) = self.has_hidden.as_ref().filter(|_| !is_allowed) {
+            has_hidden.store(true, Ordering::Relaxed);
+        }
+        is_allowed
+    }
+
+    /// Returns whether the caller has a token of its own and something was hidden from it.
+    pub fn has_hidden(&self) -> bool {
+        (self.has_hidden.as_ref()).is_some_and(|it| it.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rule::parse;
+
+    fn permissions(policies: &[&str]) -> Permissions {
+        let rules = policies.iter().flat_map(|it| parse(it).unwrap().rules);
+        Permissions::new("a1", rules.map(|rule| (rule, Arc::default())))
+    }
+
+    #[test]
+    fn exact_rule_beats_prefixes_and_longest_prefix_beats_the_rest() {
+        let token = permissions(&[
+            r#"key_prefix "" { policy = "write" } key_prefix "a/b" { policy = "write" }"#,
+            r#"key_prefix "a/" { policy = "deny" } key "a/b/c" { policy = "read" }"#,
+        ]);
+        let writes = |name| token.allows(Resource::Key.write(name));
+        assert_eq!(
+            ["x", "A/1", "a/1", "a/b/1", "a/b/c"].map(writes),
+            [true, true, false, true, false]
+        );
+        assert!(token.allows(Resource::Key.read("a/b/c")));
+        assert!(!token.allows(Resource::Key.read("a/1")));
+    }
+
+    #[test]
+    fn deny_wins_for_the_same_name_and_otherwise_the_higher_level() {
+        let rule = |level| format!(r#"service "a" {{ policy = "{level}" }}"#);
+        for (levels, expected) in [(["read", "write"], true), (["deny", "write"], false)] {
+            let [first, second] = levels.map(rule);
+            for order in [[&*first, &*second], [&*second, &*first]] {
+                assert_eq!(
+                    permissions(&order).allows(Resource::Service.write("a")),
+                    expected
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn tree_needs_every_rule_within_it() {
+        let token = permissions(&[
+            r#"key_prefix "a/" { policy = "write" } key "a/b/c" { policy = "read" }"#,
+        ]);
+        let writes_tree = |name| token.allows(Resource::Key.write(name).for_tree());
+        assert_eq!(
+            ["a", "a/", "a/b/", "a/c/"].map(writes_tree),
+            [false, false, false, true]
+        );
+    }
+
+    #[test]
+    fn default_policy_never_grants_acl_and_operator_grants_nothing_else() {
+        let mut token = permissions(&[r#"operator = "write""#]);
+        assert!(!token.allows(Resource::Keyring.read("")));
+        token.allows_by_default = true;
+        assert!(token.allows(Resource::Keyring.write("")));
+        assert!(!token.allows(Resource::Acl.read("")));
+    }
+
+    #[test]
+    fn refusal_names_the_permission_and_the_accessor() {
+        let refusal = permissions(&[]).require(&[Resource::Service.write("web")]);
+        assert_eq!(
+            refusal.unwrap_err().to_string(),
+            r#"Permission denied: token with AccessorID 'a1' lacks permission 'service:write' on "web""#
+        );
+    }
+}

@@ -1,0 +1,277 @@
+//! The rules of a policy, in HCL or JSON.
+//!
+//! ```text
+//! key_prefix "app/" { policy = "write" }   service "web" { policy = "write" }   operator = "read"
+//! {"key_prefix": {"app/": {"policy": "write"}}, "operator": "read"}
+//! ```
+
+use std::fmt;
+
+use strum::VariantArray as _;
+
+use herald_base::document::{Entry, Node, Problem, Value, closest_match, hcl, quote_truncated};
+
+use crate::permission::{Access, Permission, Resource};
+
+/// Maximum length of a policy's rules, in bytes.
+pub const MAX_RULES_BYTES: usize = 256 * 1024;
+
+/// Resources of Consul's service mesh and enterprise edition. Their rules have no effect.
+const FOREIGN_RESOURCES: [&str; 5] = ["identity", "mesh", "namespace", "partition", "peering"];
+
+/// One rule. It displays as HCL.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rule {
+    /// The type of resource.
+    pub resource: Resource,
+    /// Whether `name` is a prefix. A type without names has the empty prefix.
+    pub is_prefix: bool,
+    /// The name or prefix.
+    pub name: Box<str>,
+    /// What the rule grants.
+    pub access: Access,
+}
+
+/// The content of a policy.
+#[derive(Debug, Default)]
+pub struct ParsedRules {
+    /// The rules, in the order in which they are written.
+    pub rules: Vec<Rule>,
+    /// The resources that Consul knows and herald ignores.
+    pub ignored: Vec<String>,
+    /// Resources that nobody knows. A new policy with one is rejected. Consul accepts them, so they
+    /// may occur in a policy that it stores.
+    pub unknown: Vec<Problem>,
+}
+
+/// Parses the rules of a policy.
+///
+/// # Errors
+/// The first syntax error or invalid rule, with its line.
+pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
+    let mut parsed = ParsedRules::default();
+    for entry in hcl::parse_unmerged("rules", text)?.entries() {
+        let key = entry.key.to_ascii_lowercase();
+        let stem = key.strip_suffix("_prefix").unwrap_or(&key);
+        let is_prefix = stem != key;
+        match stem.parse::<Resource>() {
+            Ok(resource) if resource.is_named() => {
+                for block in members(&entry.node, &key)? {
+                    let access = block_access(resource, block)?;
+                    let name = block.key.as_str().into();
+                    parsed.rules.push(Rule {
+                        resource,
+                        is_prefix,
+                        name,
+                        access,
+                    });
+                }
+            }
+            // Go's encoders write an unset resource as an empty string.
+            Ok(_) if matches!(&entry.node.value, Value::Text(text) if text.is_empty()) => {}
+            Ok(resource) if !is_prefix => parsed.rules.push(Rule {
+                resource,
+                is_prefix: true,
+                name: Box::default(),
+                access: level(&key, &entry.node)?,
+            }),
+            _ if FOREIGN_RESOURCES.contains(&stem) => {
+                if matches!(&*key, "mesh" | "peering") {
+                    level(&key, &entry.node)?;
+                }
+                parsed.ignored.push(key);
+            }
+            _ => parsed.unknown.push(unknown_resource(entry)),
+        }
+    }
+    Ok(parsed)
+}
+
+impl Rule {
+    /// Returns the permission that the rule grants.
+    pub fn permission(&self) -> Permission<'_> {
+        Permission {
+            is_tree: self.is_prefix,
+            ..self.resource.access(self.access, &self.name)
+        }
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            resource, access, ..
+        } = self;
+        if !resource.is_named() {
+            return write!(formatter, "{resource} = \"{access}\"");
+        }
+        let suffix = if self.is_prefix { "_prefix" } else { "" };
+        // HCL reads JSON's escapes. `$` is escaped too, since `${` would suspend them.
+        let name = serde_json::Value::from(&*self.name)
+            .to_string()
+            .replace('$', "\\u0024");
+        write!(
+            formatter,
+            "{resource}{suffix} {name} {{ policy = \"{access}\" }}"
+        )
+    }
+}
+
+/// Returns the members of an object. Tools that convert HCL to JSON wrap objects in lists.
+fn members<'a>(node: &'a Node, key: &str) -> Result<Vec<&'a Entry>, Problem> {
+    let objects = match &node.value {
+        Value::List(items) => items,
+        _ => std::slice::from_ref(node),
+    };
+    if objects
+        .iter()
+        .all(|it| matches!(it.value, Value::Object(_)))
+    {
+        return Ok(objects.iter().flat_map(Node::entries).collect());
+    }
+    let message = format!("expected a rule such as {key} \"name\" {{ policy = \"read\" }}");
+    Err(Problem::at(node.location.clone(), message))
+}
+
+/// Reads the block of one name, such as `"web" { policy = "write" }`.
+fn block_access(resource: Resource, block: &Entry) -> Result<Access, Problem> {
+    let (resource_name, mut access) = (resource.to_string(), None);
+    for field in members(&block.node, &resource_name)? {
+        match &*field.key.to_ascii_lowercase() {
+            "policy" => access = access.max(Some(level(&resource_name, &field.node)?)),
+            // Intentions belong to the service mesh.
+            "intentions" if resource == Resource::Service => {}
+            _ => {
+                let message = format!("unknown field {}", quote_truncated(&field.key));
+                return Err(Problem::at(field.location.clone(), message));
+            }
+        }
+    }
+    let message = || format!("{resource} {} has no policy", quote_truncated(&block.key));
+    access.ok_or_else(|| Problem::at(block.location.clone(), message()))
+}
+
+/// Reads the access level of a rule for `resource`.
+fn level(resource: &str, node: &Node) -> Result<Access, Problem> {
+    let text = match &node.value {
+        Value::Text(text) => text.as_str(),
+        _ => "",
+    };
+    let is_key = resource == "key";
+    let access = text.to_ascii_lowercase().parse().ok();
+    access
+        .filter(|it| is_key || *it != Access::List)
+        .ok_or_else(|| {
+            let (text, list) = (quote_truncated(text), if is_key { "list, " } else { "" });
+            let message =
+                format!("Invalid {resource} policy: {text}, expected read, {list}write or deny");
+            Problem::at(node.location.clone(), message)
+        })
+}
+
+fn unknown_resource(entry: &Entry) -> Problem {
+    let with_prefix = |it: &Resource| it.is_named().then(|| format!("{it}_prefix"));
+    let names = Resource::VARIANTS.iter();
+    let names: Vec<_> = names
+        .flat_map(|it| [Some(it.to_string()), with_prefix(it)])
+        .collect();
+    let names: Vec<_> = names.iter().flatten().map(String::as_str).collect();
+    let hint = match closest_match(&entry.key, &names) {
+        Some(name) => format!("did you mean {name}?"),
+        None => format!("expected one of {}", names.join(", ")),
+    };
+    let message = format!("unknown resource {}, {hint}", quote_truncated(&entry.key));
+    Problem::at(entry.location.clone(), message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> Vec<String> {
+        parse(text)
+            .unwrap()
+            .rules
+            .iter()
+            .map(Rule::to_string)
+            .collect()
+    }
+
+    #[test]
+    fn hcl_and_both_forms_of_json_give_the_same_rules() {
+        let expected = [
+            r#"key_prefix "a/" { policy = "list" }"#,
+            r#"operator = "read""#,
+        ];
+        for text in [
+            &expected.join("\n"),
+            r#"key_prefix = { "a/" = { policy = "list" } } operator = "READ""#,
+            r#"{"key_prefix": {"a/": {"policy": "list"}}, "operator": "read", "keyring": ""}"#,
+            r#"{"key_prefix": [{"a/": [{"policy": "list"}]}], "operator": "read"}"#,
+        ] {
+            assert_eq!(shown(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn repeated_rules_are_all_retained() {
+        let rules = [
+            r#"service "a" { policy = "deny" }"#,
+            r#"service "a" { policy = "write" }"#,
+        ];
+        assert_eq!(shown(&rules.join(" ")), rules);
+    }
+
+    #[test]
+    fn any_name_survives_printing_and_parsing() {
+        for name in ["", "a\"b\\c", "${x\"}", "\n\u{1}ä"] {
+            let (resource, access) = (Resource::Key, Access::Read);
+            let rule = Rule {
+                resource,
+                is_prefix: false,
+                name: name.into(),
+                access,
+            };
+            assert_eq!(parse(&rule.to_string()).unwrap().rules, [rule]);
+        }
+    }
+
+    #[test]
+    fn errors_name_the_line_and_the_reason() {
+        for (text, error) in [
+            (
+                "\nkey \"a\" {",
+                "rules:2: key: expected a key, found end of input",
+            ),
+            (
+                r#"node "a" { policy = "list" }"#,
+                r#"rules:1: Invalid node policy: "list", expected read, write or deny"#,
+            ),
+            (
+                r#"mesh = "bogus""#,
+                r#"rules:1: Invalid mesh policy: "bogus", expected read, write or deny"#,
+            ),
+            (
+                r#"key "a" { polcy = "read" }"#,
+                r#"rules:1: unknown field "polcy""#,
+            ),
+            (
+                r#"service "a" { intentions = "read" }"#,
+                r#"rules:1: service "a" has no policy"#,
+            ),
+            (
+                r#"key = "read""#,
+                r#"rules:1: expected a rule such as key "name" { policy = "read" }"#,
+            ),
+        ] {
+            assert_eq!(parse(text).unwrap_err().to_string(), error);
+        }
+        let parsed = parse(r#"keys "a" { policy = "read" } mesh = "read""#).unwrap();
+        let unknown = parsed.unknown[0].to_string();
+        assert_eq!(
+            unknown,
+            r#"rules:1: unknown resource "keys", did you mean key?"#
+        );
+        assert_eq!(parsed.ignored, ["mesh"]);
+    }
+}

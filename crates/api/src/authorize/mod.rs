@@ -1,0 +1,318 @@
+//! Enforces access control. Every permission check starts at [`Api::authorize`].
+//!
+//! A server resolves tokens from its state. A client agent forwards calls with their tokens, so the
+//! servers decide those. It resolves a token itself (see `remote`) only for what it serves itself:
+//! its own endpoints, cached reads and DNS.
+//!
+//! **Invariant**: a server does not refuse a token merely because it lags behind its leader.
+
+mod remote;
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{SetOnce, watch};
+use tokio::time::{sleep, timeout};
+
+use herald_acl::{AccessControl, AccessDenied, AuditEvent, Permission, Permissions, TokenKind};
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_store::acl::{Acl, Kind};
+use herald_types::{Consistency, Index, RequestContext, TokenSecret};
+
+pub(super) use self::remote::TokenWatches;
+use super::call::Api;
+use super::error::MethodError;
+use super::server::{Server, any_changed};
+
+/// How long a server tries to catch up with its leader before it refuses a call.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for asking the primary datacenter about an object that has not been replicated.
+pub(super) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a token is resolved again if no change of it would be reported.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a client agent that knows no server yet tries to resolve its DNS token.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The permissions of the DNS token, or why it has none. `None` until that is first known.
+pub type DnsPermissions = Option<Result<Arc<Permissions>, MethodError>>;
+
+/// Set once this server has stored the built-in objects and its initial management token.
+#[derive(Debug, Default)]
+pub(super) struct Initialized(pub(super) SetOnce<()>);
+
+impl Api {
+    /// Returns this agent's part of access control.
+    pub fn access(&self) -> &Arc<AccessControl> {
+        &self.config.access
+    }
+
+    /// Returns a context for the agent's own work, with its token for `kind`.
+    pub fn own_context(&self, kind: TokenKind) -> RequestContext {
+        RequestContext::with_token(self.access().tokens.get(kind))
+    }
+
+    /// Returns the caller's permissions, provided that they include all of `needed`.
+    ///
+    /// # Errors
+    /// [`MethodError::Denied`], or another error if a server has no state yet.
+    pub async fn authorize(
+        &self,
+        context: &RequestContext,
+        needed: &[Permission<'_>],
+    ) -> Result<Arc<Permissions>, MethodError> {
+        let access = self.access();
+        let servers = match self.local_forwarder() {
+            None => return self.server()?.authorize(context, needed).await,
+            Some(_) if !access.config.enabled => return Ok(Arc::clone(&access.unrestricted)),
+            Some(servers) => servers,
+        };
+        let token = context.token.as_ref();
+        let resolved = match access.resolve_recovery(token) {
+            Some(recovery) => Ok(Arc::new(recovery)),
+            None => Box::pin(self.caches.tokens.resolve(servers, token)).await,
+        };
+        count_denial(access, require(resolved, needed))
+    }
+
+    /// Waits until the caller's permissions may differ from `permissions`, which
+    /// [`Api::authorize`] returned for it.
+    pub async fn permissions_changed(&self, context: &RequestContext, permissions: &Permissions) {
+        match self.server() {
+            _ if !self.access().config.enabled => pending().await,
+            _ if !permissions.is_watched => sleep(POLL_INTERVAL).await,
+            Ok(server) => server.permissions_changed(context, permissions).await,
+            Err(_) => {
+                let changed = self
+                    .caches
+                    .tokens
+                    .changed(context.token.as_ref(), permissions);
+                until_expiry(permissions, changed).await;
+            }
+        }
+    }
+
+    /// Waits until the caller no longer has all of `needed`, and returns the refusal. This ends a
+    /// long request whose token is revoked.
+    pub async fn revoked(
+        &self,
+        context: &RequestContext,
+        needed: &[Permission<'_>],
+    ) -> MethodError {
+        loop {
+            match self.authorize(context, needed).await {
+                Ok(permissions) => self.permissions_changed(context, &permissions).await,
+                Err(refusal) => return refusal,
+            }
+        }
+    }
+
+    /// Starts to follow the permissions of the DNS token.
+    pub fn watch_dns_permissions(&self, tasks: &Tasks) -> watch::Receiver<DnsPermissions> {
+        let (api, (sender, receiver)) = (self.clone(), watch::channel(None));
+        tasks.spawn(async move {
+            let (mut tokens, mut previous) = (api.access().tokens.subscribe(), None);
+            loop {
+                tokens.mark_unchanged();
+                let context = api.own_context(TokenKind::Dns);
+                let resolved = api.authorize(&context, &[]).await;
+                // Until a server has spoken, queries wait as they do for the catalog.
+                let is_known = |error: &MethodError| error.is_unknown_token() || previous.is_some();
+                if resolved.as_ref().err().is_some_and(|it| !is_known(it)) {
+                    sleep(if api.known_servers() == Some(0) {
+                        STARTUP_POLL_INTERVAL
+                    } else {
+                        POLL_INTERVAL / 5
+                    })
+                    .await;
+                    continue;
+                }
+                let version = resolved.as_ref().ok().map(|it| it.fingerprint.clone());
+                let current = (context.token.clone(), version);
+                let earlier = previous.replace(current.clone());
+                if earlier.as_ref() != Some(&current) {
+                    sender.send_replace(Some(resolved.clone()));
+                    earlier.inspect(|_| api.access().dns_changes.send_replace(()));
+                }
+                let changed = async {
+                    match &resolved {
+                        Ok(permissions) => api.permissions_changed(&context, permissions).await,
+                        Err(_) => sleep(POLL_INTERVAL).await,
+                    }
+                };
+                tokio::select! {
+                    () = changed => {}
+                    _ = tokens.changed() => {}
+                }
+            }
+        });
+        receiver
+    }
+}
+
+impl Server {
+    /// [`Api::authorize`] on a server.
+    pub(super) async fn authorize(
+        &self,
+        context: &RequestContext,
+        needed: &[Permission<'_>],
+    ) -> Result<Arc<Permissions>, MethodError> {
+        let access = &self.config.access;
+        if !access.config.enabled {
+            return Ok(Arc::clone(&access.unrestricted));
+        }
+        // An empty table may only mean that the state is not loaded yet.
+        let is_loaded = self.reader.peek(|it| it.acl.last_change() != Index::ZERO);
+        if is_loaded && let Ok(permissions) = require(self.resolve(context), needed) {
+            return Ok(permissions);
+        }
+        // Box the rare path, to keep the future of every call small.
+        let resolved = Box::pin(self.resolve_after_catching_up(context)).await?;
+        count_denial(access, require(resolved, needed))
+    }
+
+    /// Resolves the caller's token from this server's current state.
+    pub(super) fn resolve(
+        &self,
+        context: &RequestContext,
+    ) -> Result<Arc<Permissions>, AccessDenied> {
+        let (access, token) = (&self.config.access, context.token.as_ref());
+        let permissions = self
+            .reader
+            .peek(|state| access.resolve(&state.acl, token))?;
+        // A local token of this datacenter is unknown in the one that the call comes from.
+        if permissions.is_local && context.crossed_wan {
+            return Err(AccessDenied::UnknownToken);
+        }
+        Ok(permissions)
+    }
+
+    /// Catches up with the leader, so that a write is not authorized by a token that has been
+    /// deleted, nor for an entry that has changed hands.
+    pub(super) async fn catch_up_for_write(&self) {
+        if self.config.access.config.enabled && !self.raft.status().is_leader() {
+            // Without a leader, the write itself waits for an election and reports the failure.
+            drop(self.raft.wait_until_fresh(Consistency::Default).await);
+        }
+    }
+
+    /// Records a write in the audit log, if there is one.
+    pub(super) async fn audit(
+        &self,
+        context: &RequestContext,
+        (operation, subject): (&str, &str),
+        permissions: &[String],
+        error: Option<&str>,
+    ) {
+        let access = &self.config.access;
+        let Some(log) = &access.audit else { return };
+        // A refused write has no author yet.
+        let resolved = self.resolve(context).ok().filter(|_| access.config.enabled);
+        let accessor = context
+            .author
+            .clone()
+            .or_else(|| resolved?.accessor.clone());
+        let (accessor, client) = (accessor.as_deref(), context.source);
+        log.record(AuditEvent {
+            accessor,
+            client,
+            operation,
+            subject,
+            permissions,
+            status: None,
+            error,
+        })
+        .await;
+    }
+
+    /// Resolves a token that may be newer than this server's state.
+    async fn resolve_after_catching_up(
+        &self,
+        context: &RequestContext,
+    ) -> Result<Result<Arc<Permissions>, AccessDenied>, MethodError> {
+        let (access, token) = (&self.config.access, context.token.as_ref());
+        if let Some(recovery) = access.resolve_recovery(token) {
+            return Ok(Ok(Arc::new(recovery)));
+        }
+        // Without a state, fail as any read would. Clients take a refusal to be permanent.
+        let meta = self.ensure_consistency(Consistency::Stale).await?;
+        if meta.known_leader {
+            let initialized = self.unreplicated_state::<Initialized>();
+            let caught_up = async {
+                initialized.0.wait().await;
+                self.raft.wait_until_fresh(Consistency::Default).await
+            };
+            // If this fails, the state at hand decides.
+            drop(timeout(CATCH_UP_TIMEOUT, caught_up).await);
+        }
+        let resolved = self.resolve(context);
+        // The token may be in the primary datacenter, and not replicated yet.
+        if matches!(resolved, Err(AccessDenied::UnknownToken))
+            && let Some(primary) = access.remote_primary()
+            && let Ok(servers) = self.remote(primary)
+        {
+            let context = RequestContext {
+                datacenter: Some(primary.clone()),
+                deadline: Some(PRIMARY_TIMEOUT),
+                ..RequestContext::with_token(context.token.clone())
+            };
+            if let Ok((permissions, _)) = remote::fetch(&servers, &context).await {
+                return Ok(Ok(Arc::new(permissions)));
+            }
+        }
+        Ok(resolved)
+    }
+
+    /// [`Api::permissions_changed`] on a server.
+    async fn permissions_changed(&self, context: &RequestContext, permissions: &Permissions) {
+        let accessor = permissions.accessor.as_deref().unwrap_or_default();
+        // Subscribe before resolving, or a change between the two would be missed.
+        let scopes = [Acl::scope(Kind::Token, accessor), Acl::rules_scope()];
+        let mut watchers = scopes.map(|scope| self.reader.watch(&scope.into()));
+        let changed = async {
+            // Most changes of rules concern other tokens.
+            while self
+                .resolve(context)
+                .is_ok_and(|it| it.fingerprint == permissions.fingerprint)
+            {
+                any_changed(&mut watchers).await;
+            }
+        };
+        until_expiry(permissions, changed).await;
+    }
+}
+
+/// Returns whether `token` is a local token of the datacenter whose objects are `acl`.
+pub(super) fn is_local_token(
+    access: &AccessControl,
+    acl: &Acl,
+    token: Option<&TokenSecret>,
+) -> bool {
+    access.config.enabled && access.resolve(acl, token).is_ok_and(|it| it.is_local)
+}
+
+fn require(
+    resolved: Result<Arc<Permissions>, AccessDenied>,
+    needed: &[Permission<'_>],
+) -> Result<Arc<Permissions>, AccessDenied> {
+    let permissions = resolved?;
+    permissions.require(needed)?;
+    Ok(permissions)
+}
+
+fn count_denial<T>(
+    access: &AccessControl,
+    result: Result<T, AccessDenied>,
+) -> Result<T, MethodError> {
+    Ok(result.inspect_err(|_| _ = access.denials.inc())?)
+}
+
+/// Waits for `changed`, or until the token expires.
+async fn until_expiry(permissions: &Permissions, changed: impl Future<Output = ()>) {
+    let left = permissions
+        .expires
+        .known()
+        .map(|it| it.0.saturating_sub(clock::timestamp().0));
+    drop(timeout(left.map_or(Duration::MAX, Duration::from_millis), changed).await);
+}

@@ -1,0 +1,249 @@
+//! Resolves tokens through servers, with the three calls that Consul's client agents use.
+//!
+//! A client agent keeps a blocking query open for each token in use. herald's servers answer it as
+//! soon as the token or any policy changes. Consul's do not do that for policies, so the query also
+//! ends after `acl.token_ttl`.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use herald_acl::object::{ANONYMOUS_SECRET, Digest, Policy, Role, Token};
+use herald_acl::{AccessDenied, DownPolicy, Permissions};
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_types::{Consistency, Index, RequestContext, TokenSecret};
+
+use crate::error::MethodError;
+use crate::forward::Forwarder;
+use crate::methods::acl::{Methods, ObjectRequest, TokenReply};
+use crate::wire::{Decode as _, decode, encode, response_field};
+
+/// Maximum number of watched tokens. Any further token is resolved at each use.
+const MAX_WATCHED: usize = 512;
+/// A token that has not been used for this long is no longer watched.
+const MAX_IDLE: Duration = Duration::from_secs(600);
+/// Timeout of each call, on top of a blocking query's wait.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before retrying a failed call.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Delay after a response that changed nothing, which bounds the rate of calls.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The tokens that a client agent watches.
+#[derive(Default, derive_more::Debug)]
+pub(crate) struct TokenWatches {
+    #[debug(skip)]
+    by_digest: Arc<Mutex<HashMap<Digest, Watched>>>,
+    /// Runs the watches. Without it, no token is watched.
+    pub(crate) tasks: OnceLock<Tasks>,
+}
+
+struct Watched {
+    /// The sender is dropped when the token is gone.
+    status: watch::Sender<Status>,
+    last_used: Instant,
+}
+
+struct Status {
+    permissions: Arc<Permissions>,
+    /// Since when calls have been failing.
+    failing_since: Option<Instant>,
+    /// Whether they have been failing for `acl.token_ttl`.
+    is_down: bool,
+}
+
+impl TokenWatches {
+    /// Returns the permissions of a token, or of the anonymous token.
+    pub(super) async fn resolve(
+        &self,
+        servers: &Forwarder,
+        token: Option<&TokenSecret>,
+    ) -> Result<Arc<Permissions>, AccessDenied> {
+        let (access, digest) = (&servers.config.access, digest(token));
+        let watched = self.by_digest.lock().get_mut(&digest).map(|watched| {
+            watched.last_used = clock::now();
+            let status = watched.status.borrow();
+            (Arc::clone(&status.permissions), status.is_down)
+        });
+        let context = RequestContext::with_token(token.cloned());
+        let failure = match watched {
+            Some((it, _))
+                if it
+                    .expires
+                    .known()
+                    .is_some_and(|it| it <= clock::timestamp()) =>
+            {
+                return Err(AccessDenied::UnknownToken);
+            }
+            Some((_, true)) if access.config.down_policy != DownPolicy::ExtendCache => {
+                "no server responds".to_owned()
+            }
+            Some((permissions, _)) => return Ok(permissions),
+            None => match fetch(servers, &context).await {
+                Ok(fetched) => return Ok(self.watch(servers, context, fetched)),
+                Err(MethodError::Denied(denied)) => return Err(denied),
+                Err(error) => error.to_string(),
+            },
+        };
+        match access.config.down_policy {
+            DownPolicy::Allow => Ok(Arc::clone(&access.unrestricted)),
+            _ => Err(AccessDenied::Refused(format!(
+                "the token cannot be resolved: {failure}"
+            ))),
+        }
+    }
+
+    /// Waits until a token's permissions are no longer `permissions`, or the servers are down.
+    pub(super) async fn changed(&self, token: Option<&TokenSecret>, permissions: &Permissions) {
+        let status = self
+            .by_digest
+            .lock()
+            .get(&digest(token))
+            .map(|it| it.status.subscribe());
+        let Some(mut status) = status else { return };
+        let was_down = status.borrow().is_down;
+        let has_changed = |it: &Status| {
+            it.permissions.fingerprint != permissions.fingerprint || it.is_down != was_down
+        };
+        // An error means that the token is gone, which is a change too.
+        drop(status.wait_for(has_changed).await);
+    }
+
+    /// Starts to watch a token that was just fetched, if there is room for it.
+    fn watch(
+        &self,
+        servers: &Forwarder,
+        context: RequestContext,
+        (mut permissions, index): (Permissions, Index),
+    ) -> Arc<Permissions> {
+        let (digest, mut by_digest) = (digest(context.token.as_ref()), self.by_digest.lock());
+        let tasks = self.tasks.get().filter(|_| by_digest.len() < MAX_WATCHED);
+        permissions.is_watched = tasks.is_some();
+        let permissions = Arc::new(permissions);
+        // A concurrent call may have started the watch.
+        if let Some(tasks) = tasks.filter(|_| !by_digest.contains_key(&digest)) {
+            let status = watch::Sender::new(Status {
+                permissions: Arc::clone(&permissions),
+                failing_since: None,
+                is_down: false,
+            });
+            let last_used = clock::now();
+            by_digest.insert(
+                digest,
+                Watched {
+                    status: status.clone(),
+                    last_used,
+                },
+            );
+            let (by_digest, servers) = (Arc::clone(&self.by_digest), servers.clone());
+            tasks.spawn(async move {
+                let is_used = || {
+                    by_digest
+                        .lock()
+                        .get(&digest)
+                        .is_some_and(|it| it.last_used.elapsed() < MAX_IDLE)
+                };
+                follow(&servers, (context, index), &status, is_used).await;
+                by_digest.lock().remove(&digest);
+            });
+        }
+        permissions
+    }
+}
+
+/// Keeps `status` up to date, starting after `index`, until the token is gone or unused.
+async fn follow(
+    servers: &Forwarder,
+    (mut context, index): (RequestContext, Index),
+    status: &watch::Sender<Status>,
+    is_used: impl Fn() -> bool,
+) {
+    let ttl = servers.config.access.config.token_ttl;
+    (context.index, context.wait) = (Some(index), Some(ttl.max(RETRY_DELAY)));
+    // While the servers are down, a token that is dropped could not be resolved again.
+    while is_used() || status.receiver_count() > 0 || context.index.is_none() {
+        match fetch(servers, &context).await {
+            Ok((mut permissions, index)) => {
+                (context.index, permissions.is_watched) = (Some(index), true);
+                let is_unchanged =
+                    status.borrow().permissions.fingerprint == permissions.fingerprint;
+                status.send_replace(Status {
+                    permissions: Arc::new(permissions),
+                    failing_since: None,
+                    is_down: false,
+                });
+                if is_unchanged {
+                    sleep(MIN_INTERVAL).await;
+                }
+            }
+            Err(MethodError::Denied(_)) => return,
+            Err(error) => {
+                tracing::debug!("failed to refresh a token: {error}");
+                // The next call does not block, so that it shows at once whether servers are back.
+                context.index = None;
+                status.send_modify(|it| {
+                    it.is_down = it.failing_since.get_or_insert_with(clock::now).elapsed() >= ttl;
+                });
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Fetches the caller's token with its roles and policies, and compiles them. With an index in
+/// `context`, first waits for a change. Also returns the index to wait for next.
+///
+/// # Errors
+/// [`MethodError::Denied`] only if the servers have answered that the token is unusable.
+pub(super) async fn fetch(
+    servers: &Forwarder,
+    context: &RequestContext,
+) -> Result<(Permissions, Index), MethodError> {
+    let secret = context.token.as_deref().unwrap_or(ANONYMOUS_SECRET);
+    let mut context = RequestContext {
+        token: Some(secret.into()),
+        consistency: Consistency::Stale,
+        deadline: context.deadline.or(Some(CALL_TIMEOUT)),
+        ..context.clone()
+    };
+    let fetched = async {
+        let request = encode(&ObjectRequest::for_secret(secret));
+        let reply: TokenReply = decode(&servers.read(&context, Token::READ, &request).await?)?;
+        let is_ours = reply.source_datacenter == servers.config.datacenter.as_str();
+        let token = reply.token.filter(|it| is_ours || !it.is_local);
+        let token = token.ok_or(AccessDenied::UnknownToken)?;
+        context.index = None;
+        let role_ids = token.roles.iter().map(|it| it.id.clone()).collect();
+        let roles = fetch_linked::<Role>(servers, &context, role_ids).await?;
+        let policies = fetch_linked::<Policy>(servers, &context, token.policy_ids(&roles)).await?;
+        let permissions = servers.config.access.compile(&token, &roles, &policies)?;
+        Ok::<_, MethodError>((permissions, Index(reply.index.max(1))))
+    };
+    // Any other refusal means that the token's links changed between the calls; a retry succeeds.
+    fetched.await.map_err(|error| match error {
+        _ if error.is_unknown_token() => AccessDenied::UnknownToken.into(),
+        error => error,
+    })
+}
+
+async fn fetch_linked<T: Methods>(
+    servers: &Forwarder,
+    context: &RequestContext,
+    ids: Vec<String>,
+) -> Result<Vec<T>, MethodError> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let request = encode(&ObjectRequest::for_ids(T::KIND, ids));
+    let reply = servers.read(context, T::RESOLVE, &request).await?;
+    Ok(Vec::read(&mut response_field(&reply, T::LIST_FIELD)?)?)
+}
+
+fn digest(token: Option<&TokenSecret>) -> Digest {
+    Digest::of(token.map_or(ANONYMOUS_SECRET, |it| it))
+}

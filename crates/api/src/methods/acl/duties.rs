@@ -1,0 +1,105 @@
+//! The background tasks of access control.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use herald_acl::DefaultPolicy;
+use herald_acl::object::{Object as _, Token, missing_builtins};
+use herald_base::task::Tasks;
+use herald_store::acl::{Kind, Mode, Operation};
+use herald_types::{Consistency, RequestContext};
+
+use super::{dry_run, replication};
+use crate::authorize::Initialized;
+use crate::server::Server;
+use crate::{Api, MethodError};
+
+/// Delay before retrying a failed initialization.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How often the leader deletes expired tokens. They stop working at their expiry time regardless.
+const REAP_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of tokens that one command deletes.
+const MAX_DELETIONS: usize = 256;
+
+impl Api {
+    /// Starts the background tasks of access control, if ACLs are enabled.
+    pub fn start_acl_tasks(&self, tasks: &Tasks) {
+        start(self, tasks);
+    }
+}
+
+fn start(api: &Api, tasks: &Tasks) {
+    let config = &api.access().config;
+    if config.enabled && config.default_policy == DefaultPolicy::Allow {
+        tasks.spawn(dry_run::report_findings(api.clone()));
+    }
+    let Some(server) = api.server().ok().filter(|_| config.enabled).cloned() else {
+        return;
+    };
+    let api = api.clone();
+    tasks.spawn(async move {
+        // Every server does this, since the leader may not have ACLs enabled yet.
+        let mut has_warned = false;
+        while let Err(error) = initialize(&server).await {
+            if matches!(error, MethodError::UnknownKind(_)) && !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!("ACLs cannot be used until all servers are upgraded: {error}");
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        _ = server.unreplicated_state::<Initialized>().0.set(());
+        let mut status = server.raft.subscribe_status();
+        while status.wait_for(|it| it.is_leader()).await.is_ok() {
+            tokio::select! {
+                _ = async { tokio::join!(reap_expired_tokens(&server), replication::run(&api, &server)) } => {}
+                _ = status.wait_for(|it| !it.is_leader()) => {}
+            }
+        }
+    });
+}
+
+/// Stores the built-in objects and the configured management token, unless they exist.
+async fn initialize(server: &Server) -> Result<(), MethodError> {
+    server.ensure_consistency(Consistency::Default).await?;
+    let (access, state) = (&server.config.access, server.reader.state());
+    let mut operations = missing_builtins(&state.acl);
+    let secret = access.config.initial_management.as_ref();
+    // A secondary datacenter gets its management tokens by replication.
+    if let Some(secret) = secret.filter(|_| access.remote_primary().is_none())
+        && access.resolve(&state.acl, Some(secret)).is_err()
+    {
+        let mut token = Token::management("Initial Management Token");
+        token.secret = secret.to_string();
+        operations.extend([Operation::Bootstrap(None), token.seal(Mode::IfMissing)]);
+    }
+    if !operations.is_empty() {
+        server
+            .commit(&RequestContext::default(), operations)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Deletes expired tokens. Never returns.
+async fn reap_expired_tokens(server: &Server) {
+    loop {
+        let deletions: Vec<_> = server.reader.peek(|state| {
+            let tokens = state.acl.all(Kind::Token).map(|it| &it.value.0);
+            let expired = tokens
+                .filter(|it| Token::has_expired(it))
+                .take(MAX_DELETIONS);
+            expired
+                .map(|it| Operation::Delete(Kind::Token, it.id.clone()))
+                .collect()
+        });
+        // After a failure, the next round finds the same tokens.
+        if deletions.is_empty()
+            || server
+                .commit(&RequestContext::default(), deletions)
+                .await
+                .is_err()
+        {
+            sleep(REAP_INTERVAL).await;
+        }
+    }
+}

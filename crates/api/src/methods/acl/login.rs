@@ -1,0 +1,262 @@
+//! Methods that create a token for a caller without one, and the logout that deletes it.
+
+use herald_acl::login::{JwtConfig, KeyCache, bind};
+use herald_acl::object::{
+    AuthMethod, Digest, Object as _, Token, is_builtin, is_uuid, missing_builtins,
+};
+use herald_acl::{AccessDenied, Permission};
+use herald_store::acl::{AclError, Kind, Mode, Operation};
+use herald_store::{State, StoreError};
+use herald_types::{Consistency, Index, Meta, RequestContext};
+
+use super::write::{belongs_to_primary, invalid, store};
+use crate::MethodError;
+use crate::method::{Enforcement, Write};
+use crate::server::Server;
+use crate::wire::{Map, Text, decode, encode, record};
+
+record! {
+    /// The secret that the first token is to have, or empty for a random one.
+    BootstrapRequest {
+        "BootstrapSecret" secret: String [rpc_omit_zero],
+    }
+
+    /// A login, as the agent RPC wraps it.
+    LoginEnvelope<'a> {
+        "Auth" auth: LoginRequest<'a>,
+    }
+
+    /// A login. `Meta` becomes part of the token's description.
+    LoginRequest<'a> {
+        "AuthMethod" auth_method: Text<'a>,
+        "BearerToken" bearer_token: Text<'a>,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+    }
+}
+
+/// Creates the first management token. The field is its secret, or empty for a random one.
+#[derive(derive_more::Debug)]
+pub struct Bootstrap(#[debug(skip)] pub String);
+
+impl Write for Bootstrap {
+    const METHOD: &'static str = "ACL.BootstrapTokens";
+    const ENFORCEMENT: Enforcement = Enforcement::None;
+    type Request<'a> = BootstrapRequest;
+    type Reply = Token;
+
+    fn new(request: BootstrapRequest) -> Result<Self, MethodError> {
+        Ok(Self(request.secret))
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        encode(&BootstrapRequest {
+            secret: self.0.clone(),
+        })
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        Vec::new()
+    }
+
+    fn needs_primary(&self, _: &State) -> bool {
+        true
+    }
+
+    fn outcome(token: &Token) -> Result<&str, String> {
+        Ok(&token.accessor)
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
+        // The reset file is on the leader.
+        if let Some(reply) = server
+            .call_leader(context, Self::METHOD, || self.encode_request())
+            .await?
+        {
+            return Ok(decode(&reply)?);
+        }
+        let access = &server.config.access;
+        let mut token = Token::management("Bootstrap Token (Global Management)");
+        if is_uuid(&self.0) && !is_builtin(&self.0) {
+            token.secret = self.0;
+        } else if !self.0.is_empty() {
+            return Err(invalid(Kind::Token, "BootstrapSecret is not a valid UUID"));
+        }
+        let file = access.bootstrap_reset_file.clone();
+        let text = tokio::task::spawn_blocking(move || std::fs::read_to_string(file?).ok()).await;
+        let reset = text
+            .ok()
+            .flatten()
+            .and_then(|it| it.trim().parse().ok())
+            .map(Index);
+        let mut operations = server.reader.peek(|it| missing_builtins(&it.acl));
+        // A configured management token closes the bootstrap, even if it is not stored yet.
+        operations.extend(
+            access
+                .config
+                .initial_management
+                .as_ref()
+                .map(|_| Operation::Bootstrap(None)),
+        );
+        operations.push(Operation::Bootstrap(Some(reset.unwrap_or_default())));
+        let token = match store(server, context, (token, Mode::Create), operations).await {
+            Err(MethodError::Rejected(StoreError::Acl(closed @ AclError::Bootstrapped(_)))) => {
+                return Err(AccessDenied::Refused(closed.to_string()).into());
+            }
+            stored => stored?,
+        };
+        if let Some(file) = access
+            .bootstrap_reset_file
+            .clone()
+            .filter(|_| reset.is_some())
+        {
+            // A file that remains does no harm, because the reset index has changed.
+            drop(tokio::task::spawn_blocking(|| std::fs::remove_file(file)).await);
+        }
+        tracing::info!(accessor = %token.accessor, "ACL bootstrap created a management token");
+        Ok(token)
+    }
+}
+
+/// Exchanges a JWT for a new token. The caller's own token is ignored.
+#[derive(derive_more::Debug)]
+pub struct Login {
+    auth_method: String,
+    #[debug(skip)]
+    bearer_token: String,
+    meta: Meta,
+}
+
+impl Login {
+    /// Validates a login.
+    ///
+    /// # Errors
+    /// The metadata exceeds its limits.
+    pub fn from_request(request: LoginRequest<'_>) -> Result<Self, MethodError> {
+        let pairs = request.meta.into_iter().flat_map(|it| it.0);
+        let meta = Meta::validated(
+            pairs
+                .map(|(key, value)| (key.into_owned(), value.into_owned()))
+                .collect::<Vec<_>>(),
+        );
+        Ok(Self {
+            auth_method: request.auth_method.into_owned(),
+            bearer_token: request.bearer_token.trim().to_owned(),
+            meta: meta.map_err(|error| MethodError::Invalid(format!("Invalid Meta: {error}")))?,
+        })
+    }
+}
+
+impl Write for Login {
+    const METHOD: &'static str = "ACL.Login";
+    const ENFORCEMENT: Enforcement = Enforcement::None;
+    type Request<'a> = LoginEnvelope<'a>;
+    type Reply = Token;
+
+    fn new(request: LoginEnvelope<'_>) -> Result<Self, MethodError> {
+        Self::from_request(request.auth)
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        let auth = LoginRequest {
+            auth_method: self.auth_method.as_str().into(),
+            bearer_token: self.bearer_token.as_str().into(),
+            meta: crate::wire::meta_to_wire(&self.meta),
+        };
+        encode(&LoginEnvelope { auth })
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        Vec::new()
+    }
+
+    fn subject(&self) -> String {
+        self.auth_method.clone()
+    }
+
+    fn outcome(token: &Token) -> Result<&str, String> {
+        Ok(&token.accessor)
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
+        server.ensure_consistency(Consistency::Default).await?;
+        let method = server
+            .reader
+            .peek(|it| AuthMethod::find(&it.acl, &self.auth_method));
+        let method = method.ok_or(AccessDenied::UnknownToken)?;
+        let verified = async {
+            let keys = server.unreplicated_state::<KeyCache>();
+            let claims = JwtConfig::new(&method.config)?
+                .verify(&self.bearer_token, &keys)
+                .await?;
+            let datacenter = server.config.datacenter.as_str();
+            server
+                .reader
+                .peek(|it| bind(&it.acl, &method, &claims, datacenter))
+        };
+        let mut token = verified.await.map_err(AccessDenied::Refused)?;
+        if !self.meta.is_empty() {
+            let meta: serde_json::Value = self.meta.iter().collect();
+            token.description = format!("{}: {meta}", token.description);
+        }
+        store(server, context, (token, Mode::Create), Vec::new()).await
+    }
+}
+
+/// Deletes the caller's token, which must come from a login.
+#[derive(Debug)]
+pub struct Logout;
+
+impl Write for Logout {
+    const METHOD: &'static str = "ACL.Logout";
+    type Request<'a> = ();
+    type Reply = bool;
+
+    fn new((): ()) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        encode(&())
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        Vec::new()
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<bool, MethodError> {
+        let secret = context.token.as_ref().ok_or(AccessDenied::UnknownToken)?;
+        let state = server.reader.state();
+        let row = state
+            .acl
+            .find_by_name(Kind::Token, &Digest::of(secret).to_string());
+        if let Some(primary) = server.config.access.remote_primary()
+            && !context.crossed_wan
+            && row.is_none_or(|it| belongs_to_primary(&state.acl, Kind::Token, &it.value.0.id))
+        {
+            let context = RequestContext {
+                datacenter: Some(primary.clone()),
+                ..context.clone()
+            };
+            return Ok(decode(
+                &server
+                    .remote(primary)?
+                    .write(&context, Self::METHOD, &encode(&()))
+                    .await?,
+            )?);
+        }
+        let not_from_login =
+            || AccessDenied::Refused("only a token from a login can log out".to_owned());
+        let token = &row
+            .filter(|it| !it.value.0.auth_method.is_empty())
+            .ok_or_else(not_from_login)?
+            .value
+            .0;
+        server
+            .commit(
+                context,
+                vec![Operation::Delete(Kind::Token, token.id.clone())],
+            )
+            .await?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,307 @@
+//! Writes of objects. They need `acl:write`.
+//!
+//! Every message about invalid input starts with `Invalid`, by which a client agent recognises it.
+
+use std::any::Any;
+use std::fmt::Display;
+use std::marker::PhantomData;
+
+use herald_acl::login::JwtConfig;
+use herald_acl::object::{AuthMethod, Object as _, Token, is_builtin, is_uuid, new_id};
+use herald_acl::{Permission, Resource};
+use herald_base::document::quote_truncated;
+use herald_store::State;
+use herald_store::acl::{Acl, Kind, Mode, Operation};
+use herald_types::RequestContext;
+
+use super::read::is_live;
+use super::{Methods, ObjectRequest, SetRequest, is_replicated};
+use crate::MethodError;
+use crate::method::Write;
+use crate::server::Server;
+use crate::wire::{Encoded, encode};
+
+/// Maximum size of one object, in bytes.
+const MAX_OBJECT_BYTES: usize = 512 * 1024;
+/// Maximum memory of all objects, in bytes. That is about 300,000 tokens.
+const MAX_TABLE_BYTES: u64 = 256 << 20;
+
+/// Creates an object, or replaces the one that has its ID. The reply is the stored object.
+#[derive(Debug)]
+pub struct Set<T> {
+    /// The object. The server generates its ID if that is empty.
+    pub object: T,
+    /// Whether a token is new although it has an accessor ID.
+    pub is_new: bool,
+}
+
+impl<T: Methods> Write for Set<T> {
+    const METHOD: &'static str = T::SET;
+    type Request<'a> = SetRequest;
+    type Reply = T;
+
+    fn new(mut request: SetRequest) -> Result<Self, MethodError> {
+        Ok(Self {
+            object: T::slot(&mut request).take().unwrap_or_default(),
+            is_new: request.is_new && T::KIND == Kind::Token,
+        })
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        let mut request = SetRequest {
+            is_new: self.is_new,
+            ..SetRequest::default()
+        };
+        *T::slot(&mut request) = Some(self.object.clone());
+        encode(&request)
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        vec![Resource::Acl.write("")]
+    }
+
+    fn needs_primary(&self, state: &State) -> bool {
+        match self.object.id() {
+            id if !self.is_new && !id.is_empty() => belongs_to_primary(&state.acl, T::KIND, id),
+            _ => is_replicated(T::KIND) && !self.object.keys().is_local,
+        }
+    }
+
+    fn outcome(object: &T) -> Result<&str, String> {
+        Ok(object.id())
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<T, MethodError> {
+        let (mut object, state) = (self.object, server.reader.state());
+        // An auth method is named by the caller, and is created or replaced by the same request.
+        let is_named = T::KIND == Kind::AuthMethod;
+        let is_new = self.is_new || object.id().is_empty();
+        let id = if object.id().is_empty() {
+            new_id()
+        } else {
+            object.id().to_ascii_lowercase()
+        };
+        if !is_named {
+            object.set_id(id.clone());
+        }
+        let old = state.acl.find(T::KIND, &id);
+        let old = old
+            .filter(|it| !is_new && is_live(it))
+            .map(|row| T::from_row(&state.acl, row));
+        if old.is_none() && !is_new && !is_named {
+            return Err(invalid(T::KIND, not_found(T::KIND, &id)));
+        }
+        let prepared = object.prepare(old.as_ref(), &state.acl);
+        prepared.map_err(|reason| invalid(T::KIND, reason))?;
+        if let Some(method) = (&object as &dyn Any).downcast_ref() {
+            let checked = check_auth_method(method, server).await;
+            checked.map_err(|reason| invalid(T::KIND, reason))?;
+        }
+        let mode = if old.is_some() {
+            Mode::Update
+        } else {
+            Mode::Create
+        };
+        store(server, context, (object, mode), Vec::new()).await
+    }
+}
+
+/// Creates a token with the permissions and the expiry time of another.
+#[derive(Debug)]
+pub struct CloneToken {
+    /// The accessor ID of the original.
+    pub accessor: String,
+    /// The new token's description; empty for that of the original.
+    pub description: String,
+}
+
+impl Write for CloneToken {
+    const METHOD: &'static str = "ACL.TokenClone";
+    type Request<'a> = SetRequest;
+    type Reply = Token;
+
+    fn new(request: SetRequest) -> Result<Self, MethodError> {
+        let Token {
+            accessor,
+            description,
+            ..
+        } = request.token.unwrap_or_default();
+        Ok(Self {
+            accessor,
+            description,
+        })
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        let (accessor, description) = (self.accessor.clone(), self.description.clone());
+        let token = Some(Token {
+            accessor,
+            description,
+            ..Token::default()
+        });
+        encode(&SetRequest {
+            token,
+            ..SetRequest::default()
+        })
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        vec![Resource::Acl.write("")]
+    }
+
+    fn needs_primary(&self, state: &State) -> bool {
+        belongs_to_primary(&state.acl, Kind::Token, &self.accessor)
+    }
+
+    fn outcome(token: &Token) -> Result<&str, String> {
+        Ok(&token.accessor)
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
+        let original = server
+            .reader
+            .peek(|it| Token::find(&it.acl, &self.accessor));
+        let original = original.filter(|it| !Token::has_expired(&it.keys()));
+        let original = original.ok_or(herald_acl::AccessDenied::NoSuchToken)?;
+        if !original.auth_method.is_empty() {
+            return Err(invalid(
+                Kind::Token,
+                "Cannot clone a token created from an auth method",
+            ));
+        }
+        let description = Some(&self.description).filter(|it| !it.is_empty());
+        let Token {
+            accessor,
+            secret,
+            description,
+            created,
+            ..
+        } = Token::new(description.unwrap_or(&original.description));
+        let token = Token {
+            accessor,
+            secret,
+            description,
+            created,
+            ..original
+        };
+        store(server, context, (token, Mode::Create), Vec::new()).await
+    }
+}
+
+/// Deletes an object. Only a missing policy or role is an error: Vault revokes a lease by deleting
+/// its token, and would retry for ever.
+#[derive(Debug)]
+pub struct Delete<T>(String, PhantomData<T>);
+
+impl<T: Methods> Write for Delete<T> {
+    const METHOD: &'static str = T::DELETE;
+    type Request<'a> = ObjectRequest;
+    type Reply = Encoded;
+
+    fn new(mut request: ObjectRequest) -> Result<Self, MethodError> {
+        Ok(Self(request.id(T::KIND).to_ascii_lowercase(), PhantomData))
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        encode(&ObjectRequest::for_id(T::KIND, &self.0))
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        vec![Resource::Acl.write("")]
+    }
+
+    fn needs_primary(&self, state: &State) -> bool {
+        belongs_to_primary(&state.acl, T::KIND, &self.0)
+    }
+
+    fn subject(&self) -> String {
+        self.0.clone()
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
+        let (kind, id) = (T::KIND, &*self.0);
+        let exists = server.reader.peek(|it| it.acl.find(kind, id).is_some());
+        let reason = match kind {
+            Kind::Token if is_builtin(id) => {
+                "Delete operation not permitted on the anonymous token"
+            }
+            Kind::Policy if is_builtin(id) => "Delete operation not permitted on a builtin policy",
+            Kind::Token if context.author.as_deref() == Some(id) => {
+                "Deletion of the request's authorization token is not permitted"
+            }
+            Kind::Token if !is_uuid(id) => "AccessorID is not a valid UUID",
+            Kind::Policy | Kind::Role if !exists => {
+                let noun = <&str>::from(kind).to_lowercase();
+                return Err(MethodError::NotFound(format!(
+                    "Cannot find {noun} to delete"
+                )));
+            }
+            _ => {
+                server
+                    .commit(context, vec![Operation::Delete(kind, id.into())])
+                    .await?;
+                // Consul agents expect a string or a boolean, depending on the type. Nil is both.
+                return Ok(Encoded(encode(&None::<bool>)));
+            }
+        };
+        Err(invalid(kind, reason))
+    }
+}
+
+/// Commits a validated object after the operations in `first`, and returns it as it is stored.
+pub(super) async fn store<T: Methods>(
+    server: &Server,
+    context: &RequestContext,
+    (mut object, mode): (T, Mode),
+    mut first: Vec<Operation>,
+) -> Result<T, MethodError> {
+    let bytes = encode(&object).len();
+    if bytes > MAX_OBJECT_BYTES {
+        return Err(invalid(
+            T::KIND,
+            format!("it has {bytes} bytes, at most {MAX_OBJECT_BYTES} are allowed"),
+        ));
+    }
+    if mode == Mode::Create && server.reader.peek(|it| it.acl.bytes()) > MAX_TABLE_BYTES {
+        return Err(MethodError::TooMany(format!(
+            "failed inserting {:?}: ACL objects use {MAX_TABLE_BYTES} bytes, which is the limit; \
+             delete unused tokens",
+            T::KIND
+        )));
+    }
+    first.push(object.seal(mode));
+    server.commit(context, first).await?;
+    // Another write may have deleted the object since.
+    let stored = server.reader.peek(|it| T::find(&it.acl, object.id()));
+    Ok(stored.unwrap_or(object))
+}
+
+pub(super) fn invalid(kind: Kind, reason: impl Display) -> MethodError {
+    MethodError::Invalid(format!("Invalid {kind:?}: {reason}"))
+}
+
+fn not_found(kind: Kind, id: &str) -> String {
+    match kind {
+        // The ID could be a secret that was given by mistake.
+        Kind::Token => "Cannot find token with this AccessorID".to_owned(),
+        _ => format!(
+            "cannot find {} {}",
+            <&str>::from(kind).to_lowercase(),
+            quote_truncated(id)
+        ),
+    }
+}
+
+/// Returns whether only the primary datacenter may change the object with this ID.
+pub(super) fn belongs_to_primary(acl: &Acl, kind: Kind, id: &str) -> bool {
+    let row = acl.find(kind, &id.to_ascii_lowercase());
+    is_replicated(kind) && row.is_none_or(|it| !it.value.0.is_local)
+}
+
+/// Checks what an auth method needs of its surroundings.
+async fn check_auth_method(method: &AuthMethod, server: &Server) -> Result<(), String> {
+    if method.creates_global_tokens() && server.config.access.remote_primary().is_some() {
+        return Err("TokenLocality can be global only in the primary datacenter".to_owned());
+    }
+    JwtConfig::new(&method.config)?.check_source().await
+}

@@ -1,0 +1,143 @@
+//! The permissions of the endpoints that the agent serves itself, and the audit log of requests.
+//! Other endpoints call API methods, which authorize their callers themselves.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode, Uri};
+
+use herald_acl::{Access, AuditEvent};
+use herald_api::{Api, Permission, Permissions, Resource, Viewer};
+use herald_local::LocalCheck;
+use herald_types::{CheckId, RequestContext, ServiceId};
+
+use crate::app::App;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Call, ClientAddr, own_token, token_context};
+use crate::query::Query;
+
+impl Call {
+    /// Returns the caller's permissions, provided that they include all of `needed`.
+    ///
+    /// # Errors
+    /// 403: the token does not exist, or lacks a permission.
+    pub(crate) async fn authorize(&self, needed: &[Permission<'_>]) -> ApiResult<Arc<Permissions>> {
+        Ok(self.app.api.authorize(&self.context, needed).await?)
+    }
+
+    /// Returns the permissions with which to filter a list.
+    pub(crate) async fn viewer(&self) -> ApiResult<Viewer> {
+        self.authorize(&[]).await.map(Viewer::new)
+    }
+
+    /// Requires `access` to this agent.
+    pub(crate) async fn authorize_agent(&self, access: Access) -> ApiResult<()> {
+        let node = self.app.local.node_name().as_str();
+        self.authorize(&[Resource::Agent.access(access, node)])
+            .await
+            .map(drop)
+    }
+
+    /// Requires write permission on the local service `id`, or on this node for `None`. For an
+    /// unknown service, only requires a valid token; the caller goes on to report it.
+    pub(crate) async fn authorize_owner(&self, id: Option<&ServiceId>) -> ApiResult<()> {
+        let state = self.app.local.state();
+        let needed = match id {
+            Some(id) => state
+                .service(id)
+                .map(|it| Resource::Service.write(it.name.as_str())),
+            None => Some(Resource::Node.write(self.app.local.node_name().as_str())),
+        };
+        self.authorize(needed.as_slice()).await.map(drop)
+    }
+
+    /// Requires write permission on the owner of the local check `id`, if there is such a check.
+    pub(crate) async fn authorize_check(&self, id: &CheckId) -> ApiResult<()> {
+        match self.app.local.state().check(id) {
+            Some(local) => self.authorize_owner(local.check.service_id.as_ref()).await,
+            None => self.authorize(&[]).await.map(drop),
+        }
+    }
+
+    /// Waits until the caller no longer has all of `needed`, and returns the refusal.
+    pub(crate) async fn revoked(&self, needed: &[Permission<'_>]) -> ApiError {
+        self.app.api.revoked(&self.context, needed).await.into()
+    }
+}
+
+/// Returns whether `viewer` may read a check of the node `node`.
+pub(crate) fn can_read_check(viewer: &Viewer, node: &str, check: &LocalCheck) -> bool {
+    viewer.allows(match &check.service_name {
+        Some(service) => Resource::Service.read(service.as_str()),
+        None => Resource::Node.read(node),
+    })
+}
+
+/// Returns whether a request carries a token that exists. Neither the agent's default token nor the
+/// anonymous one counts, because a web page could use those.
+pub(crate) async fn has_valid_token(api: &Api, uri: &Uri, headers: &HeaderMap) -> bool {
+    let query = Query::parse(uri.query().unwrap_or_default()).ok();
+    let Some(token) = query.and_then(|query| own_token(headers, &query)) else {
+        return false;
+    };
+    let permissions = api
+        .authorize(&RequestContext::with_token(Some(token)), &[])
+        .await;
+    permissions.is_ok_and(|it| it.accessor.is_some() && !it.is_anonymous())
+}
+
+/// What the audit log records of a request before it is handled.
+pub(crate) struct AuditedRequest {
+    accessor: Option<Arc<str>>,
+    client: Option<ClientAddr>,
+    method: String,
+    path: String,
+}
+
+impl AuditedRequest {
+    /// Starts the entry of a request, unless there is no audit log or the request only reads.
+    pub(crate) fn start<'a>(
+        app: &'a App,
+        request: &Request,
+    ) -> Option<impl Future<Output = Self> + use<'a>> {
+        app.api
+            .access()
+            .audit
+            .as_ref()
+            .filter(|_| !request.method().is_safe())?;
+        let query = Query::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
+        let context = token_context(&app.api, request.headers(), &query);
+        let (method, path) = (
+            request.method().to_string(),
+            request.uri().path().to_owned(),
+        );
+        let client = request.extensions().get().copied();
+        Some(async move {
+            // Resolve the token now, because the request may delete it.
+            let permissions = app.api.authorize(&context, &[]).await;
+            let accessor = permissions.ok().and_then(|it| it.accessor.clone());
+            Self {
+                accessor,
+                client,
+                method,
+                path,
+            }
+        })
+    }
+
+    /// Records the request with the status of its response.
+    pub(crate) async fn finish(self, app: &App, status: StatusCode) {
+        let Some(log) = &app.api.access().audit else {
+            return;
+        };
+        log.record(AuditEvent {
+            accessor: self.accessor.as_deref(),
+            client: self.client.map(|it| it.0.ip().to_canonical()),
+            operation: &self.method,
+            subject: &self.path,
+            status: Some(status.as_u16()),
+            ..AuditEvent::default()
+        })
+        .await;
+    }
+}

@@ -1,0 +1,335 @@
+//! `/v1/acl`: bootstrap, logins, and the endpoints that explain permissions. The submodule `objects`
+//! manages tokens, policies, roles, auth methods and binding rules.
+
+pub(crate) mod objects;
+
+use std::collections::BTreeMap;
+
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use serde::Serialize;
+use serde_json::json;
+
+use herald_acl::object::{Policy, TemplateVariables, Token};
+use herald_acl::template::{self, Template};
+use herald_acl::{Access, Permission, Resource, TokenKind};
+use herald_api::Write;
+use herald_api::methods::acl::{
+    Bootstrap, GetReplicationStatus, Login, LoginRequest, Logout, ReplicationStatus, ResetFindings,
+    Suggest, Suggestion,
+};
+use herald_base::document::{self, Dialect, Fields, quote_truncated};
+use herald_types::TokenSecret;
+
+use crate::app::run_blocking;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, ApiJson, Call, LocalCall, RawBody, decode_body};
+use crate::json::Json;
+use crate::routes::Routes;
+
+const POST: &str = "OPTIONS,POST";
+
+/// Adds this group's routes.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    objects::routes(routes)
+        .write("/v1/acl/bootstrap", bootstrap)
+        .methods("/v1/acl/login", post(login), POST)
+        .methods("/v1/acl/logout", post(logout), POST)
+        .read("/v1/acl/replication", replication)
+        .read("/v1/acl/explain", explain)
+        .methods(
+            "/v1/acl/dry-run",
+            get(findings).delete(reset_findings),
+            "OPTIONS,GET,DELETE",
+        )
+        .read("/v1/acl/templated-policies", templates)
+        .read_prefix("/v1/acl/templated-policy/name/", template)
+        .methods_prefix("/v1/acl/templated-policy/preview/", post(preview), POST)
+        .methods("/v1/internal/acl/authorize", post(authorize), POST)
+        .write_prefix("/v1/agent/token/", set_agent_token)
+}
+
+/// Returns whether `path` needs ACLs to be enabled.
+pub(crate) fn is_acl_path(path: &str) -> bool {
+    ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"]
+        .iter()
+        .any(|it| path.starts_with(it))
+}
+
+/// Executes a write, whose invalid input gets 400 on a client agent too.
+async fn write<M: Write>(call: &Call, method: M) -> ApiResult<M::Reply> {
+    let result = call.app.api.write(&call.context, method).await;
+    Ok(result.map_err(herald_api::MethodError::restore_invalid)?)
+}
+
+/// Body of `PUT /v1/acl/bootstrap`.
+pub(crate) struct BootstrapBody(String);
+
+/// Body of `PUT /v1/agent/token/:type`.
+pub(crate) struct AgentTokenBody(Option<TokenSecret>);
+
+impl ApiBody for BootstrapBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(fields.get("BootstrapSecret"));
+}
+
+impl ApiBody for AgentTokenBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(fields.get("Token"));
+}
+
+impl ApiBody for LoginRequest<'_> {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| {
+        fields.reject_unsupported(&["Namespace", "Partition"]);
+        Self {
+            auth_method: fields.get("AuthMethod"),
+            bearer_token: fields.get("BearerToken"),
+            meta: fields.get("Meta"),
+        }
+    };
+}
+
+impl ApiBody for TemplateVariables {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
+        name: fields.get("Name"),
+    };
+}
+
+/// `PUT /v1/acl/bootstrap`: Creates the first management token.
+///
+/// This works once. To repeat it, write the reset index from the error to the file
+/// `acl-bootstrap-reset` in the leader's data directory. The body is optional.
+///
+/// Body: `BootstrapBody`.
+/// Answer: `Token`.
+///
+/// # Errors
+/// 400: the secret is not a UUID. 403: a management token was already created.
+async fn bootstrap(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
+    /// Older clients read the secret from `ID`.
+    #[derive(Serialize)]
+    struct WithId<'a> {
+        #[serde(rename = "ID")]
+        id: &'a str,
+        #[serde(flatten)]
+        token: &'a Token,
+    }
+    let body = (!body.trim_ascii().is_empty())
+        .then(|| decode_body(&body))
+        .transpose()?;
+    let secret = body.map(|BootstrapBody(secret)| secret).unwrap_or_default();
+    let token = &write(&call, Bootstrap(secret)).await?;
+    Ok(Json(WithId {
+        id: &token.secret,
+        token,
+    })
+    .into_response())
+}
+
+/// `POST /v1/acl/login?dc`: Exchanges a JWT for a token.
+///
+/// Body: `LoginBody`.
+/// Answer: `Token`.
+///
+/// # Errors
+/// 403: the auth method does not exist, the JWT is refused, or no binding rule grants anything.
+async fn login(
+    call: Call,
+    ApiJson(body): ApiJson<LoginRequest<'static>>,
+) -> ApiResult<Json<Token>> {
+    write(&call, Login::from_request(body)?).await.map(Json)
+}
+
+/// `POST /v1/acl/logout?dc`: Deletes the caller's token, which must come from a login.
+///
+/// Answer: boolean.
+///
+/// # Errors
+/// 403: the token does not exist, or does not come from a login.
+async fn logout(mut call: Call) -> ApiResult<Json<bool>> {
+    // The agent's default token is not the caller's to delete.
+    call.context.token = call.own_token.clone();
+    write(&call, Logout).await.map(|_| Json(true))
+}
+
+/// `GET /v1/acl/replication?dc`: Reports the replication from the primary datacenter.
+///
+/// Answer: `ReplicationStatus`.
+async fn replication(call: Call) -> ApiResult<Json<ReplicationStatus>> {
+    write(&call, GetReplicationStatus).await.map(Json)
+}
+
+/// `GET /v1/acl/explain`: Says whether the caller's token has a permission, and which rule decides.
+///
+/// `Rule` and `Source` are empty if the default policy decides.
+///
+/// - `permission` (required): Resource and access, such as `service:read`.
+/// - `name`: Name of the service, key or other resource.
+/// - `prefix`: Asks about all names that start with `name`.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: the permission is invalid. 403: the token does not exist.
+async fn explain(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    let text = call.query.get("permission").unwrap_or_default();
+    let (resource, access) = text.split_once(':').unwrap_or((text, ""));
+    let permission = Permission {
+        is_tree: call.query.has("prefix"),
+        ..parse_permission(resource, access, call.query.get("name").unwrap_or_default())?
+    };
+    let permissions = call.authorize(&[]).await?;
+    let rule = permissions.deciding_rule(permission);
+    let explanation = json!({
+        "AccessorID": permissions.accessor,
+        "Allowed": permissions.would_allow(permission),
+        "Rule": rule.map(|(rule, _)| rule.to_string()).unwrap_or_default(),
+        "Source": rule.map_or("", |(_, source)| source),
+        "DefaultPolicy": call.app.api.access().config.default_policy.to_string(),
+    });
+    Ok(Json(explanation).into_response())
+}
+
+/// `POST /v1/internal/acl/authorize`: Says which of up to 64 permissions the caller's token has.
+///
+/// Each item has `Resource`, `Access` and optionally `Segment`, which is the name. The response adds
+/// `Allow` to each.
+///
+/// Body: list of object.
+/// Answer: list of object.
+///
+/// # Errors
+/// 400: an item is invalid, or there are too many. 403: the token does not exist.
+async fn authorize(LocalCall(call): LocalCall, RawBody(body): RawBody) -> ApiResult<Response> {
+    const MAX_ITEMS: usize = 64;
+    let node = document::json::parse_body(&body)?.nest_under("Items");
+    let item = |fields: &mut Fields<'_>| {
+        ["Resource", "Access", "Segment"].map(|it| fields.get::<String>(it))
+    };
+    let read = document::read(node, Dialect::LenientBody, |it| {
+        it.get_with("Items", |all| all.list(|it| it.object(item)))
+    });
+    let (items, _) = read.map_err(|mut problems| problems.remove(0))?;
+    if items.len() > MAX_ITEMS {
+        return Err(ApiError::bad_request(format!(
+            "Refusing to process more than {MAX_ITEMS} authorizations at once"
+        )));
+    }
+    let permissions = call.authorize(&[]).await?;
+    let answers = items.iter().map(|[resource, access, name]| {
+        let is_allowed = permissions.would_allow(parse_permission(resource, access, name)?);
+        Ok(json!({"Resource": resource, "Segment": name, "Access": access, "Allow": is_allowed}))
+    });
+    Ok(Json(answers.collect::<ApiResult<Vec<_>>>()?).into_response())
+}
+
+fn parse_permission<'a>(resource: &str, access: &str, name: &'a str) -> ApiResult<Permission<'a>> {
+    match (resource.parse::<Resource>(), access.parse()) {
+        (Ok(resource), Ok(access)) if access != Access::Deny => Ok(resource.access(access, name)),
+        _ => Err(ApiError::bad_request(format!(
+            "Invalid permission {}: expected acl, agent, event, key, keyring, node, operator, \
+             query, service or session, with read, list or write",
+            quote_truncated(&format!("{resource}:{access}"))
+        ))),
+    }
+}
+
+/// `GET /v1/acl/dry-run?dc`: Lists, by token, the rules that `default_policy = "deny"` would require.
+///
+/// Answer: list of `Suggestion`.
+async fn findings(call: Call) -> ApiResult<Json<Vec<Suggestion>>> {
+    write(&call, Suggest).await.map(Json)
+}
+
+/// `DELETE /v1/acl/dry-run?dc`: Forgets what the dry run has recorded so far.
+///
+/// Answer: boolean.
+async fn reset_findings(call: Call) -> ApiResult<Json<bool>> {
+    write(&call, ResetFindings).await.map(|()| Json(true))
+}
+
+/// `GET /v1/acl/templated-policies`: Lists the templated policies, keyed by name.
+///
+/// Answer: map of object.
+async fn templates(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    call.authorize(&[Resource::Acl.read("")]).await?;
+    let all: BTreeMap<_, _> = template::ALL
+        .iter()
+        .map(|it| (it.name, describe(it)))
+        .collect();
+    Ok(Json(all).into_response())
+}
+
+/// `GET /v1/acl/templated-policy/name/:name`: Returns one templated policy.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: there is no such template.
+async fn template(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    call.authorize(&[Resource::Acl.read("")]).await?;
+    let template = Template::find(&call.tail).map_err(ApiError::bad_request)?;
+    Ok(Json(describe(template)).into_response())
+}
+
+/// `POST /v1/acl/templated-policy/preview/:name`: Returns the policy that a template gives.
+///
+/// Body: `TemplateVariablesBody`.
+/// Answer: `Policy`.
+///
+/// # Errors
+/// 400: there is no such template, or the name is invalid.
+async fn preview(
+    LocalCall(call): LocalCall,
+    ApiJson(variables): ApiJson<TemplateVariables>,
+) -> ApiResult<Json<Policy>> {
+    call.authorize(&[Resource::Acl.read("")]).await?;
+    let template = Template::find(&call.tail).map_err(ApiError::bad_request)?;
+    Ok(Json(Policy {
+        name: template.name.to_owned(),
+        description: template.description.to_owned(),
+        rules: Some(
+            template
+                .render(&variables.name)
+                .map_err(ApiError::bad_request)?,
+        ),
+        ..Policy::default()
+    }))
+}
+
+fn describe(template: &Template) -> serde_json::Value {
+    let schema =
+        json!({"type": "object", "properties": {"name": {"type": "string"}}, "required": ["name"]});
+    json!({
+        "TemplateName": template.name,
+        "Description": template.description,
+        "Schema": if template.needs_name() { schema.to_string() } else { String::new() },
+        "Template": template.rules,
+    })
+}
+
+/// `PUT /v1/agent/token/:type`: Sets one of this agent's own tokens, or clears it with an empty one.
+///
+/// The types are `default`, `agent`, `dns`, `agent_recovery`, `replication` and
+/// `config_file_service_registration`.
+///
+/// Body: `AgentTokenBody`.
+///
+/// # Errors
+/// 404: the type is unknown. 500: the token could not be persisted; nothing changed.
+async fn set_agent_token(
+    LocalCall(call): LocalCall,
+    ApiJson(body): ApiJson<AgentTokenBody>,
+) -> ApiResult<()> {
+    call.authorize_agent(Access::Write).await?;
+    let unknown =
+        |_| ApiError::not_found(format!("Token {} is unknown", quote_truncated(&call.tail)));
+    let kind: TokenKind = call.tail.parse().map_err(unknown)?;
+    let access = call.app.api.access().clone();
+    let stored = run_blocking(move || access.tokens.set(kind, body.0)).await?;
+    stored.map_err(|error| ApiError::internal(error.to_string()))?;
+    tracing::info!("the agent's {kind} token was changed");
+    Ok(())
+}

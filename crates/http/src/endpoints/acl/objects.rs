@@ -1,0 +1,403 @@
+//! The endpoints that create, read, update, delete and list the objects of access control.
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use serde_json::json;
+
+use herald_acl::AccessDenied;
+use herald_acl::object::{AuthMethod, BindingRule, Object, Policy, Role, Token};
+use herald_api::methods::acl::{
+    self, CloneToken, Delete, List, Methods, ObjectRequest, ReadBatch, Set,
+};
+use herald_api::{MethodError, ReadMeta, RowIter, Write as _};
+use herald_base::document::{Dialect, Fields};
+use herald_store::acl::Kind;
+
+use super::write;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, ApiJson, Call};
+use crate::json::Json;
+use crate::read::Get;
+use crate::routes::Routes;
+
+/// Adds this group's routes.
+pub(super) fn routes(routes: Routes) -> Routes {
+    const ONE: &str = "OPTIONS,GET,PUT,DELETE";
+    routes
+        .read("/v1/acl/tokens", tokens)
+        .write("/v1/acl/token", set::<Token>)
+        .read("/v1/acl/token/self", own_token)
+        .methods_prefix(
+            "/v1/acl/token/",
+            get(token).put(set_or_clone_token).delete(delete::<Token>),
+            ONE,
+        )
+        .read("/v1/acl/policies", policies)
+        .write("/v1/acl/policy", set::<Policy>)
+        .read_prefix("/v1/acl/policy/name/", policy_by_name)
+        .methods_prefix(
+            "/v1/acl/policy/",
+            get(policy).put(set::<Policy>).delete(delete::<Policy>),
+            ONE,
+        )
+        .read("/v1/acl/roles", roles)
+        .write("/v1/acl/role", set::<Role>)
+        .read_prefix("/v1/acl/role/name/", role_by_name)
+        .methods_prefix(
+            "/v1/acl/role/",
+            get(role).put(set::<Role>).delete(delete::<Role>),
+            ONE,
+        )
+        .read("/v1/acl/auth-methods", auth_methods)
+        .write("/v1/acl/auth-method", set::<AuthMethod>)
+        .methods_prefix(
+            "/v1/acl/auth-method/",
+            get(auth_method)
+                .put(set::<AuthMethod>)
+                .delete(delete::<AuthMethod>),
+            ONE,
+        )
+        .read("/v1/acl/binding-rules", binding_rules)
+        .write("/v1/acl/binding-rule", set::<BindingRule>)
+        .methods_prefix(
+            "/v1/acl/binding-rule/",
+            get(binding_rule)
+                .put(set::<BindingRule>)
+                .delete(delete::<BindingRule>),
+            ONE,
+        )
+}
+
+/// A request body that holds an object.
+pub(crate) struct ObjectBody<T>(T);
+
+impl<T: Object> ApiBody for ObjectBody<T> {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(T::from_fields(fields));
+}
+
+/// `GET /v1/acl/tokens`: Lists the tokens. Their secrets are hidden without `acl:write`.
+///
+/// - `policy`: Returns only tokens that link to the policy with this ID.
+/// - `role`: Returns only tokens that link to the role with this ID.
+/// - `authmethod`: Returns only tokens from logins with this auth method.
+/// - `servicename`: Returns only tokens with the identity of this service.
+///
+/// Answer: list of `Token`.
+async fn tokens(get: Get) -> ApiResult<Response> {
+    list::<Token>(&get).await
+}
+
+/// `GET /v1/acl/token/self`: Returns the caller's own token, which needs no permission.
+///
+/// Answer: `Token`.
+///
+/// # Errors
+/// 403: the request has no token, or it does not exist.
+async fn own_token(get: Get) -> ApiResult<Response> {
+    // The agent's default token must not be handed to every caller.
+    let secret = get
+        .own_token
+        .as_ref()
+        .ok_or(MethodError::from(AccessDenied::NoSuchToken))?;
+    one::<Token>(&get, &ObjectRequest::for_secret(secret)).await
+}
+
+/// `GET /v1/acl/token/:id`: Returns a token by its accessor ID.
+///
+/// - `expanded`: Adds the token's roles, and all policies that apply to it.
+///
+/// Answer: `Token`.
+///
+/// # Errors
+/// 403: the token does not exist.
+async fn token(get: Get) -> ApiResult<Response> {
+    let request = ObjectRequest::for_id(Kind::Token, get.required_tail("token accessor ID")?);
+    if !get.query.flag("expanded")? {
+        return one::<Token>(&get, &request).await;
+    }
+    let (token, meta) = find::<Token>(&get, &request).await?;
+    // Only the first read may block.
+    let mut get = get;
+    get.context.index = None;
+    let roles = batch::<Role>(&get, token.roles.iter().map(|it| it.id.clone()).collect()).await?;
+    let policies = batch::<Policy>(&get, token.policy_ids(&roles)).await?;
+    let (api, mut expanded) = (&get.app.api, serde_json::to_value(&token)?);
+    let datacenter = get.context.datacenter.as_ref().unwrap_or(api.datacenter());
+    let policies = token.effective_policies(&roles, &policies, datacenter.as_str());
+    expanded["ExpandedPolicies"] = json!(policies.map_err(ApiError::internal)?);
+    expanded["ExpandedRoles"] = json!(roles);
+    expanded["AgentACLDefaultPolicy"] = api.access().config.default_policy.to_string().into();
+    expanded["AgentACLDownPolicy"] = api.access().config.down_policy.to_string().into();
+    expanded["ResolvedByAgent"] = get.app.local.node_name().as_str().into();
+    Ok(get.with_read_headers(Json(expanded).into_response(), meta))
+}
+
+/// `PUT /v1/acl/token/:id?dc`: Replaces a token's description and permissions.
+///
+/// With the path `:id/clone`, instead creates a token with the same permissions.
+///
+/// Body: `TokenBody`.
+/// Answer: `Token`.
+///
+/// # Errors
+/// 400: the token does not exist, or the body is invalid or changes what cannot be changed.
+async fn set_or_clone_token(
+    call: Call,
+    body: ApiJson<ObjectBody<Token>>,
+) -> ApiResult<Json<Token>> {
+    let Some(accessor) = call.tail.strip_suffix("/clone").map(str::to_owned) else {
+        return set(call, body).await;
+    };
+    let description = body.0.0.description;
+    write(
+        &call,
+        CloneToken {
+            accessor,
+            description,
+        },
+    )
+    .await
+    .map(Json)
+}
+
+/// `GET /v1/acl/policies`: Lists the policies, without their rules.
+///
+/// Answer: list of `Policy`.
+async fn policies(get: Get) -> ApiResult<Response> {
+    list::<Policy>(&get).await
+}
+
+/// `GET /v1/acl/policy/:id`: Returns a policy.
+///
+/// Answer: `Policy`.
+///
+/// # Errors
+/// 404: the policy does not exist.
+async fn policy(get: Get) -> ApiResult<Response> {
+    by_id::<Policy>(&get).await
+}
+
+/// `GET /v1/acl/policy/name/:name`: Returns a policy by its name.
+///
+/// Answer: `Policy`.
+///
+/// # Errors
+/// 404: the policy does not exist.
+async fn policy_by_name(get: Get) -> ApiResult<Response> {
+    let policy_name = get.required_tail("policy name")?.to_owned();
+    one::<Policy>(
+        &get,
+        &ObjectRequest {
+            policy_name,
+            ..ObjectRequest::default()
+        },
+    )
+    .await
+}
+
+/// `GET /v1/acl/roles`: Lists the roles.
+///
+/// - `policy`: Returns only roles that link to the policy with this ID.
+///
+/// Answer: list of `Role`.
+async fn roles(get: Get) -> ApiResult<Response> {
+    list::<Role>(&get).await
+}
+
+/// `GET /v1/acl/role/:id`: Returns a role.
+///
+/// Answer: `Role`.
+///
+/// # Errors
+/// 404: the role does not exist.
+async fn role(get: Get) -> ApiResult<Response> {
+    by_id::<Role>(&get).await
+}
+
+/// `GET /v1/acl/role/name/:name`: Returns a role by its name.
+///
+/// Answer: `Role`.
+///
+/// # Errors
+/// 404: the role does not exist.
+async fn role_by_name(get: Get) -> ApiResult<Response> {
+    let role_name = get.required_tail("role name")?.to_owned();
+    one::<Role>(
+        &get,
+        &ObjectRequest {
+            role_name,
+            ..ObjectRequest::default()
+        },
+    )
+    .await
+}
+
+/// `GET /v1/acl/auth-methods`: Lists the auth methods, without their configuration.
+///
+/// Answer: list of `AuthMethod`.
+async fn auth_methods(get: Get) -> ApiResult<Response> {
+    list::<AuthMethod>(&get).await
+}
+
+/// `GET /v1/acl/auth-method/:name`: Returns an auth method.
+///
+/// Answer: `AuthMethod`.
+///
+/// # Errors
+/// 404: the auth method does not exist.
+async fn auth_method(get: Get) -> ApiResult<Response> {
+    by_id::<AuthMethod>(&get).await
+}
+
+/// `GET /v1/acl/binding-rules`: Lists the binding rules.
+///
+/// - `authmethod`: Returns only the rules of this auth method.
+///
+/// Answer: list of `BindingRule`.
+async fn binding_rules(get: Get) -> ApiResult<Response> {
+    list::<BindingRule>(&get).await
+}
+
+/// `GET /v1/acl/binding-rule/:id`: Returns a binding rule.
+///
+/// Answer: `BindingRule`.
+///
+/// # Errors
+/// 404: the binding rule does not exist.
+async fn binding_rule(get: Get) -> ApiResult<Response> {
+    by_id::<BindingRule>(&get).await
+}
+
+// `PUT /v1/acl/token?dc`: Creates a token.
+// Body: `TokenBody`.
+// Answer: `Token`.
+
+// `PUT /v1/acl/policy?dc`: Creates a policy.
+// Body: `PolicyBody`.
+// Answer: `Policy`.
+
+// `PUT /v1/acl/policy/:id?dc`: Replaces a policy.
+// Body: `PolicyBody`.
+// Answer: `Policy`.
+
+// `PUT /v1/acl/role?dc`: Creates a role.
+// Body: `RoleBody`.
+// Answer: `Role`.
+
+// `PUT /v1/acl/role/:id?dc`: Replaces a role.
+// Body: `RoleBody`.
+// Answer: `Role`.
+
+// `PUT /v1/acl/auth-method?dc`: Creates an auth method, or replaces the one with its name.
+// Body: `AuthMethodBody`.
+// Answer: `AuthMethod`.
+
+// `PUT /v1/acl/auth-method/:name?dc`: Creates or replaces an auth method.
+// Body: `AuthMethodBody`.
+// Answer: `AuthMethod`.
+
+// `PUT /v1/acl/binding-rule?dc`: Creates a binding rule.
+// Body: `BindingRuleBody`.
+// Answer: `BindingRule`.
+
+// `PUT /v1/acl/binding-rule/:id?dc`: Replaces a binding rule.
+// Body: `BindingRuleBody`.
+// Answer: `BindingRule`.
+
+/// Creates an object, or replaces the one that the path names.
+async fn set<T: Methods>(
+    call: Call,
+    ApiJson(ObjectBody(mut object)): ApiJson<ObjectBody<T>>,
+) -> ApiResult<Json<T>> {
+    let (kind, is_new) = (T::KIND, call.tail.is_empty());
+    // A token may bring its own accessor ID, and an auth method's ID is its name.
+    if is_new && !object.id().is_empty() && !matches!(kind, Kind::Token | Kind::AuthMethod) {
+        return Err(ApiError::bad_request(format!(
+            "Invalid {kind:?}: Cannot specify the ID when creating"
+        )));
+    } else if !is_new && object.id().is_empty() {
+        object.set_id(call.tail.clone());
+    } else if !is_new && !object.id().eq_ignore_ascii_case(&call.tail) {
+        return Err(ApiError::bad_request(format!(
+            "Invalid {kind:?}: the IDs in the path and in the body differ"
+        )));
+    }
+    let is_new = is_new && kind == Kind::Token;
+    write(&call, Set { object, is_new }).await.map(Json)
+}
+
+// `DELETE /v1/acl/token/:id?dc`: Deletes a token, if it exists.
+// Answer: boolean.
+
+// `DELETE /v1/acl/policy/:id?dc`: Deletes a policy. Tokens and roles lose their link to it.
+// Answer: boolean.
+
+// `DELETE /v1/acl/role/:id?dc`: Deletes a role. Tokens lose their link to it.
+// Answer: boolean.
+
+// `DELETE /v1/acl/auth-method/:name?dc`: Deletes an auth method with its binding rules and tokens.
+// Answer: boolean.
+
+// `DELETE /v1/acl/binding-rule/:id?dc`: Deletes a binding rule, if it exists.
+// Answer: boolean.
+
+/// Deletes the object that the path names.
+async fn delete<T: Methods>(call: Call) -> ApiResult<Json<bool>> {
+    let request = ObjectRequest::for_id(T::KIND, call.required_tail("ID")?);
+    write(&call, Delete::<T>::new(request)?)
+        .await
+        .map(|_| Json(true))
+}
+
+async fn list<T: Methods>(get: &Get) -> ApiResult<Response> {
+    let parameter = |name| get.query.get(name).unwrap_or_default().to_owned();
+    let request = ObjectRequest {
+        linked_policy: parameter("policy"),
+        linked_role: parameter("role"),
+        auth_method: parameter("authmethod"),
+        service: parameter("servicename"),
+        includes_local: true,
+        includes_global: true,
+        ..ObjectRequest::default()
+    };
+    get.serve::<List<T>>(&request).await
+}
+
+async fn by_id<T: Methods>(get: &Get) -> ApiResult<Response> {
+    one::<T>(
+        get,
+        &ObjectRequest::for_id(T::KIND, get.required_tail("ID")?),
+    )
+    .await
+}
+
+async fn one<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<Response> {
+    let (object, meta) = find::<T>(get, request).await?;
+    Ok(get.with_read_headers(Json(object).into_response(), meta))
+}
+
+/// Reads one object. A missing one gets the status and text that it gets from Consul 1.16.
+async fn find<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<(T, ReadMeta)> {
+    let result = get.read::<acl::Get<T>>(request).await?;
+    let meta = result.meta;
+    let object = result
+        .encode(&get.app.encode_limiter, |mut rows| rows.next())
+        .await?;
+    let missing = || match T::KIND {
+        Kind::Token => ApiError::new(StatusCode::FORBIDDEN, AccessDenied::NoSuchToken.to_string()),
+        Kind::Policy => ApiError::not_found("Requested policy does not exist: ACL not found"),
+        Kind::Role => ApiError::not_found("Requested role does not exist: ACL not found"),
+        _ => ApiError::not_found(""),
+    };
+    Ok((object.ok_or_else(|| missing().with_index_headers())?, meta))
+}
+
+async fn batch<T: Methods>(get: &Get, ids: Vec<String>) -> ApiResult<Vec<T>> {
+    let result = get
+        .read::<ReadBatch<T, false>>(&ObjectRequest::for_ids(T::KIND, ids))
+        .await?;
+    let collect = |rows: RowIter<'_, ReadBatch<T, false>>| rows.collect();
+    Ok(result.encode(&get.app.encode_limiter, collect).await?)
+}

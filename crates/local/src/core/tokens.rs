@@ -1,0 +1,120 @@
+//! The ACL tokens with which services and checks are synced to the catalog.
+//!
+//! An entry is synced with the token that it was registered with. A check without one uses its
+//! service's. What remains falls to the agent's token for configuration files, or to its default
+//! token.
+
+use std::collections::BTreeMap;
+
+use herald_api::TokenKind;
+use herald_types::{CheckId, ServiceId, TokenSecret};
+
+use super::Core;
+use crate::pending::DirtyEntries;
+
+/// The token of a service or check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum EntryToken {
+    /// The token that it was registered with.
+    Own(TokenSecret),
+    /// One of the agent's tokens, which may change at any time.
+    Agent(TokenKind),
+}
+
+/// The tokens of services and checks, by ID.
+#[derive(Debug, Default)]
+pub(crate) struct EntryTokens {
+    pub(crate) services: BTreeMap<ServiceId, EntryToken>,
+    pub(crate) checks: BTreeMap<CheckId, EntryToken>,
+}
+
+impl Core {
+    /// Returns the tokens of the entries in `work`. An entry that was removed before the agent
+    /// started has none.
+    pub(crate) fn tokens_of(&self, work: &DirtyEntries) -> EntryTokens {
+        let service = |id: &ServiceId| Some((id.clone(), self.service_token(id)?));
+        let check = |id: &CheckId| Some((id.clone(), self.check_token(id)?));
+        EntryTokens {
+            services: work.services.iter().filter_map(service).collect(),
+            checks: work.checks.iter().filter_map(check).collect(),
+        }
+    }
+
+    /// Forgets the tokens of the removed entries in `work`, which has been synced.
+    pub(crate) fn forget_removed_tokens(&mut self, work: &DirtyEntries) {
+        // An entry that is pending again was removed once more in the meantime.
+        let (removed, pending) = (&mut self.removed_tokens, &self.pending);
+        removed
+            .services
+            .retain(|id, _| !work.services.contains(id) || pending.services.contains(id));
+        removed
+            .checks
+            .retain(|id, _| !work.checks.contains(id) || pending.checks.contains(id));
+    }
+
+    /// Sets the token of a service. Returns whether it has changed.
+    pub(super) fn set_service_token(&mut self, id: &ServiceId, token: Option<TokenSecret>) -> bool {
+        let has_changed = self.service_tokens.get(id) != token.as_ref();
+        match token {
+            Some(token) => self.service_tokens.insert(id.clone(), token),
+            None => self.service_tokens.remove(id),
+        };
+        has_changed
+    }
+
+    /// Retains the token of a service that is about to be removed, until the removal
+    /// is synced.
+    pub(super) fn retire_service_token(&mut self, id: &ServiceId) {
+        let has_room = self.removed_tokens.services.len() < self.limits.max_services;
+        if let Some(token) = self.service_token(id).filter(|_| has_room) {
+            self.removed_tokens.services.insert(id.clone(), token);
+        }
+        self.service_tokens.remove(id);
+    }
+
+    /// Retains the token of a check that is about to be removed, until the removal is synced.
+    pub(super) fn retire_check_token(&mut self, id: &CheckId) {
+        let has_room = self.removed_tokens.checks.len() < self.limits.max_checks;
+        if let Some(token) = self.check_token(id).filter(|_| has_room) {
+            self.removed_tokens.checks.insert(id.clone(), token);
+        }
+    }
+
+    /// Returns the token of a check.
+    pub(crate) fn check_token(&self, id: &CheckId) -> Option<EntryToken> {
+        let Some(local) = self.state.check(id) else {
+            return self.removed_tokens.checks.get(id).cloned();
+        };
+        match (&local.definition.token, &local.check.service_id) {
+            (Some(token), _) => Some(EntryToken::Own(token.clone())),
+            (None, Some(service)) => self.service_token(service),
+            (None, None) => Some(agent_token(self.files.defines_check(id))),
+        }
+    }
+
+    fn service_token(&self, id: &ServiceId) -> Option<EntryToken> {
+        if self.state.service(id).is_none() {
+            return self.removed_tokens.services.get(id).cloned();
+        }
+        let own = self.service_tokens.get(id).cloned().map(EntryToken::Own);
+        Some(own.unwrap_or_else(|| agent_token(self.files.defines_service(id))))
+    }
+}
+
+impl EntryToken {
+    /// Returns the secret, or `None` for the anonymous token.
+    pub(crate) fn secret(&self, api: &herald_api::Api) -> Option<TokenSecret> {
+        match self {
+            Self::Own(token) => Some(token.clone()),
+            Self::Agent(kind) => api.access().tokens.get(*kind),
+        }
+    }
+}
+
+fn agent_token(is_from_file: bool) -> EntryToken {
+    EntryToken::Agent(if is_from_file {
+        TokenKind::Registration
+    } else {
+        TokenKind::Default
+    })
+}

@@ -1,0 +1,310 @@
+//! The objects of access control: tokens, policies, roles, auth methods and binding rules.
+//!
+//! The table knows only what identifies an object and what ties its lifetime to another one. The
+//! rest is opaque here, and the acl crate decodes it.
+//!
+//! **Invariant**: names are unique within a kind, and the auth method of an object exists.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use herald_types::{Index, Timestamp};
+
+use super::change::{ApplyContext, NameScope};
+use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
+use super::table::{AnyTable, Row, Table, Value};
+
+/// The number that identifies the operation in the Raft log, and the table of objects.
+pub(super) const KIND: u16 = 30;
+/// The number of the table of IDs by name.
+const NAMES: u16 = 31;
+
+/// The row that is rewritten whenever a policy or a role changes, so that one lookup shows whether
+/// any token's rules may have changed.
+const RULES_MARKER: &str = "rules";
+/// The row that exists once a management token has been created. Its index is the reset index.
+const BOOTSTRAP_MARKER: &str = "bootstrap";
+
+type Objects = Table<KIND, (Object, Index)>;
+
+/// An object with the Raft index at which it was created.
+pub type ObjectRow = Row<(Object, Index)>;
+
+/// All objects of access control.
+#[derive(Clone, Debug, Default)]
+pub struct Acl {
+    /// Objects by kind and ID, and the markers.
+    objects: Objects,
+    /// IDs by kind and name.
+    ids: Table<NAMES, Arc<str>>,
+}
+
+/// The types of object. Sent between servers, so only append variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+pub enum Kind {
+    /// A token. Its name is the digest of its secret.
+    Token,
+    /// A policy.
+    Policy,
+    /// A role.
+    Role,
+    /// An auth method. Its ID is its name in lower case.
+    AuthMethod,
+    /// A binding rule.
+    BindingRule,
+    /// A permission that a token used during a dry run without having it. Its ID starts with the
+    /// token's ID and a slash, and it is deleted with the token.
+    Finding,
+}
+
+/// An object of any kind.
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+pub struct Object {
+    /// The ID, in lower case.
+    pub id: Arc<str>,
+    /// A second unique key, or empty.
+    pub name: Arc<str>,
+    /// The ID of the auth method whose deletion deletes the object, or empty.
+    pub auth_method: Arc<str>,
+    /// When a token expires; zero for never.
+    pub expires: Timestamp,
+    /// Whether a token belongs to this datacenter alone.
+    pub is_local: bool,
+    /// The whole object, in the agent RPC encoding. It may contain a secret.
+    #[debug(skip)]
+    pub body: Arc<[u8]>,
+}
+
+/// What a write expects of the object that has the same ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// It must not exist.
+    Create,
+    /// It must exist, so that an update cannot bring back a deleted token.
+    Update,
+    /// If it exists, or another object has the name, the write does nothing.
+    IfMissing,
+    /// The write always applies, and takes the name from any other object.
+    Overwrite,
+}
+
+/// A change to the objects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Writes an object.
+    Put(Kind, Object, Mode),
+    /// Deletes the object with this ID, if it exists, and the objects that depend on it.
+    Delete(Kind, Arc<str>),
+    /// Deletes all findings.
+    ClearFindings,
+    /// Records that a management token exists. With a reset index, this is rejected if one was
+    /// already recorded at another index.
+    Bootstrap(Option<Index>),
+}
+
+/// Why an operation was rejected. Sent between servers, so only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum AclError {
+    /// Another write took the ID or the name first.
+    #[error("Invalid {0:?}: its ID or name is already in use")]
+    Taken(Kind),
+    /// Another write deleted the object or its auth method first.
+    #[error("Invalid {0:?}: it does not exist")]
+    Missing(Kind),
+    /// A management token was already created, at this index.
+    #[error("ACL bootstrap no longer allowed (reset index: {0})")]
+    Bootstrapped(u64),
+}
+
+impl Kind {
+    fn key(self, id: &str) -> String {
+        [self.into(), "/", id].concat()
+    }
+}
+
+impl Acl {
+    /// Returns what a blocking query must watch to see a change of one object.
+    pub fn scope(kind: Kind, id: &str) -> NameScope {
+        Objects::name_scope(&kind.key(id))
+    }
+
+    /// Returns what a blocking query must watch to see a change of any object of a kind.
+    pub fn kind_scope(kind: Kind) -> NameScope {
+        Objects::prefix_scope(&kind.key(""))
+    }
+
+    /// Returns what a blocking query must watch to see a change of any policy or role.
+    pub fn rules_scope() -> NameScope {
+        Objects::name_scope(RULES_MARKER)
+    }
+
+    /// Returns the index of the last change of any object.
+    pub fn last_change(&self) -> Index {
+        self.objects.last_change
+    }
+
+    /// Returns the index of the last change of any policy or role.
+    pub fn last_rules_change(&self) -> Index {
+        let marker = self.objects.get(RULES_MARKER);
+        marker.map_or(Index::ZERO, |row| row.modify_index)
+    }
+
+    /// Returns the index at which the first management token was created, if it was.
+    pub fn bootstrap_index(&self) -> Option<Index> {
+        Some(self.objects.get(BOOTSTRAP_MARKER)?.modify_index)
+    }
+
+    /// Estimates the memory of all objects, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.objects.bytes() + self.ids.bytes()
+    }
+
+    /// Finds an object by its ID.
+    pub fn find(&self, kind: Kind, id: &str) -> Option<&ObjectRow> {
+        self.objects.get(&kind.key(id))
+    }
+
+    /// Finds an object by its name.
+    pub fn find_by_name(&self, kind: Kind, name: &str) -> Option<&ObjectRow> {
+        self.find(kind, &self.ids.get(&kind.key(name))?.value)
+    }
+
+    /// Iterates over the objects of a kind, in ID order.
+    pub fn all(&self, kind: Kind) -> impl Iterator<Item = &ObjectRow> {
+        self.objects.list(kind.into()).map(|(_, row)| row)
+    }
+
+    pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
+        [&self.objects, &self.ids]
+    }
+
+    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 2] {
+        [&mut self.objects, &mut self.ids]
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        operation: Operation,
+        ctx: &mut ApplyContext<'_>,
+    ) -> Result<(), AclError> {
+        match operation {
+            Operation::Put(kind, object, mode) => return self.put(kind, object, mode, ctx),
+            Operation::Delete(kind, id) => self.delete(kind, &id, ctx),
+            Operation::ClearFindings => self.delete_findings("", ctx),
+            Operation::Bootstrap(reset) => match (self.bootstrap_index(), reset) {
+                (Some(_), None) => {}
+                (Some(index), Some(reset)) if index != reset => {
+                    return Err(AclError::Bootstrapped(index.0));
+                }
+                _ => self.mark(BOOTSTRAP_MARKER, ctx),
+            },
+        }
+        Ok(())
+    }
+
+    fn put(
+        &mut self,
+        kind: Kind,
+        object: Object,
+        mode: Mode,
+        ctx: &mut ApplyContext<'_>,
+    ) -> Result<(), AclError> {
+        let old = self.find(kind, &object.id).map(|row| row.value.clone());
+        let holder = self.ids.get(&kind.key(&object.name));
+        let is_name_taken = holder.is_some_and(|holder| holder.value != object.id);
+        match (mode, &old) {
+            (Mode::IfMissing, _) if old.is_some() || is_name_taken => return Ok(()),
+            (Mode::Create, Some(_)) => return Err(AclError::Taken(kind)),
+            (Mode::Update, None) => return Err(AclError::Missing(kind)),
+            (Mode::Create | Mode::Update, _) if is_name_taken => return Err(AclError::Taken(kind)),
+            // An identical write must not wake blocking queries.
+            (_, Some((old, _))) if *old == object => return Ok(()),
+            _ => {}
+        }
+        let method = &object.auth_method;
+        if !method.is_empty() && self.find(Kind::AuthMethod, method).is_none() {
+            return Err(AclError::Missing(Kind::AuthMethod));
+        }
+        let create_index = old.map_or(ctx.index, |(old, create_index)| {
+            self.release_name(kind, &old, ctx);
+            create_index
+        });
+        if !object.name.is_empty() {
+            let id = Arc::clone(&object.id);
+            self.ids.put(&kind.key(&object.name), id, ctx);
+        }
+        let key = kind.key(&object.id);
+        self.objects.put(&key, (object, create_index), ctx);
+        if matches!(kind, Kind::Policy | Kind::Role) {
+            self.mark(RULES_MARKER, ctx);
+        }
+        Ok(())
+    }
+
+    fn delete(&mut self, kind: Kind, id: &str, ctx: &mut ApplyContext<'_>) {
+        let Some(object) = self.find(kind, id).map(|row| row.value.0.clone()) else {
+            return;
+        };
+        self.release_name(kind, &object, ctx);
+        self.objects.remove(&kind.key(id), ctx);
+        match kind {
+            Kind::Policy | Kind::Role => self.mark(RULES_MARKER, ctx),
+            Kind::Token => self.delete_findings(&format!("{id}/"), ctx),
+            Kind::AuthMethod => {
+                for kind in [Kind::BindingRule, Kind::Token] {
+                    let objects = self.all(kind).map(|row| &row.value.0);
+                    let dependents = objects.filter(|it| *it.auth_method == *id);
+                    let ids: Vec<_> = dependents.map(|it| Arc::clone(&it.id)).collect();
+                    for id in ids {
+                        self.delete(kind, &id, ctx);
+                    }
+                }
+            }
+            Kind::BindingRule | Kind::Finding => {}
+        }
+    }
+
+    fn delete_findings(&mut self, prefix: &str, ctx: &mut ApplyContext<'_>) {
+        let prefix = Kind::Finding.key(prefix);
+        let keys = self.objects.list(&prefix).map(|(key, _)| key.to_owned());
+        for key in keys.collect::<Vec<_>>() {
+            self.objects.remove(&key, ctx);
+        }
+    }
+
+    /// Frees the name of `object`, unless an overwrite has given it to another object.
+    fn release_name(&mut self, kind: Kind, object: &Object, ctx: &mut ApplyContext<'_>) {
+        let key = kind.key(&object.name);
+        if self.ids.get(&key).is_some_and(|it| it.value == object.id) {
+            self.ids.remove(&key, ctx);
+        }
+    }
+
+    fn mark(&mut self, marker: &str, ctx: &mut ApplyContext<'_>) {
+        self.objects.put(marker, Default::default(), ctx);
+    }
+}
+
+impl Value for (Object, Index) {
+    fn heap_bytes(&self) -> usize {
+        self.0.id.len() + self.0.name.len() + self.0.body.len()
+    }
+}
+
+numbered!(Kind, "kind of an ACL object":
+    0 = Token, 1 = Policy, 2 = Role, 3 = AuthMethod, 4 = BindingRule, 5 = Finding);
+numbered!(Mode, "mode of an ACL write": 0 = Create, 1 = Update, 2 = IfMissing, 3 = Overwrite);
+numbered!(Operation, "ACL operation":
+    0 = Put(kind, object, mode), 1 = Delete(kind, id), 2 = ClearFindings, 3 = Bootstrap(reset));
+record!(Object, "bytes after the last field of an ACL object" {
+    id: field,
+    body: field,
+    name: field,
+    auth_method: field,
+    expires: field,
+    is_local: field,
+});
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+//! Starts access control, and keeps DNS informed of what its token may read.
+
+use std::sync::Arc;
+
+use herald_acl::{AccessControl, StartError, TokenKind};
+use herald_api::Api;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns::{Access, Freshness};
+
+use super::reload::Reloader;
+use crate::config::Config;
+
+/// Loads the agent's tokens and opens its audit log.
+pub(super) fn start(
+    config: &Config,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<Arc<AccessControl>, StartError> {
+    let identity = &config.identity;
+    let (names, data_dir) = ((&identity.datacenter, &identity.node), identity.state_dir());
+    AccessControl::start(
+        config.acl.clone(),
+        names,
+        data_dir.as_deref(),
+        metrics,
+        tasks,
+    )
+}
+
+/// Applies the permissions of the DNS token to DNS, now and whenever they change.
+pub(super) fn restrict_dns(
+    api: &Api,
+    reloader: &Arc<Reloader>,
+    freshness: &Arc<Freshness>,
+    tasks: &Tasks,
+) {
+    // The watch is needed even without ACLs: the servers may have them, and then filter by token.
+    let mut permissions = api.watch_dns_permissions(tasks);
+    if !api.access().config.enabled {
+        return;
+    }
+    let (api, reloader, freshness) = (api.clone(), Arc::clone(reloader), Arc::clone(freshness));
+    tasks.spawn(async move {
+        while permissions.changed().await.is_ok() {
+            let resolved = permissions.borrow_and_update().clone();
+            let access = match resolved {
+                None => continue,
+                Some(Ok(resolved)) => {
+                    let visibility = resolved.visibility();
+                    if visibility.as_ref().is_some_and(|it| !(it.services.allows_any() && it.nodes.allows_any())) {
+                        warn_about_empty_dns(&api);
+                    }
+                    Access::new(visibility)
+                }
+                Some(Err(error)) => {
+                    tracing::error!(target: "herald::agent", "DNS answers SERVFAIL, because its token (acl.tokens.dns) cannot be resolved: {error}");
+                    Access::Unavailable
+                }
+            };
+            reloader.set_dns_access(access).await;
+            freshness.set_access_known();
+        }
+    });
+}
+
+fn warn_about_empty_dns(api: &Api) {
+    let has_token = api.access().tokens.get(TokenKind::Dns).is_some();
+    let who = if has_token {
+        "its token"
+    } else {
+        "the anonymous token"
+    };
+    tracing::warn!(
+        target: "herald::agent",
+        "DNS finds no service, because {who} lacks service_prefix \"\" {{ policy = \"read\" }} or \
+         node_prefix \"\" {{ policy = \"read\" }}: create a token with `herald acl token create \
+         -templated-policy builtin/dns`, and set it as acl.tokens.dns"
+    );
+}
