@@ -1,0 +1,242 @@
+//! What agents do with tokens: revocation, outages, their own tokens, and syncing.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use super::*;
+use crate::support::http::Connection;
+
+#[tokio::test]
+async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
+    let (cluster, client) = start(3, "").await;
+    let token = grant(&client, "key:read:a service:read:* agent:read:*").await;
+    manage(&client, "PUT /v1/kv/a", json!(1)).await;
+    manage(
+        &client,
+        "PUT /v1/agent/service/register",
+        json!({"Name": "web"}),
+    )
+    .await;
+    let hash = manage(&client, "GET /v1/agent/service/web", Value::Null).await;
+    let local = format!("/v1/agent/service/web?hash={}", text(&hash["ContentHash"]));
+    let agents = || cluster.servers.iter().chain([&client]);
+    let paths = [
+        "/v1/kv/a?index=1000",
+        "/v1/kv/a?index=1000&stale",
+        "/v1/catalog/services?index=1000&cached",
+    ];
+    let requests = agents().flat_map(|agent| paths.map(|path| (agent, path)));
+    let mut waiting = Vec::new();
+    for (agent, path) in requests.chain([(&client, &*local)]) {
+        let mut connection = Connection::open((agent.ip, 8500).into()).await;
+        let head = format!(
+            "GET {path}&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n",
+            token.secret
+        );
+        connection.send(head.as_bytes()).await;
+        // By the end of this request, the agent has accepted the token of the one before.
+        assert_eq!(
+            status(agent, &token.secret, "GET /v1/agent/self").await,
+            200
+        );
+        waiting.push((connection, path));
+    }
+    let monitor = client.http().with_token(Some(&token.secret));
+    let (started, has_started) = tokio::sync::watch::channel(false);
+    let stream = monitor.stream("/v1/agent/monitor", |_| {
+        started.send_replace(true);
+        std::ops::ControlFlow::Continue(())
+    });
+    let delete = async {
+        // A reload writes a log line.
+        wait_until(async || {
+            status(&client, ROOT, "PUT /v1/agent/reload").await == 200 && *has_started.borrow()
+        })
+        .await;
+        assert!(!waiting.iter_mut().any(|(it, _)| it.has_response()));
+        token.delete(&client).await;
+    };
+    drop(tokio::join!(stream, delete));
+    for (mut connection, path) in waiting {
+        assert_eq!(connection.reply().await.unwrap().status, 403, "{path}");
+    }
+    for agent in agents() {
+        wait_until(async || status(agent, &token.secret, "GET /v1/agent/self").await == 403).await;
+    }
+}
+
+#[tokio::test]
+async fn new_token_works_at_once_on_every_agent() {
+    let (cluster, client) = start(3, "").await;
+    for _ in 0..10 {
+        let token = grant(&client, "agent:read:* key:read:a").await;
+        for agent in cluster.servers.iter().chain([&client]) {
+            assert_eq!(
+                status(agent, &token.secret, "GET /v1/kv/a?stale").await,
+                404
+            );
+            assert_eq!(
+                status(agent, &token.secret, "GET /v1/agent/self").await,
+                200
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn down_policy_decides_while_no_server_responds() {
+    let mut cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let known = grant(&cluster.servers[0], "agent:read:*").await.secret;
+    let mut clients = Vec::new();
+    for (number, policy, expected) in [
+        (7, "extend-cache", [200, 403]),
+        (8, "deny", [403, 403]),
+        (9, "allow", [200, 200]),
+    ] {
+        let flag = acl_flag(&format!(r#"down_policy = "{policy}" token_ttl = "1ms""#));
+        let recovery = r#"-hcl=acl { tokens { agent_recovery = "recovery" } }"#;
+        let client = cluster.client_with(policy, number, &[&flag, recovery]);
+        wait_until_ready(&client).await;
+        assert_eq!(status(&client, &known, "GET /v1/agent/self").await, 200);
+        clients.push((client, expected));
+    }
+    cluster.servers[0].kill();
+    // The agent with `deny` goes first. Once it has noticed the outage, the others have too.
+    clients.swap(0, 1);
+    for (client, expected) in &clients {
+        let status = async |secret| status(client, secret, "GET /v1/agent/self").await;
+        wait_until(async || [status(&known).await, status(UNKNOWN).await] == *expected).await;
+        assert_eq!(status("recovery").await, 200);
+    }
+}
+
+#[tokio::test]
+async fn agent_token_is_persisted_privately_and_shown_nowhere() {
+    let (cluster, mut client) = start(1, "enable_token_persistence = true").await;
+    let token = grant(&client, "key:read:a service:write:web").await;
+    set_agent_token(&client, "default", &token.secret).await;
+    let register = format!("PUT /v1/agent/service/register?token={}", token.secret);
+    assert_eq!(
+        call(&client, "", &register, r#"{"Name": "web"}"#)
+            .await
+            .status,
+        200
+    );
+    client.kill();
+    client.start();
+    wait_until_ready(&client).await;
+    assert_eq!(status(&client, "", "GET /v1/kv/a").await, 404);
+
+    let mut shown = call(
+        &client,
+        "",
+        &format!("PUT /v1/kv/a?token={}", token.secret),
+        "",
+    )
+    .await
+    .text();
+    assert!(shown.contains(&token.accessor), "{shown}");
+    for agent in [&cluster.servers[0], &client] {
+        for path in [
+            "self",
+            "metrics",
+            "host",
+            "services",
+            "service/web",
+            "checks",
+            "members",
+        ] {
+            shown += &call(agent, ROOT, &format!("GET /v1/agent/{path}"), "")
+                .await
+                .text();
+        }
+        shown += &agent.log();
+    }
+    assert!(!shown.contains(&token.secret) && !shown.contains(ROOT));
+
+    let mut unvisited = vec![
+        client.directory.0.join("data"),
+        cluster.servers[0].directory.0.join("data"),
+    ];
+    let mut private_files = 0;
+    while let Some(path) = unvisited.pop() {
+        if let Ok(entries) = std::fs::read_dir(&path) {
+            unvisited.extend(entries.map(|it| it.unwrap().path()));
+        } else if String::from_utf8_lossy(&std::fs::read(&path).unwrap_or_default())
+            .contains(&token.secret)
+        {
+            assert_eq!(
+                path.metadata().unwrap().permissions().mode() & 0o077,
+                0,
+                "{}",
+                path.display()
+            );
+            private_files += 1;
+        }
+    }
+    // The agent's tokens, its journal, and the server's log.
+    assert!(private_files >= 3, "{private_files}");
+}
+
+#[tokio::test]
+async fn each_service_is_synced_with_its_own_token_and_leaves_nothing_behind() {
+    let (_cluster, client) = start(1, "").await;
+    let node = grant(&client, "node:write:c1 service:read:*").await;
+    set_agent_token(&client, "agent", &node.secret).await;
+    let is_listed = async |name: &str| {
+        manage(&client, "GET /v1/catalog/services", Value::Null)
+            .await
+            .get(name)
+            .is_some()
+    };
+    let register = async |name: &str| {
+        let token = grant(&client, &format!("service:write:{name}")).await;
+        let body = json!({"Name": name, "Check": {"TTL": "1h"}}).to_string();
+        assert_eq!(
+            call(
+                &client,
+                &token.secret,
+                "PUT /v1/agent/service/register",
+                &body
+            )
+            .await
+            .status,
+            200
+        );
+        wait_until(async || is_listed(name).await).await;
+        token
+    };
+    let deregister = async |name: &str| {
+        manage(
+            &client,
+            &format!("PUT /v1/agent/service/deregister/{name}"),
+            Value::Null,
+        )
+        .await;
+        wait_until(async || !is_listed(name).await).await;
+    };
+    // The agent token removes a service whose token is gone.
+    register("web").await.delete(&client).await;
+    deregister("web").await;
+    // Without an agent token, the token of the registration does.
+    set_agent_token(&client, "agent", "").await;
+    register("db").await;
+    deregister("db").await;
+}
+
+#[tokio::test]
+async fn host_guard_lapses_only_for_a_valid_token_of_the_request() {
+    let (_cluster, client) = start(1, "").await;
+    set_agent_token(&client, "default", ROOT).await;
+    for (token, expected) in [("", 403), ("anonymous", 403), (UNKNOWN, 403), (ROOT, 200)] {
+        let mut connection = Connection::open((client.ip, 8500).into()).await;
+        let head = format!(
+            "GET /v1/status/leader HTTP/1.1\r\nHost: page.example\r\nX-Consul-Token: {token}\r\n\r\n"
+        );
+        connection.send(head.as_bytes()).await;
+        assert_eq!(
+            connection.reply().await.unwrap().status,
+            expected,
+            "{token}"
+        );
+    }
+}

@@ -1,0 +1,157 @@
+//! Access control, on real servers and client agents.
+
+mod agents;
+mod datacenters;
+mod logins;
+mod objects;
+mod records;
+mod table;
+
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+
+use herald_acl::object::new_id;
+
+use crate::support::cluster::{Server, TestCluster, wait_until};
+use crate::support::http::{Reply, request};
+
+/// The management token of every cluster here.
+const ROOT: &str = "8c0e5a43-7b1d-4f60-9a55-0f2d6c3e1b77";
+/// A secret that no token has.
+const UNKNOWN: &str = "00000000-1111-4222-8333-444444444444";
+
+/// Returns the flag that enables ACLs, with the agent token [`ROOT`]. `settings` are added to the
+/// `acl` block, and may replace the default policy of `deny`.
+fn acl_flag(settings: &str) -> String {
+    let policy = match settings.contains("default_policy") {
+        true => "",
+        false => r#"default_policy = "deny""#,
+    };
+    let tokens = format!(r#"tokens {{ initial_management = "{ROOT}" agent = "{ROOT}" }}"#);
+    format!("-hcl=acl {{ enabled = true {policy} {tokens} {settings} }}")
+}
+
+/// Starts `servers` servers and the client agent `c1`, all with `acl_flag(settings)`.
+async fn start(servers: u8, settings: &str) -> (TestCluster, Server) {
+    let flag = acl_flag(settings);
+    let cluster = TestCluster::start_with(servers, &[&flag]).await;
+    let client = cluster.client_with("c1", 9, &[&flag]);
+    wait_until_ready(&client).await;
+    (cluster, client)
+}
+
+/// Waits until `agent` reaches a leader, and its node is in the catalog.
+async fn wait_until_ready(agent: &Server) {
+    wait_until(async || !agent.leader().await.is_empty()).await;
+    let request = format!("GET /v1/health/node/{}", agent.name);
+    wait_until(async || {
+        call(agent, ROOT, &request, "")
+            .await
+            .text()
+            .contains("passing")
+    })
+    .await;
+}
+
+/// Sends a request such as `GET /v1/kv/a` with the token `secret`, which may be empty.
+async fn call(agent: &Server, secret: &str, line: &str, body: &str) -> Reply {
+    let (method, path) = line.split_once(' ').unwrap();
+    let address = SocketAddr::from((agent.client, 8500));
+    request(address, method, path, &[("X-Consul-Token", secret)], body).await
+}
+
+/// Returns the status of the response to a request without a body.
+async fn status(agent: &Server, secret: &str, line: &str) -> u16 {
+    call(agent, secret, line, "").await.status
+}
+
+/// Sends a request that must succeed with the token [`ROOT`], and returns the JSON response.
+async fn manage(agent: &Server, line: &str, body: Value) -> Value {
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    let reply = call(agent, ROOT, line, &body).await;
+    assert_eq!(reply.status, 200, "{line}: {}", reply.text());
+    serde_json::from_slice(&reply.body).unwrap_or_default()
+}
+
+/// A token with one policy of its own.
+struct Granted {
+    secret: String,
+    accessor: String,
+    policy: String,
+}
+
+impl Granted {
+    /// Creates a policy with `rules`, and a token for it.
+    async fn new(agent: &Server, rules: &str) -> Self {
+        let policy = manage(
+            agent,
+            "PUT /v1/acl/policy",
+            json!({"Name": new_id(), "Rules": rules}),
+        )
+        .await;
+        let token = manage(
+            agent,
+            "PUT /v1/acl/token",
+            json!({"Policies": [{"ID": policy["ID"]}]}),
+        )
+        .await;
+        Self {
+            secret: text(&token["SecretID"]),
+            accessor: text(&token["AccessorID"]),
+            policy: text(&policy["ID"]),
+        }
+    }
+
+    /// Replaces the rules of the policy.
+    async fn set_rules(&self, agent: &Server, rules: &str) {
+        let line = format!("PUT /v1/acl/policy/{}", self.policy);
+        manage(agent, &line, json!({"Name": self.policy, "Rules": rules})).await;
+    }
+
+    async fn delete(&self, agent: &Server) {
+        manage(
+            agent,
+            &format!("DELETE /v1/acl/token/{}", self.accessor),
+            Value::Null,
+        )
+        .await;
+    }
+}
+
+/// Writes permissions such as `service:read:web node:write:* operator:read` as rules. A name that
+/// ends in `*` is a prefix.
+fn rules(permissions: &str) -> String {
+    let rule = |permission: &str| match permission.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [resource, access] => format!("{resource} = \"{access}\"\n"),
+        [resource, access, name] => match name.strip_suffix('*') {
+            Some(prefix) => format!("{resource}_prefix \"{prefix}\" {{ policy = \"{access}\" }}\n"),
+            None => format!("{resource} \"{name}\" {{ policy = \"{access}\" }}\n"),
+        },
+        _ => panic!("{permission} is not a permission"),
+    };
+    permissions.split_whitespace().map(rule).collect()
+}
+
+/// Creates a token with `permissions`, written as for [`rules`].
+async fn grant(agent: &Server, permissions: &str) -> Granted {
+    Granted::new(agent, &rules(permissions)).await
+}
+
+/// Sets one of the agent's own tokens.
+async fn set_agent_token(agent: &Server, kind: &str, secret: &str) {
+    manage(
+        agent,
+        &format!("PUT /v1/agent/token/{kind}"),
+        json!({"Token": secret}),
+    )
+    .await;
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}
