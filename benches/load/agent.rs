@@ -81,6 +81,7 @@ impl Agent {
             command.push(format!("-data-dir={}", data_directory.display()));
         }
         command.extend(launch.flags);
+        command.extend_from_slice(&program.flags);
         Ok(Self {
             name: launch.name,
             ip,

@@ -57,6 +57,8 @@ pub(crate) struct Program {
     pub(crate) name: &'static str,
     pub(crate) path: String,
     pub(crate) is_consul: bool,
+    /// Flags for every agent of this program.
+    pub(crate) flags: Vec<String>,
 }
 
 /// The environment of one run.
@@ -86,12 +88,14 @@ impl Bench {
                 name,
                 path: locate(&path).with_context(|| format!("{name} is not at {path}"))?,
                 is_consul: variable == "CONSUL",
+                flags: Vec::new(),
             }))
         };
         let default_herald = || Program {
             name: "herald",
             path: env!("CARGO_BIN_EXE_herald").to_owned(),
             is_consul: false,
+            flags: Vec::new(),
         };
         Ok(Self {
             herald: program("herald", options.herald, "HERALD")?.unwrap_or_else(default_herald),

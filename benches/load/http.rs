@@ -54,6 +54,12 @@ impl Connection {
         self.send(Method::PUT, path, body, TIMEOUT).await.map(drop)
     }
 
+    pub(crate) async fn delete(&mut self, path: &str) -> Result<()> {
+        self.send(Method::DELETE, path, String::new(), TIMEOUT)
+            .await
+            .map(drop)
+    }
+
     pub(crate) async fn get(&mut self, path: &str) -> Result<Response<Bytes>> {
         self.send(Method::GET, path, String::new(), TIMEOUT).await
     }

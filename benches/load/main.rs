@@ -102,6 +102,8 @@ enum Command {
     Restart(cluster::restart::Options),
     /// The key/value store: writes, reads, lists, transactions, blocking queries and memory
     Keys(cluster::keys::Options),
+    /// ACLs: CPU per request, instructions per DNS query, and time until a deleted token is refused
+    Tokens(cluster::tokens::Options),
     /// Print the names of all measurements, one per line
     List,
     /// Run only the DNS engine; measurements start this as a child process
@@ -168,6 +170,7 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
         Command::Clients(options) => cluster::clients::run(bench, &options).await,
         Command::Restart(options) => cluster::restart::run(bench, &options).await,
         Command::Keys(options) => cluster::keys::run(bench, &options).await,
+        Command::Tokens(options) => cluster::tokens::run(bench, &options).await,
         Command::List | Command::Serve(_) => unreachable!("`main` runs these itself"),
     }
 }

@@ -5,6 +5,7 @@
 //! another build of the benchmark, not a herald binary.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use herald_client::dns::{Question, send_query};
 
 use super::engine::{Engine, Mode};
 use crate::bench::{Bench, full_or_smoke, require};
-use crate::daemon::{number_after, output};
+use crate::daemon::{Daemon, number_after, output};
 use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::scaled;
@@ -48,16 +49,14 @@ pub(crate) struct Options {
     queries: usize,
 }
 
-/// herald's DNS engine in a child process that runs under callgrind.
-struct Profiled {
-    engine: Engine,
-    /// The base path of callgrind's output. Dump number N is written to `{profile}.N`.
+/// Counts the instructions of a process that runs under callgrind.
+pub(crate) struct Callgrind {
+    /// The base path of callgrind's output. Dump number N is written to `{profile}.N-THREAD`.
     profile: PathBuf,
     dumps: usize,
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    require("valgrind", "valgrind")?;
     let mut builds = vec![("herald", std::env::current_exe()?.display().to_string())];
     builds.extend(bench.before.iter().map(|it| (it.name, it.path.clone())));
     let mut table = Table::new("instructions per query", builds.iter().map(|it| it.0));
@@ -67,14 +66,20 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     for &(mode, questions) in &catalogs[..full_or_smoke(2, 1)] {
         let mut subjects = Vec::new();
         for (_, path) in &builds {
-            subjects.push(Profiled::start(bench, path, mode).await?);
+            let (callgrind, mut command) = Callgrind::new(bench)?;
+            command.push(path.clone());
+            subjects.push((Engine::start_with(bench, command, mode).await?, callgrind));
         }
         for &(text, has_edns) in questions {
             let (question, title) = match text.parse::<Question>()? {
                 question if has_edns => (question.with_edns(4_096), format!("{text} with EDNS")),
                 question => (question, text.to_owned()),
             };
-            let count = async |it: &mut Profiled, _| it.count(&question, options.queries).await;
+            let count = async |(engine, callgrind): &mut (Engine, Callgrind), _| {
+                callgrind
+                    .count(&engine.daemon, engine.address, &question, options.queries)
+                    .await
+            };
             let results = interleave(1, &mut subjects, count).await?;
             table.median(title, &results, |(instructions, _)| *instructions);
             table.sum("… bytes of the response", &results, |(_, bytes)| *bytes);
@@ -84,53 +89,52 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-impl Profiled {
-    async fn start(bench: &Bench, program: &str, mode: Mode) -> Result<Self> {
+impl Callgrind {
+    /// Returns the counter, and the prefix for the command that starts the process.
+    pub(crate) fn new(bench: &Bench) -> Result<(Self, Vec<String>)> {
+        require("valgrind", "valgrind")?;
         let profile = bench.new_directory()?.join("profile");
         let command = vec![
             "valgrind".to_owned(),
             "--tool=callgrind".to_owned(),
+            "--separate-threads=yes".to_owned(),
             format!("--callgrind-out-file={}", profile.display()),
             format!("--vgdb-prefix={}-vgdb", profile.display()),
-            program.to_owned(),
         ];
-        Ok(Self {
-            engine: Engine::start_with(bench, command, mode).await?,
-            profile,
-            dumps: 0,
-        })
+        Ok((Self { profile, dumps: 0 }, command))
     }
 
-    /// Returns the instructions per query, and the length of the response.
-    async fn count(&mut self, question: &Question, queries: usize) -> Result<(f64, usize)> {
-        // The first queries only fill the DNS worker's caches, and are not counted.
-        self.send(question, queries).await?;
-        self.command("zero")?;
-        let bytes = self.send(question, queries).await?;
-        self.command("dump")?;
-        self.dumps += 1;
-        let dump = fs::read_to_string(self.profile.with_extension(self.dumps.to_string()))?;
-        let total = number_after("\ntotals:", &dump).context("the profile has no totals")?;
-        Ok((total as f64 / queries as f64, bytes))
-    }
-
-    /// Sends `question` `queries` times, and returns the length of the last response. Only one
-    /// query is in flight at a time, so that the engine cannot batch them.
-    async fn send(&self, question: &Question, queries: usize) -> Result<usize> {
-        let (server, timeout) = (self.engine.address, scaled(Duration::from_secs(40)));
-        let mut bytes = 0;
-        for _ in 0..queries {
-            bytes = send_query(server, Transport::Udp, question, timeout)
-                .await?
-                .bytes;
-        }
-        Ok(bytes)
-    }
-
-    /// Sends a command to callgrind: `zero` resets its counters, and `dump` writes them to a file.
-    fn command(&self, command: &str) -> Result<()> {
+    /// Returns the instructions per query in the busiest thread of `daemon`, and the length of the
+    /// response.
+    pub(crate) async fn count(
+        &mut self,
+        daemon: &Daemon,
+        server: SocketAddr,
+        question: &Question,
+        queries: usize,
+    ) -> Result<(f64, usize)> {
         let prefix = format!("--vgdb-prefix={}-vgdb", self.profile.display());
-        let process = format!("--pid={}", self.engine.daemon.process.id());
-        output(&["vgdb", &prefix, &process, command]).map(drop)
+        let process = format!("--pid={}", daemon.process.id());
+        let mut bytes = 0;
+        // The first queries only fill the DNS worker's caches, so `zero` resets the counters.
+        for command in ["zero", "dump"] {
+            // Only one query is in flight at a time, so that the engine cannot batch them.
+            for _ in 0..queries {
+                let timeout = scaled(Duration::from_secs(40));
+                bytes = send_query(server, Transport::Udp, question, timeout)
+                    .await?
+                    .bytes;
+            }
+            output(&["vgdb", &prefix, &process, command])?;
+        }
+        self.dumps += 1;
+        let totals = (1..100).filter_map(|thread| {
+            let file = self
+                .profile
+                .with_extension(format!("{}-{thread:02}", self.dumps));
+            number_after("\ntotals:", &fs::read_to_string(file).ok()?)
+        });
+        let total = totals.max().context("the profile has no totals")?;
+        Ok((total as f64 / queries as f64, bytes))
     }
 }

@@ -1,0 +1,260 @@
+//! The cost of ACLs: CPU per request with and without tokens, instructions per DNS query, and the
+//! time until a deleted token is refused.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
+use serde_json::json;
+
+use herald_base::clock::monotonic;
+use herald_client::dns::Question;
+
+use super::Cluster;
+use crate::agent::{Agent, Launch, connect, registration, wait_until_idle};
+use crate::bench::{Bench, Program, full_or_smoke};
+use crate::dns::QUESTION;
+use crate::dns::instructions::Callgrind;
+use crate::http::Connection;
+use crate::rounds::interleave;
+use crate::table::Table;
+use crate::throughput::{Throughput, drive, during};
+use crate::time::{CONVERGENCE, retry, seconds};
+
+const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }
+    key_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
+const DENY_SOME: &str =
+    r#"service_prefix "x" { policy = "deny" } node_prefix "x" { policy = "deny" }"#;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds
+    #[arg(long, default_value_t = full_or_smoke(9, 1))]
+    rounds: usize,
+    /// Seconds for each program in a round
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("1", "0.2"))]
+    time: Duration,
+    /// Policies; there are ten times as many tokens
+    #[arg(long, default_value_t = full_or_smoke(1_000, 3))]
+    policies: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    // A smoke run does not wait for Consul's client agents to forget a token.
+    let ttl = full_or_smoke("30s", "1s");
+    // Requests without a token, such as those that set the agents up, use the management token.
+    let acl = format!(
+        r#"-hcl=acl {{ enabled = true default_policy = "deny" token_ttl = "{ttl}"
+            tokens {{ master = "root" default = "root" }} }}"#
+    );
+    let with_tokens = |name, program: &Program| Program {
+        name,
+        flags: vec![acl.clone()],
+        ..program.clone()
+    };
+    let mut programs = vec![
+        with_tokens("tokens", &bench.herald),
+        Program {
+            name: "no tokens",
+            ..bench.herald.clone()
+        },
+    ];
+    programs.extend(bench.consul()?.map(|it| with_tokens("Consul, tokens", it)));
+    revocation(bench, &programs).await?;
+    instructions(bench, &programs[..2]).await?;
+    requests(bench, &programs, options).await
+}
+
+/// Returns the accessor ID or the secret of token `number`.
+fn token_id(number: usize, is_accessor: bool) -> String {
+    format!(
+        "{number:08x}-0000-4000-800{}-000000000000",
+        u8::from(is_accessor)
+    )
+}
+
+/// Creates the policy `p{number}`, and ten tokens for it from `10 * number` on.
+async fn create_tokens(connection: &mut Connection, number: usize, rules: &str) -> Result<()> {
+    let name = format!("p{number}");
+    let rules = format!(
+        r#"{rules} key_prefix "{name}/" {{ policy = "write" }} service "{name}" {{ policy = "write" }}"#
+    );
+    connection
+        .put(
+            "/v1/acl/policy",
+            json!({"Name": name, "Rules": rules}).to_string(),
+        )
+        .await?;
+    for token in 10 * number..10 * number + 10 {
+        let body = json!({"AccessorID": token_id(token, true), "SecretID": token_id(token, false), "Policies": [{"Name": name}]});
+        connection.put("/v1/acl/token", body.to_string()).await?;
+    }
+    Ok(())
+}
+
+/// Starts a single server that has a key, and `web` on each of `nodes` nodes.
+async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -> Result<Agent> {
+    let agent = Agent::start_single(bench, program, launch).await?;
+    for node in 1..=nodes {
+        agent.register(registration("web", node)).await?;
+    }
+    agent
+        .connect()
+        .await?
+        .put("/v1/kv/a", "value".to_owned())
+        .await?;
+    Ok(agent)
+}
+
+async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Result<()> {
+    bench.pin_load()?;
+    let mut agents = Vec::new();
+    for program in programs {
+        let launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
+        let agent = [start(bench, program, launch, 10).await?];
+        if !program.flags.is_empty() {
+            let create =
+                async |it: &mut Connection, number| create_tokens(it, number, READ_ALL).await;
+            drive(
+                connect(&agent, 16).await?,
+                |number| number < options.policies,
+                create,
+            )
+            .await?;
+        }
+        wait_until_idle(&agent).await?;
+        agents.push(agent);
+    }
+    let mut table = Table::new("CPU per request, µs", programs.iter().map(|it| it.name));
+    for (path, tokens, target) in [
+        ("health/service/web", 1, "<= 1.05"),
+        ("health/service/web", 10 * options.policies, "<= 2 µs more"),
+        ("kv/a", 10 * options.policies, "<= 2 µs more"),
+    ] {
+        let get = async |connection: &mut Connection, number| {
+            let path = format!("/v1/{path}?token={}", token_id(number % tokens, false));
+            // A token without permissions would get an empty list.
+            ensure!(
+                connection.get(&path).await?.body().len() > 10,
+                "{path} is empty"
+            );
+            Ok(())
+        };
+        let measure = async |agent: &mut [Agent; 1], round| {
+            // The first use of a token compiles it.
+            drive(
+                connect(&*agent, 8).await?,
+                |number| round == 0 && number < tokens,
+                &get,
+            )
+            .await?;
+            let load = drive(connect(&*agent, 8).await?, during(options.time), &get);
+            Throughput::measure(agent, load).await
+        };
+        let results = interleave(options.rounds, &mut agents, measure).await?;
+        let title = format!("{path}, {tokens} tokens in turn");
+        table
+            .median(title, &results, Throughput::server_micros)
+            .target(target);
+    }
+    table.print();
+    Ok(())
+}
+
+async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
+    let question: Question = QUESTION.parse()?;
+    let mut subjects = Vec::new();
+    for program in programs {
+        let (callgrind, wrapper) = Callgrind::new(bench)?;
+        // On one core, a single worker answers all queries.
+        let mut launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
+        launch.wrapper.extend(wrapper);
+        subjects.push((start(bench, program, launch, 1).await?, callgrind));
+    }
+    let mut table = Table::new(
+        format!("instructions for {QUESTION}"),
+        programs.iter().map(|it| it.name),
+    );
+    let cases = [
+        ("the DNS token reads everything", ""),
+        ("it has deny rules", DENY_SOME),
+    ];
+    for (number, (title, rules)) in cases.into_iter().enumerate() {
+        let mut connection = subjects[0].0.connect().await?;
+        create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
+        let token = json!({"Token": token_id(10 * number, false)});
+        connection
+            .put("/v1/agent/token/dns", token.to_string())
+            .await?;
+        let count = async |(agent, callgrind): &mut (Agent, Callgrind), _| {
+            agent.expect_addresses("web", 1).await?;
+            callgrind
+                .count(
+                    &agent.daemon,
+                    agent.dns(),
+                    &question,
+                    full_or_smoke(1_000, 10),
+                )
+                .await
+        };
+        let results = interleave(1, &mut subjects, count).await?;
+        table.median(title, &results, |it| it.0).target("<= 1.02");
+    }
+    table.print();
+    Ok(())
+}
+
+/// Measures from the sending of a deletion until three servers and a client agent refuse the token.
+async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
+    let mut cells = Vec::new();
+    let programs: Vec<_> = programs.iter().filter(|it| !it.flags.is_empty()).collect();
+    for program in &programs {
+        let mut cluster = Cluster::start(bench, program, 3).await?;
+        cluster.join_clients(bench, program, 1).await?;
+        let mut connection = cluster.leader().await?.connect().await?;
+        create_tokens(&mut connection, 0, READ_ALL).await?;
+        let mut longest = Duration::ZERO;
+        for token in 0..if program.is_consul { 1 } else { 10 } {
+            let agents = || cluster.servers.iter().chain(&cluster.clients);
+            let query = format!("token={}", token_id(token, false));
+            let is_refused = async |agent: &Agent, path: &str| {
+                let result = agent.get(&format!("{path}{query}")).await;
+                ensure!(
+                    result.is_err_and(|it| format!("{it:#}").contains("403")),
+                    "{path} is not refused"
+                );
+                Ok(())
+            };
+            let blocking = agents().filter(|_| !program.is_consul);
+            let blocking = try_join_all(
+                blocking.map(|it| is_refused(it, "/v1/catalog/nodes?index=100000&stale&")),
+            );
+            let delete = async {
+                for agent in agents() {
+                    agent
+                        .daemon
+                        .wait_until(async || agent.get(&format!("/v1/agent/self?{query}")).await)
+                        .await?;
+                }
+                let start = monotonic();
+                connection
+                    .delete(&format!("/v1/acl/token/{}", token_id(token, true)))
+                    .await?;
+                for agent in agents() {
+                    let attempt = async || is_refused(agent, "/v1/agent/self?").await;
+                    retry(CONVERGENCE, Duration::from_millis(1), attempt).await?;
+                }
+                anyhow::Ok(start)
+            };
+            let (_, start) = tokio::try_join!(blocking, delete)?;
+            longest = longest.max(start.elapsed());
+        }
+        cells.push(format!("{longest:.1?}"));
+    }
+    let mut table = Table::new("a deleted token", programs.iter().map(|it| it.name));
+    table
+        .row("longest time until every agent refuses it", cells)
+        .target("<= 100 ms");
+    table.print();
+    Ok(())
+}
