@@ -1,6 +1,7 @@
 //! A certificate authority read from files.
 
 use anyhow::{Context as _, Result, ensure};
+use data_encoding::BASE64;
 use rcgen::{
     Certificate, CertificateParams, Issuer, KeyPair, PublicKeyData, SignatureAlgorithm,
     SubjectPublicKeyInfo,
@@ -94,6 +95,26 @@ impl rcgen::SigningKey for CaKey {
         let signature = self.signer.sign(message);
         signature.map_err(|_| rcgen::Error::RemoteKeyError)
     }
+}
+
+/// Encodes a P-256 key as an `EC PRIVATE KEY` (RFC 5915). Consul 1.8 cannot sign with a CA key in
+/// PKCS #8, which is the only format that rcgen writes.
+pub(super) fn sec1_pem(key: &KeyPair) -> Result<String> {
+    // In DER: version 1 and the header of the 32-byte private key; the curve; the header of the
+    // public key.
+    const VERSION: &[u8] = b"\x02\x01\x01\x04\x20";
+    const CURVE: &[u8] = b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    const PUBLIC: &[u8] = b"\xa1\x44\x03\x42\x00";
+    // PKCS #8 wraps the same structure, but leaves out the curve.
+    let mut windows = key.serialized_der().windows(VERSION.len() + 32);
+    let private = windows.find(|it| it.starts_with(VERSION));
+    let private = private.context("The key is not on the curve P-256")?;
+    let der = [b"\x30\x77", private, CURVE, PUBLIC, key.public_key_raw()].concat();
+    let lines: Vec<_> = der.chunks(48).map(|it| BASE64.encode(it) + "\n").collect();
+    let (label, lines) = ("EC PRIVATE KEY", lines.concat());
+    Ok(format!(
+        "-----BEGIN {label}-----\n{lines}-----END {label}-----\n"
+    ))
 }
 
 /// Reads the first item of type `T` from a PEM file. `kind` names that type in errors.

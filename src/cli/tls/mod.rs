@@ -24,7 +24,7 @@ use rustls::pki_types::DnsName;
 use herald_base::clock;
 use herald_base::document::parse_domain;
 
-use self::authority::Authority;
+use self::authority::{Authority, sec1_pem};
 use super::{Command, commands, print};
 
 /// A new certificate is valid from this long ago, so that a machine whose clock is behind accepts
@@ -222,8 +222,9 @@ impl Files {
 
     /// Writes both files, or neither.
     fn save(&self, certificate: &Certificate, key: &KeyPair) -> Result<()> {
+        let key = sec1_pem(key)?;
         create_file(&self.certificate, &certificate.pem(), 0o644)?;
-        create_file(&self.key, &key.serialize_pem(), 0o600)
+        create_file(&self.key, &key, 0o600)
             .inspect_err(|_| drop(fs::remove_file(&self.certificate)))?;
         let Self { certificate, key } = self;
         print(&format!("==> Saved {certificate}\n==> Saved {key}\n"));
