@@ -15,7 +15,7 @@ use parking_lot::RwLock;
 use rustls::client::verify_server_name;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -315,6 +315,12 @@ fn build_acceptor(
         builder.with_no_client_auth()
     };
     let mut server = identity.install_with(|chain, key| builder.with_single_cert(chain, key))?;
+    if config.verify_incoming {
+        // A resumed session skips verification and yields new tickets, so a client could stay
+        // admitted indefinitely after its certificate has expired.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+    }
     server.alpn_protocols = config.alpn.iter().map(|it| it.as_bytes().into()).collect();
     Ok(Arc::new(server).into())
 }
