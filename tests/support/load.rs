@@ -62,6 +62,8 @@ struct Shared {
     answers: AtomicU64,
     /// Number of successful reads of the catalog index.
     reads: AtomicU64,
+    /// Whether a registration goes to the next agent while its own agent is restarting.
+    fails_over: bool,
     /// Number of registrations that failed.
     rejected: AtomicU64,
     /// Number of acknowledged registrations that the acknowledging server did not resolve
@@ -85,6 +87,19 @@ impl Load {
     /// Registers the [`STEADY`] service, waits until all servers resolve it, and starts the load on
     /// the cluster's current servers.
     pub(crate) async fn start(cluster: &TestCluster) -> Self {
+        Self::start_with(cluster, false).await
+    }
+
+    /// Like `start`, for a test that restarts one agent at a time and allows no failed write.
+    ///
+    /// A client sends a registration to another agent only while its own agent is restarting: from
+    /// the stop signal until the new process accepts connections. Any other failure, at either
+    /// agent, violates an invariant.
+    pub(crate) async fn start_for_restarts(cluster: &TestCluster) -> Self {
+        Self::start_with(cluster, true).await
+    }
+
+    async fn start_with(cluster: &TestCluster, fails_over: bool) -> Self {
         wait_until(async || {
             cluster.servers[0]
                 .register(STEADY, SERVICE_IP)
@@ -107,6 +122,7 @@ impl Load {
                 highest_index: AtomicU64::new(0),
                 answers: AtomicU64::new(0),
                 reads: AtomicU64::new(0),
+                fails_over,
                 rejected: AtomicU64::new(0),
                 not_yet_visible: AtomicU64::new(0),
             }),
@@ -219,6 +235,13 @@ impl Target {
         HttpClient::new(address.expect("the address parses"), None, HTTP_TIMEOUT)
     }
 
+    async fn register(&self, name: &str) -> Result<(), RequestError> {
+        let body = json!({"Node": format!("node-{name}"), "Address": SERVICE_IP,
+            "Service": {"Service": name, "Port": 80}});
+        let http = self.http();
+        http.put("/v1/catalog/register", &body).await.map(drop)
+    }
+
     async fn query(&self, service: &str) -> Result<Answer, DnsQueryError> {
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
         let server = SocketAddr::from((self.client, 8600));
@@ -249,30 +272,44 @@ impl Target {
 /// Registers services at one server in a loop.
 async fn register(shared: Arc<Shared>, server_index: usize) {
     let target = &shared.targets[server_index];
+    let next = &shared.targets[(server_index + 1) % shared.targets.len()];
+    // The last generation of the server that has accepted a connection.
+    let mut listening = target.generation();
     for number in 0_u64.. {
         tokio::time::sleep(INTERVAL).await;
-        let Some(generation) = target.generation() else {
-            continue;
-        };
-        let name = format!("at-{}-{number}", target.name);
-        let body = json!({"Node": format!("node-{name}"), "Address": SERVICE_IP,
-            "Service": {"Service": name, "Port": 80}});
-        if target
-            .http()
-            .put("/v1/catalog/register", &body)
-            .await
-            .is_err()
-        {
-            shared.rejected.fetch_add(1, Ordering::SeqCst);
+        let generation = target.generation();
+        if generation.is_none() && !shared.fails_over {
             continue;
         }
+        let name = format!("at-{}-{number}", target.name);
+        let mut result = target.register(&name).await;
+        if !matches!(result, Err(RequestError::Connect(..))) {
+            listening = generation;
+        }
+        let is_restarting =
+            generation.is_none() || generation != listening || generation != target.generation();
+        let goes_to_next = shared.fails_over && is_restarting && result.is_err();
+        if goes_to_next {
+            result = next.register(&name).await;
+        }
+        if let Err(error) = result {
+            shared.rejected.fetch_add(1, Ordering::SeqCst);
+            if shared.fails_over {
+                let at = if goes_to_next { next } else { target };
+                shared.record_violation(format!("{name} failed at {}: {error}", at.name));
+            }
+            continue;
+        }
+        shared.acknowledged.lock().unwrap().insert(name.clone());
+        let Some(generation) = generation.filter(|_| !goes_to_next) else {
+            continue;
+        };
         // The write is normally visible at once on the server that acknowledged it. If the leader
         // is slow to announce the commit, it becomes visible later. That is no violation, so it is
         // only counted.
         if target.check_dns(&name, generation).await.is_some() {
             shared.not_yet_visible.fetch_add(1, Ordering::SeqCst);
         }
-        shared.acknowledged.lock().unwrap().insert(name);
         target.acknowledged.fetch_add(1, Ordering::SeqCst);
     }
 }

@@ -24,12 +24,13 @@ async fn status(agent: &Server) -> Finished {
     herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await
 }
 
-/// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`.
+/// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`. No lookup and no
+/// write may fail. A client may retry a write at another agent only while its own is restarting.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_rolling_restarts_enable_tls_under_load() {
     let pki = Pki::new().await;
     let mut cluster = TestCluster::start_with(3, &[&pki.config_flag("tls", &json!({}))]).await;
-    let load = Load::start(&cluster).await;
+    let load = Load::start_for_restarts(&cluster).await;
     let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
     for step in [json!({}), outgoing, mutual()] {
         pki.config_flag("tls", &pki.settings(SERVER, step));
