@@ -8,7 +8,7 @@
 //! - `metrics`: the metrics registry and the Prometheus text format.
 //! - `msgpack`: a bounded reader and a writer for the msgpack dialects of Go agents.
 //! - `task`: spawning, cancelling and joining tasks and threads.
-//! - `tls`: certificates, trust roots and TLS configuration for RPC, checks and the CLI.
+//! - `tls`: certificates, trust roots and TLS for RPC, HTTPS, DNS, checks and the CLI.
 
 pub mod activation;
 pub mod clock;
