@@ -271,3 +271,29 @@ fn certificates_and_handshake_timeout_need_restart() {
     ];
     assert_eq!(before.needing_restart(&after), expected);
 }
+
+#[test]
+fn readable_key_and_unverified_server_name_get_warnings() {
+    let directory = certificates();
+    set_mode(&directory.0, 0o755);
+    let (certificate, key) = (directory.0.join("c.pem"), directory.0.join("k.pem"));
+    for (verifies_name, key_mode, expected) in [
+        (true, 0o600, None),
+        (false, 0o600, Some("without verify_server_hostname")),
+        (true, 0o644, Some("holds this agent's TLS private key")),
+    ] {
+        set_mode(&key, key_mode);
+        let settings = serde_json::json!({"ca_file": certificate, "cert_file": certificate,
+            "key_file": key, "verify_incoming": true, "verify_server_hostname": verifies_name});
+        let warnings = read(&settings.to_string()).unwrap().warnings;
+        assert_eq!(
+            warnings.len(),
+            usize::from(expected.is_some()),
+            "{warnings:?}"
+        );
+        assert!(
+            warnings.iter().all(|it| it.contains(expected.unwrap())),
+            "{warnings:?}"
+        );
+    }
+}
