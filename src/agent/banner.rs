@@ -7,13 +7,14 @@ use itertools::Itertools as _;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 
-use super::{Agent, VERSION};
-use crate::config::Config;
+use super::{Agent, VERSION, join_instructions};
+use crate::config::{CertificateSource, Config};
 
 /// The first line, printed before anything starts.
 pub const GREETING: &str = "==> Starting herald agent...";
 
-/// Formats the identity and addresses of a running agent, followed by an empty line.
+/// Formats the identity and addresses of a running agent, followed by an empty line. For the server
+/// that has just created a closed cluster, adds how to join it.
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let (identity, tls) = (&config.identity, config.tls.rpc());
     // As in Consul, -1 stands for a disabled port.
@@ -38,10 +39,11 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
     let (ip, lan_port) = (identity.serf_lan.ip(), lan.address().port());
     let cluster = format!("{ip} (LAN: {lan_port}, WAN: {})", port(wan.as_ref()));
     let encrypt = format!(
-        "Gossip: {}, TLS-Outgoing: {}, TLS-Incoming: {}, Auto-Encrypt-TLS: false",
+        "Gossip: {}, TLS-Outgoing: {}, TLS-Incoming: {}, Auto-Encrypt-TLS: {}",
         lan.is_encrypted(),
         tls.verifies_servers(),
-        tls.verify_incoming
+        tls.verify_incoming,
+        config.tls.requests_certificate || config.tls.signs_certificates
     );
 
     let lines = [
@@ -57,7 +59,18 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
     let console = console_url(config, agent).map(|url| ("Console", url));
     let lines = lines.into_iter().chain(console);
     let mut lines = lines.map(|(label, text)| format!("{label:>18}: {text}"));
-    lines.join("\n") + "\n\n"
+    let mut text = lines.join("\n") + "\n\n";
+    if let CertificateSource::ClosedCluster(store) = &config.security.source
+        && agent.has_created_cluster
+    {
+        // `-join` assumes the default port.
+        let host = match lan.address() {
+            address if address.is_ipv4() && address.port() == 8301 => address.ip().to_string(),
+            address => address.to_string(),
+        };
+        text = format!("{text}==> {}", join_instructions(store, &host));
+    }
+    text
 }
 
 /// Returns the URL of the web console, if the agent serves it.

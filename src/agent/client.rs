@@ -48,8 +48,7 @@ pub(super) fn open_api(
     };
     let views = api.start_views(writer, reader.clone(), on_contact, metrics, tasks);
     let views_handle = views.clone();
-    let datacenter = config.identity.datacenter.clone();
-    watch_servers(&membership.lan, datacenter, tasks, move |current| {
+    watch_servers(&membership.lan, config, tasks, move |current| {
         servers.set_consul(current.has_consul);
         servers.set(&current.alive, &current.failed);
         if !current.alive_changed {
@@ -86,8 +85,7 @@ pub(super) fn other_servers(
 ) -> Servers {
     let servers = Servers::new(&config.rpc_pool, metrics, tasks);
     let (servers_handle, local_address) = (servers.clone(), config.api.address);
-    let datacenter = config.identity.datacenter.clone();
-    watch_servers(lan, datacenter, tasks, move |current| {
+    watch_servers(lan, config, tasks, move |current| {
         let mut others = current.alive.clone();
         others.retain(|address| *address != local_address);
         servers_handle.set(&others, &current.failed);
@@ -99,8 +97,7 @@ pub(super) fn other_servers(
 /// server may not know these services.
 pub(super) fn sync_on_server_change(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
     let local = local.clone();
-    let datacenter = config.identity.datacenter.clone();
-    watch_servers(lan, datacenter, tasks, move |current| {
+    watch_servers(lan, config, tasks, move |current| {
         if current.alive_changed {
             local.servers_changed();
         }
@@ -122,12 +119,17 @@ struct ServerAddresses {
 /// Spawns a task that calls `on_change` with the current servers whenever they change.
 fn watch_servers(
     lan: &Pool,
-    datacenter: Datacenter,
+    config: &Config,
     tasks: &Tasks,
     on_change: impl Fn(&ServerAddresses) + Send + 'static,
 ) {
-    let lan = lan.clone();
+    let (lan, datacenter) = (lan.clone(), config.identity.datacenter.clone());
+    let tls = config.rpc_pool.tls.clone();
     tasks.spawn(async move {
+        // No call can succeed without the certificate, and those that failed would back off.
+        if let Some(tls) = tls {
+            tls.wait_until_issued().await;
+        }
         // Subscribe before reading the members, or a change between the two would be missed.
         let mut changed = lan.members_changed();
         let mut previous = ServerAddresses::default();

@@ -22,6 +22,7 @@ use herald_types::{Member, NodeId};
 
 use super::leave::LeaveCoordinator;
 use super::reload::Reloader;
+use super::security::{OPEN_NOTICE, has_open_server};
 use super::{REVISION, VERSION, host_info};
 use crate::config::Config;
 
@@ -30,6 +31,8 @@ use crate::config::Config;
 pub(super) struct AgentControl {
     pub(super) description: AgentDescription,
     pub(super) bootstrap: bool,
+    /// Whether this agent's own settings leave the cluster open.
+    pub(super) is_open: bool,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) api: Api,
     pub(super) raft: Option<Raft>,
@@ -82,6 +85,7 @@ impl Control for AgentControl {
             ("dns", self.dns_stats()),
             ("raft", self.raft_stats()),
             ("runtime", runtime_stats()),
+            ("security", self.security_stats()),
             ("serf_lan", self.pool_stats(false)),
             ("serf_wan", self.pool_stats(true)),
         ];
@@ -141,6 +145,17 @@ impl AgentControl {
             ("leader_addr", leader_text.unwrap_or_default()),
             ("server", self.description.server.to_string()),
         ])
+    }
+
+    /// Returns whether the cluster is open, and if so how to close it.
+    fn security_stats(&self) -> StatsGroup {
+        if self.is_open || has_open_server(&self.membership.lan.members()) {
+            return group([
+                ("cluster", "open".to_owned()),
+                ("notice", OPEN_NOTICE.to_owned()),
+            ]);
+        }
+        group([("cluster", "closed".to_owned())])
     }
 
     /// Returns the number of UDP queries by outcome. Every query is answered, shed (discarded

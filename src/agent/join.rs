@@ -15,6 +15,7 @@ use herald_raft::Raft;
 use herald_types::{Datacenter, Member, MemberStatus};
 
 use super::leave::{ExitReason, ExitSignal};
+use super::security::enrolment;
 use crate::config::{Config, Join};
 
 /// Interval between searches for servers that are missing from the WAN pool (see
@@ -70,7 +71,8 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
 /// may now resolve to new servers.
 ///
 /// A server joins the WAN pool only once it is in a Raft cluster. Before that it cannot distinguish
-/// its own datacenter from another of the same name.
+/// its own datacenter from another of the same name. The exception is a server that has yet to present
+/// its join secret, because it cannot take part in Raft before another server has admitted it.
 pub(super) fn spawn_retry_join(
     config: &Config,
     (membership, raft): (&Membership, Option<&Raft>),
@@ -82,7 +84,8 @@ pub(super) fn spawn_retry_join(
             continue;
         }
         let (join, pool, exit) = (join.clone(), pool.clone(), exit.clone());
-        let status = raft.filter(|_| name == "WAN").map(Raft::subscribe_status);
+        let waits_for_raft = name == "WAN" && !enrolment::is_pending(config);
+        let status = raft.filter(|_| waits_for_raft).map(Raft::subscribe_status);
         tasks.spawn(async move {
             if let Some(mut status) = status {
                 // The wait fails only if Raft has stopped. Try to join regardless.

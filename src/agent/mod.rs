@@ -3,8 +3,9 @@
 //!
 //! This module owns only what concerns the agent as a whole: queries about the agent itself
 //! (`control`), its gossip pools, joining and leaving (`pools`, `join`, `leave`), configuration
-//! reloads (`reload`), renewed TLS files (`certificates`), the log (`logging`), the startup
-//! banner, the PID file, and each component's share of the file descriptors (`descriptors`).
+//! reloads (`reload`), renewed TLS files (`certificates`), who may join (`security`), the log
+//! (`logging`), the startup banner, the PID file, and each component's share of the file
+//! descriptors (`descriptors`).
 //!
 //! # Startup
 //!
@@ -54,6 +55,7 @@ mod pid_file;
 mod pools;
 mod process_metrics;
 mod reload;
+mod security;
 mod servers;
 mod state;
 mod streaming;
@@ -79,6 +81,7 @@ use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::MemberStatus;
 
+use self::security::enrolment;
 use crate::config::{Config, NodeIdFileError};
 use crate::{exec, watch};
 
@@ -89,6 +92,8 @@ pub use keyring_file::KeyringFileError;
 pub use leave::ExitReason;
 pub use pid_file::PidFileError;
 pub use pools::PoolsError;
+pub use security::enrolment::CredentialsError;
+pub use security::{OPEN_NOTICE, join_instructions};
 
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -144,6 +149,9 @@ pub enum StartError {
     /// None of the agents listed in `start_join` was reached.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// The files of a closed cluster cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     /// The node ID cannot be persisted.
     #[error(transparent)]
     NodeId(#[from] NodeIdFileError),
@@ -195,6 +203,8 @@ pub struct Agent {
     exit: leave::ExitSignal,
     reloader: Arc<reload::Reloader>,
     pid_file: Option<pid_file::PidFile>,
+    /// Whether this start created the CA of a closed cluster.
+    has_created_cluster: bool,
 }
 
 impl Agent {
@@ -313,18 +323,23 @@ async fn start_components(
     // From here on, use the adjusted configuration: it has the connection limits that the file
     // descriptors allow, and the RPC port that was bound.
     let (config, listener) = prepare(config)?;
-    let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process_metrics::register(&metrics);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
     // be corrupt.
-    let registrations = open_directory(config).await?;
+    let (config, registrations, has_created_cluster) = open_directory(config).await?;
+    let config = &config;
     let server = state::open_server(config, &metrics, layers).await?;
     // The admission rules decide which servers may be members of the WAN pool. The pool gets a
     // clone of them. They are completed below, once Raft is running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::default();
+    enrolment::start(config, &membership, &exit, &layers.middle);
+    let is_open = security::is_open(config);
+    if is_open && !config.identity.development {
+        tracing::info!("{OPEN_NOTICE}");
+    }
     let opened = state::open(config, server, &membership, &metrics, layers).await?;
     let (api, raft) = (opened.api, opened.raft);
     let raft_membership = servers::raft_membership(config, raft.as_ref());
@@ -365,6 +380,7 @@ async fn start_components(
     let control: Arc<dyn Control> = Arc::new(control::AgentControl {
         description: control::describe(config),
         bootstrap: config.identity.bootstrap,
+        is_open,
         data_dir: config.identity.data_dir.clone(),
         api: api.clone(),
         raft: raft.clone(),
@@ -380,6 +396,7 @@ async fn start_components(
     let handlers = rpc::Handlers {
         service: Arc::new(RpcService::new(api.clone(), membership.clone())),
         raft: raft.as_ref().map(raft::Raft::handler),
+        enrolment: enrolment::handler(config, &api),
     };
     client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
@@ -432,6 +449,7 @@ async fn start_components(
         exit,
         reloader,
         pid_file,
+        has_created_cluster,
     })
 }
 
@@ -486,14 +504,15 @@ async fn start_local(
 }
 
 /// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
-/// that ID from its first start.
-async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
-    let config = config.clone();
+/// that ID from its first start. Then prepares the files of a closed cluster. Returns the
+/// configuration with that cluster's gossip key, and whether the cluster was just created.
+async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, bool), StartError> {
     let open = move || {
         let registrations = local::Storage::open(config.local.data_dir.as_deref());
         let registrations = registrations.map_err(local::StartError::from)?;
         config.identity.persist_node_id()?;
-        Ok(registrations)
+        let has_created_cluster = enrolment::prepare(&mut config)?;
+        Ok((config, registrations, has_created_cluster))
     };
     // This does blocking file I/O.
     tokio::task::spawn_blocking(open).await?
@@ -506,7 +525,12 @@ async fn start_pools(
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
     let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
-    let start = move || pools::start(&config, wan_rules, &metrics, &tasks);
+    let start = move || {
+        let membership = pools::start(&config, wan_rules, &metrics, &tasks)?;
+        // The join secrets contain the gossip key, which the pools have only now saved.
+        enrolment::load_files(&config)?;
+        Ok(membership)
+    };
     // This does blocking file I/O.
-    Ok(tokio::task::spawn_blocking(start).await??)
+    tokio::task::spawn_blocking(start).await?
 }

@@ -16,9 +16,9 @@ use herald_gossip::tags;
 use herald_gossip::wire;
 use herald_store as store;
 
-use super::VERSION;
 use super::certificates::tls_mode;
 use super::keyring_file::{self, KeyringFileError};
+use super::{VERSION, security};
 use crate::config::{self, Config, Gossip, Identity};
 
 /// Maximum number of incoming TCP streams that a gossip pool serves concurrently.
@@ -79,14 +79,41 @@ pub(super) fn start(
         server.wan_join_port = wan.as_ref().map(|pool| pool.address().port());
     }
     let lan_rules = admission::LanAdmission::new(&agent, gossip.lan.advertise.ip());
+    let mut lan_tags = tls_mode(config).add_to(agent.lan_tags());
+    // Development mode is open on purpose, so its users need no notice.
+    if identity.server && !identity.development && security::is_open(config) {
+        lan_tags.insert(tags::OPEN.to_owned(), "1".to_owned());
+    }
     let node = LocalNode {
         name: Name::from(agent.node.as_str()),
         address: gossip.lan.advertise,
-        tags: tls_mode(config).add_to(agent.lan_tags()),
+        tags: lan_tags,
     };
     let config = pool_config(Scope::Lan, gossip, &gossip.lan, node, lan_keys);
     let lan = start_pool("LAN", config, Arc::new(lan_rules))?;
     Ok(Membership { lan, wan })
+}
+
+/// Sets a tag of this agent in each of its pools.
+///
+/// # Errors
+/// The error of the first pool that failed. The other pool has been tried too.
+pub(super) async fn set_tag(
+    membership: &Membership,
+    name: &str,
+    value: &str,
+) -> Result<(), pool::PoolError> {
+    let mut result = Ok(());
+    for pool in std::iter::once(&membership.lan).chain(&membership.wan) {
+        let members = pool.members();
+        let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
+            continue;
+        };
+        let mut tags = Arc::unwrap_or_clone(Arc::clone(&local.tags));
+        tags.insert(name.to_owned(), value.to_owned());
+        result = result.and(pool.set_tags(tags).await);
+    }
+    result
 }
 
 fn load_keyring(

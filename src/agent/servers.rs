@@ -17,6 +17,7 @@ use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
 use herald_types::{Datacenter, MemberStatus};
 
 use super::leave::RaftMembership;
+use super::pools::set_tag;
 use crate::config::Config;
 
 /// How often DNS is told the time of the last contact with the leader. This interval is much
@@ -96,21 +97,13 @@ pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Ap
 /// in gossip, so other agents could not detect the failure otherwise. `tasks` must stop before
 /// Raft's own tasks, or a normal shutdown would set the tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
-    let (Membership { lan, wan }, mut status) = (membership.clone(), raft.subscribe_status());
+    let (membership, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {
         if status.wait_for(|it| it.role == Role::Stopped).await.is_err() {
             return;
         }
-        for pool in std::iter::once(lan).chain(wan) {
-            let members = pool.members();
-            let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
-                continue;
-            };
-            let mut local_tags = Arc::unwrap_or_clone(Arc::clone(&local.tags));
-            local_tags.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
-            if let Err(error) = pool.set_tags(local_tags).await {
-                tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
-            }
+        if let Err(error) = set_tag(&membership, tags::RAFT_STOPPED, "1").await {
+            tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
         }
     });
 }

@@ -14,6 +14,7 @@ use super::connection::ConnectionFlags;
 use super::table::{row, table};
 use super::text::format_pairs;
 use super::{Exit, block_on, print};
+use crate::agent::OPEN_NOTICE;
 
 /// Lists the members of the cluster, as seen by an agent.
 #[derive(Debug, clap::Parser)]
@@ -63,6 +64,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let members: Option<Vec<Member>> =
         block_on(client.get(&path))?.context("Error retrieving members")?;
     let mut members = members.unwrap_or_default();
+    report_if_open(&members);
     members.retain(|member| status_pattern.is_match(member.status()));
     for member in &mut members {
         member.label_segment();
@@ -82,6 +84,16 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     }
     print(&table(&rows));
     Ok(())
+}
+
+/// Says on standard error, which scripts do not parse, if an alive server reports that it is open.
+pub(super) fn report_if_open(members: &[Member]) {
+    if members
+        .iter()
+        .any(|it| it.status() == "alive" && it.tags.contains_key(tags::OPEN))
+    {
+        eprintln!("{OPEN_NOTICE}");
+    }
 }
 
 /// Describes each of the alive `members` whose TLS settings keep it from calling a server.

@@ -24,6 +24,7 @@ mod history;
 mod info;
 mod interrupt;
 mod join;
+mod join_secret;
 mod keygen;
 mod keyring;
 mod kv;
@@ -126,7 +127,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 31] = commands! {
+const COMMANDS: [Command; 32] = commands! {
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog."]:
         "Shows datacenters, nodes and services",
@@ -143,6 +144,7 @@ const COMMANDS: [Command; 31] = commands! {
     "history" => history::run(history::Options): "Lists what has changed, and when",
     "info" => info::run(info::Options): "Shows an agent's statistics",
     "join" => join::run(join::Options): "Makes an agent join a cluster",
+    "join-secret" => join_secret::run(join_secret::Options): "Shows or rotates the secrets of a closed cluster",
     "keygen" => keygen::run(keygen::Options): "Generates a gossip encryption key",
     "keyring" => keyring::run(keyring::Options): "Manages gossip encryption keys",
     "kv" => [kv::COMMANDS, "Reads, writes and deletes keys."]: "Reads, writes and deletes keys",

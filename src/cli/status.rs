@@ -30,7 +30,8 @@ const MAX_TLS_MISMATCHES: usize = 10;
 /// The exit code is 0 if everything is healthy, 1 if the agent or its servers cannot be queried, 2
 /// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
 /// that there is no leader, or that Raft has stopped on a server. Agents whose TLS settings keep
-/// them from calling a server are listed on standard error, and count as degraded.
+/// them from calling a server are listed on standard error, and count as degraded. A notice
+/// that the cluster is open goes there too, but does not change the exit code.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -114,7 +115,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
         return Ok(block_on(watch(&client, options.format))??);
     }
     // This comes first, because a mismatch can be the reason why the overview cannot be read.
-    let has_mismatches = block_on(report_tls_mismatches(&client))?;
+    let has_mismatches = block_on(report_security(&client))?;
     let (_, response) =
         block_on(fetch_overview(&client, 0))?.context("Error reading the status")?;
     let (overview, text) = describe(&response, options.format)?;
@@ -126,11 +127,13 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     }
 }
 
-/// Prints the agents whose TLS settings keep them from calling a server, and returns whether there
-/// are any. Gossip carries these settings, so this works even if no call does.
-async fn report_tls_mismatches(client: &HttpClient) -> bool {
+/// Prints whether the cluster is open, and the agents whose TLS settings keep them from calling a
+/// server. Returns whether there are such agents. Gossip carries these settings, so this works even
+/// if no call does.
+async fn report_security(client: &HttpClient) -> bool {
     // If the agent cannot be queried, reading the overview reports that.
     let members: Vec<Member> = client.get("/v1/agent/members").await.unwrap_or_default();
+    members::report_if_open(&members);
     let mismatches = members::tls_mismatches(&members);
     for text in mismatches.iter().take(MAX_TLS_MISMATCHES) {
         eprintln!("TLS: {}", escape(text));
@@ -154,7 +157,7 @@ async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value),
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
     let watch_loop = async {
-        report_tls_mismatches(client).await;
+        report_security(client).await;
         // The first read is not retried: if it fails, the command line is most likely wrong.
         let first = fetch_overview(client, 0).await;
         let mut response = Ok(first.context("Error reading the status")?);

@@ -10,7 +10,7 @@ use super::error::ConfigError;
 use super::identity::{HostSettings, Identity};
 use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
-use super::{Config, Flags, certificates, recursors, unsupported};
+use super::{Config, Flags, certificates, recursors, security, unsupported};
 
 /// The validated values of all settings. Each `Setter` is a function that overwrites the defaults
 /// in a struct with the configured values. The setters are applied in this order, because the
@@ -73,6 +73,7 @@ pub(super) fn assemble(
     // Build the DNS settings only to validate them, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;
 
+    security::resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
     // Connect from the bind address, so that servers see the same address for this agent as in
     // gossip.

@@ -2,6 +2,7 @@
 
 use herald_base::document::Node;
 use herald_base::tls::{Protocol, Tls, TlsConfig, TlsError};
+use herald_pki::Role;
 
 use super::Config;
 use super::error::ConfigError;
@@ -18,6 +19,7 @@ pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> 
             rpc.tls_only = rpc_settings.verify_incoming;
         }
         config.rpc_pool.tls = rpc_settings.verifies_servers().then_some(tls);
+        config.leader.verifies_servers = rpc_settings.verify_server_hostname;
         // Raft connects to other servers with the same TLS settings as RPC.
         config.raft.tls.clone_from(&config.rpc_pool.tls);
     }
@@ -65,9 +67,7 @@ fn read(
     protocol: Protocol,
     settings: &TlsConfig,
 ) -> Result<Tls, ConfigError> {
-    // Consul's convention for the name in a server's certificate.
-    let (datacenter, domain) = (&config.identity.datacenter, &config.dns_options.domain);
-    let tls = match Tls::load(settings, &format!("server.{datacenter}.{domain}")) {
+    let tls = match Tls::load(settings, &config.certificate_name(Role::Server)) {
         // A TLS setting has several spellings. Report the one that the operator used, so that the
         // error has a file and line.
         Err(TlsError::MissingSetting { setting, lacking }) => {

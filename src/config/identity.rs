@@ -8,6 +8,7 @@ use herald_base::document::{Node, Problem};
 use herald_dns as dns;
 use herald_http as http;
 use herald_local as local;
+use herald_pki::Role;
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::{self as types, Datacenter, Meta, NodeId, NodeName};
@@ -178,6 +179,15 @@ impl Identity {
     pub fn persist_node_id(&self) -> Result<(), node_id::NodeIdFileError> {
         let data_dir = self.data_dir.as_deref();
         data_dir.map_or(Ok(()), |data_dir| node_id::save(data_dir, self.node_id))
+    }
+
+    /// Returns the agent's role.
+    pub fn role(&self) -> Role {
+        if self.server {
+            Role::Server
+        } else {
+            Role::Client
+        }
     }
 
     /// Rejects conflicting settings, and converts a `bootstrap_expect` of 1 into `bootstrap`.

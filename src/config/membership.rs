@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use herald_base::document::Field;
@@ -137,7 +137,12 @@ fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
 /// Returns the path of a pool's file, in the same location as Consul. `stem` is `local` for the LAN
 /// pool and `remote` for the WAN pool, and `kind` is the file's extension.
 fn file(host: &HostSettings, stem: &str, kind: &str) -> Option<PathBuf> {
-    Some(host.data_dir.as_ref()?.join(format!("serf/{stem}.{kind}")))
+    Some(pool_file(host.data_dir.as_ref()?, stem, kind))
+}
+
+/// Like `file`, within `data_dir`.
+pub(super) fn pool_file(data_dir: &Path, stem: &str, kind: &str) -> PathBuf {
+    data_dir.join(format!("serf/{stem}.{kind}"))
 }
 
 fn gossip_key(field: &mut Field<'_>) -> Option<GossipKey> {

@@ -66,6 +66,7 @@ mod memory;
 mod node_id;
 mod recursors;
 mod restart_keys;
+mod security;
 mod template;
 mod unsupported;
 mod warnings;
@@ -104,6 +105,8 @@ pub(crate) use membership::resolve_key_argument;
 pub use membership::{Gossip, Join, Pool};
 pub use node_id::NodeIdFileError;
 pub use restart_keys::RestartKeys;
+pub(crate) use security::closed_cluster_store;
+pub use security::{CertificateSource, Security};
 
 // Each field is `name: Type = default => how it is read`. `key` and `integer` read the named
 // setting, `nested()` means that the field's type declares settings of its own, and `derived()`
@@ -131,6 +134,8 @@ keys! {
         rpc_pool: herald_rpc::PoolConfig,
         /// TLS certificates, and which peers must present one. Default: no TLS.
         tls: AgentTlsConfig => nested(),
+        /// Membership in a closed cluster.
+        security: Security => nested(),
         /// The loaded certificates of each protocol that uses TLS. The components share them.
         certificates: Vec<(Protocol, Tls)>,
         /// Raft settings of a server.
@@ -169,6 +174,7 @@ keys! {
             node: identity.node_entry(),
             datacenter: identity.datacenter.clone(),
             interval: Duration::from_secs(60),
+            verifies_servers: false,
         },
         /// Options that determine the content of DNS answers.
         dns_options: dns::Options
@@ -304,6 +310,15 @@ impl Config {
             dns.sockets = sockets.clone();
         }
         self.http.sockets = sockets;
+    }
+
+    /// Returns the name in the certificates of this datacenter's agents with `role`, such as
+    /// `server.dc1.consul`. This is Consul's convention.
+    pub fn certificate_name(&self, role: herald_pki::Role) -> String {
+        format!(
+            "{role}.{}.{}",
+            self.identity.datacenter, self.dns_options.domain
+        )
     }
 
     /// Returns the current networks of this machine's interfaces, for

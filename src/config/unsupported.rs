@@ -6,8 +6,9 @@ use herald_base::document::keys::{UNSUPPORTED, is_no_op};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
 
 /// The unsupported settings, by section.
-const UNSUPPORTED_KEYS: [(&str, &[&str]); 13] = [
+const UNSUPPORTED_KEYS: [(&str, &[&str]); 14] = [
     ("", &TOP_LEVEL),
+    ("auto_encrypt", &["dns_san", "ip_san"]),
     ("addresses", &["grpc", "grpc_tls"]),
     (
         "ports",
@@ -137,7 +138,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 1] = ["tls_cipher_suites"];
 
-const TOP_LEVEL: [&str; 57] = [
+const TOP_LEVEL: [&str; 56] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -156,7 +157,6 @@ const TOP_LEVEL: [&str; 57] = [
     "advertise_reconnect_timeout",
     "audit",
     "auto_config",
-    "auto_encrypt",
     "auto_reload_config",
     "cache",
     "cloud",

@@ -29,7 +29,8 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(remote_exec_enabled(config));
     warnings.extend(unprotected_cluster(config));
     warnings.extend(unverified_server_hostname(config));
-    warnings.extend(exposed_gossip_key(tree));
+    warnings.extend(exposed_secret(tree, "encrypt", "gossip key", "encrypt"));
+    warnings.extend(exposed_secret(tree, "join_secret", "join secret", "secret"));
     let protocols = config.certificates.iter().map(|(protocol, _)| *protocol);
     let keys = protocols.filter_map(|protocol| config.tls.select(protocol).key_file);
     let keys = keys.unique();
@@ -126,8 +127,8 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
     (config.identity.server && is_reachable && !is_protected).then(|| {
         format!(
             "This server has neither a gossip key nor verify_incoming: any machine that can reach \
-             {} can join the cluster and change it. Generate a key with `herald keygen`, and pass \
-             it to each agent with -encrypt @file.",
+             {} can join the cluster and change it. To close the cluster, start its first server \
+             with -secure, and the other agents with the line that it prints.",
             lan.advertise.ip()
         )
     })
@@ -157,10 +158,11 @@ fn expired_certificates(config: &Config) -> impl Iterator<Item = String> {
     warnings.unique()
 }
 
-/// Warns if every user of the machine can read the gossip key.
-fn exposed_gossip_key(tree: &Node) -> Option<String> {
-    let what = "the gossip key";
-    let node = tree.find("encrypt")?;
+/// Warns if every user of the machine can read the secret in the setting `key`. `name` says what
+/// that secret is, and `flag` is the setting's flag.
+fn exposed_secret(tree: &Node, key: &str, name: &str, flag: &str) -> Option<String> {
+    let what = &format!("the {name}");
+    let node = tree.find(key)?;
     let Value::Text(text) = &node.value else {
         return None;
     };
@@ -170,11 +172,10 @@ fn exposed_gossip_key(tree: &Node) -> Option<String> {
     match text.strip_prefix('@') {
         _ if text.is_empty() => None,
         Some(path) => exposed_file(Path::new(path), what),
-        None if source.starts_with("flag ") => Some(
-            "The gossip key is on the command line, where every user of this machine can read \
-             it: write it to a file and use -encrypt @file."
-                .to_owned(),
-        ),
+        None if source.starts_with("flag ") => Some(format!(
+            "The {name} is on the command line, where every user of this machine can read it: \
+             write it to a file and use -{flag} @file."
+        )),
         // The key is written inline, so the configuration file itself must be protected.
         None => exposed_file(Path::new(source), what),
     }

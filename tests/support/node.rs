@@ -122,6 +122,7 @@ fn start_leader_tasks(
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: Duration::from_secs(60),
+        verifies_servers: false,
     };
     leader::start(config, members(node), reader.clone(), proposer, tasks);
 }

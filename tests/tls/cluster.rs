@@ -1,27 +1,18 @@
 //! TLS between agents: turning it on, renewing certificates, and settings that do not fit together.
 
 use super::*;
-use crate::cli::herald;
-use crate::support::cluster::wait_until;
 use crate::support::load::Load;
 
-/// Returns the settings that require TLS and certificates in both directions.
-fn mutual() -> Value {
-    json!({"verify_incoming": true, "verify_outgoing": true, "verify_server_hostname": true})
-}
-
-/// Restarts one server after the other, as in a rolling upgrade.
+/// Restarts one agent after the other, as in a rolling upgrade.
 async fn roll(cluster: &mut TestCluster, load: &Load) {
-    for index in 0..cluster.servers.len() {
-        cluster.servers[index].terminate().await;
+    let all: Vec<_> = (0..cluster.servers.len()).collect();
+    for &index in &all {
+        cluster.servers[index].signal(herald_testkit::Signal::SIGUSR2);
+        cluster.servers[index].wait_for_exit().await;
         cluster.servers[index].start();
         cluster.wait_for_leader().await;
-        load.wait_for_progress(&[0, 1, 2]).await;
+        load.wait_for_progress(&all).await;
     }
-}
-
-async fn status(agent: &Server) -> Finished {
-    herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await
 }
 
 /// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`. No lookup and no
@@ -108,7 +99,7 @@ async fn both_logs_and_status_explain_a_mismatch() {
         wait_until(async || cluster.servers[0].log().contains(server_says)).await;
         wait_until(async || client.log().contains(client_says)).await;
         for (agent, code) in [(&cluster.servers[0], 2), (&client, 1)] {
-            let finished = status(agent).await;
+            let finished = run_at(agent, "status").await;
             assert!(
                 finished.code == code && finished.err.contains(client_says),
                 "{finished:?}"

@@ -1,8 +1,11 @@
 //! TLS on every port of an agent, with certificates that `herald tls` has created.
 
+mod auto_encrypt;
+mod closed;
 mod cluster;
 mod commands;
 mod dns;
+mod guards;
 mod https;
 
 use std::io;
@@ -18,10 +21,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use herald_base::tls::{Tls, TlsConfig};
+use herald_rpc::{CallError, Pool, PoolConfig};
 use herald_testkit::Directory;
 
-use crate::cli::{Finished, command, finish, program};
-use crate::support::cluster::{Server, TestCluster};
+use crate::cli::{Finished, command, finish, herald, program};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 
 const CA: &str = "consul-agent-ca";
 const SERVER: &str = "dc1-server-consul-0";
@@ -126,4 +131,66 @@ async fn connect(
     connector
         .connect("localhost".try_into().unwrap(), stream)
         .await
+}
+
+/// Returns the settings that require TLS and certificates in both directions.
+fn mutual() -> Value {
+    json!({"verify_incoming": true, "verify_outgoing": true, "verify_server_hostname": true})
+}
+
+/// Runs a command against `agent`.
+async fn run_at(agent: &Server, command: &str) -> Finished {
+    herald(&[command, &format!("-http-addr={}:8500", agent.client)]).await
+}
+
+async fn wait_for_log(agent: &Server, text: &str) {
+    wait_until(async || agent.log().contains(text)).await;
+}
+
+/// Waits until a write through `agent` succeeds.
+async fn wait_for_write(agent: &Server) {
+    wait_until(async || agent.put("/v1/kv/k", &json!(1)).await.is_ok()).await;
+}
+
+/// Returns the path of a file in the data directory of `agent`.
+fn data_file(agent: &Server, name: &str) -> PathBuf {
+    agent.directory.0.join("data").join(name)
+}
+
+/// Returns TLS for a caller that accepts any server, and presents the certificate in the file
+/// `identity`, if given.
+fn caller(identity: Option<PathBuf>) -> Tls {
+    let config = TlsConfig {
+        cert_file: identity.clone(),
+        key_file: identity,
+        ..TlsConfig::default()
+    };
+    Tls::load(&config, "server.dc1.consul").unwrap()
+}
+
+/// Calls `method` on the server port, with an empty request.
+async fn call(server: &Server, tls: Option<Tls>, method: &str) -> Result<Vec<u8>, CallError> {
+    let (metrics, tasks) = Default::default();
+    let pool = Pool::new(
+        PoolConfig {
+            tls,
+            ..PoolConfig::default()
+        },
+        &metrics,
+        &tasks,
+    );
+    let deadline = herald_base::clock::now() + crate::cli::PROCESS_TIMEOUT;
+    pool.call((server.ip, 8300).into(), method, &[0x80], deadline)
+        .await
+}
+
+/// Asserts that `server` closes a Raft connection from `tls`, because the caller is not a server.
+async fn assert_raft_is_refused(server: &Server, tls: &Tls) {
+    let refused = r#"herald_rpc_connections_rejected_total{reason="role"}"#;
+    let before = server.metric(refused).await;
+    let raft = herald_rpc::protocol::RAFT;
+    let _connection = herald_rpc::dial((server.ip, 8300).into(), raft, Some(tls))
+        .await
+        .unwrap();
+    wait_until(async || server.metric(refused).await > before).await;
 }

@@ -20,6 +20,9 @@ pub struct ReconcilerConfig {
     /// A new leader also waits this long before it removes nodes that the gossip pool does not
     /// list.
     pub interval: Duration,
+    /// Whether a member that claims to be a server gets its node only once it is in the Raft
+    /// configuration. That takes a server's certificate, whereas the claim takes only the gossip key.
+    pub verifies_servers: bool,
 }
 
 /// The local server's identity and cluster settings.

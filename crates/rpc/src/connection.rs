@@ -19,7 +19,7 @@ use herald_base::conn_limit::quota::{Quota, QuotaPool};
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
-use herald_base::tls::Tls;
+use herald_base::tls::{ServerStream, Tls};
 
 use super::codec::MemoryBudget;
 use super::metrics::{RejectReason, RpcMetrics};
@@ -30,6 +30,7 @@ use super::{ConnectionHandler, IoStream, protocol, snapshot, yamux};
 pub(super) struct Server {
     pub(super) calls: CallServer,
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
+    pub(super) enrolment: Option<Arc<dyn ConnectionHandler>>,
     /// Receives the peer's address whenever an agent's mux or a server's connection closes.
     pub(super) disconnects: broadcast::Sender<IpAddr>,
     pub(super) metrics: RpcMetrics,
@@ -61,9 +62,10 @@ impl Server {
         let deadline = clock::now() + self.handshake_timeout;
         let result = match read_protocol_byte(&mut connection, deadline).await {
             Ok(protocol::TLS) => self.serve_tls(connection, peer, deadline).await,
+            Ok(protocol::ENROLMENT) => self.serve_enrolment(connection, peer, deadline).await,
             Ok(_) if self.tls_only => {
                 let reason = "it does not use TLS, which verify_incoming requires; that agent \
-                              needs verify_outgoing, cert_file and key_file";
+                              needs the join secret, or verify_outgoing, cert_file and key_file";
                 self.warn_rejected(peer, reason);
                 Err(RejectReason::Plain)
             }
@@ -88,15 +90,7 @@ impl Server {
             self.warn_rejected(peer, reason);
             return Err(RejectReason::Tls);
         };
-        let mut tls_stream = match timeout_at(deadline, tls.accept(connection)).await {
-            Ok(Ok(tls_stream)) => tls_stream,
-            Ok(Err(error)) => {
-                self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
-                return Err(RejectReason::Tls);
-            }
-            Err(_) => return Err(RejectReason::Silent),
-        };
-        let protocol_byte = read_protocol_byte(&mut tls_stream, deadline).await?;
+        let (protocol_byte, tls_stream) = self.handshake(tls, connection, peer, deadline).await?;
         // Client agents have certificates from the same CAs, but must not take part in Raft.
         if protocol_byte == protocol::RAFT
             && let Err(error) = tls.verify_peer_is_server(&tls_stream)
@@ -104,9 +98,52 @@ impl Server {
             self.warn_rejected(peer, &format!("it may not take part in Raft: {error}"));
             return Err(RejectReason::Role);
         }
-        let verified = Tls::is_verified(&tls_stream);
+        let verified = tls.is_verified(&tls_stream);
         self.dispatch(protocol_byte, tls_stream, peer, verified)
             .await
+    }
+
+    /// Serves a request for a certificate. The caller has none yet, so this connection reaches no
+    /// other handler.
+    async fn serve_enrolment(
+        &self,
+        connection: impl IoStream + 'static,
+        peer: SocketAddr,
+        deadline: Instant,
+    ) -> Result<(), RejectReason> {
+        let (Some(tls), Some(handler)) = (&self.tls, &self.enrolment) else {
+            let reason = "it asks for a certificate, but this server has neither a join secret nor \
+                          auto_encrypt.allow_tls";
+            self.warn_rejected(peer, reason);
+            return Err(RejectReason::ProtocolByte);
+        };
+        let tls = tls.for_enrolment();
+        // The future is boxed, so that it does not enlarge that of every other connection.
+        let handshake = Box::pin(self.handshake(&tls, connection, peer, deadline));
+        let (protocol::ENROLMENT, tls_stream) = handshake.await? else {
+            return Err(RejectReason::ProtocolByte);
+        };
+        self.metrics.accepted.with(["enrolment"]).inc();
+        handler.serve(Box::new(tls_stream), peer).await;
+        Ok(())
+    }
+
+    /// Completes a TLS handshake, and reads the protocol byte inside the session.
+    async fn handshake<C: IoStream>(
+        &self,
+        tls: &Tls,
+        connection: C,
+        peer: SocketAddr,
+        deadline: Instant,
+    ) -> Result<(u8, ServerStream<C>), RejectReason> {
+        let accepted = timeout_at(deadline, tls.accept(connection)).await;
+        let mut stream = accepted
+            .map_err(|_| RejectReason::Silent)?
+            .map_err(|error| {
+                self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
+                RejectReason::Tls
+            })?;
+        Ok((read_protocol_byte(&mut stream, deadline).await?, stream))
     }
 
     /// Returns the identity and memory quotas of a caller. `verified` says whether the caller

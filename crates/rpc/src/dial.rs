@@ -53,8 +53,12 @@ pub(super) async fn dial_from(
     let mut connection: Box<dyn IoStream> = match tls {
         None => Box::new(connection),
         Some(tls) => {
-            // The TLS byte goes in plaintext, so that the server expects a handshake next.
-            connection.write_u8(protocol::TLS).await?;
+            // The first byte goes in plaintext, so that the server knows which handshake is next.
+            let first_byte = match protocol_byte {
+                protocol::ENROLMENT => protocol::ENROLMENT,
+                _ => protocol::TLS,
+            };
+            connection.write_u8(first_byte).await?;
             Box::new(tls.connect(connection).await?)
         }
     };

@@ -9,8 +9,8 @@
 //! 1. `Listener` accepts the connection, within a total and a per-address limit.
 //! 2. `connection` reads the first byte, after a TLS handshake if the peer requests one. This
 //!    protocol byte selects plain RPC, a yamux session (called a mux in this crate), a snapshot
-//!    request, or Raft, which goes to a `ConnectionHandler`. Any other connection is closed and
-//!    counted.
+//!    request, Raft or enrolment. The last two go to a `ConnectionHandler`. Any other connection is
+//!    closed and counted.
 //! 3. For a mux, `yamux::serve` yields streams, each served by its own task.
 //! 4. `CallServer` reads a header and a body with `ValueReader`, calls the `Service`, and writes
 //!    the response. The memory for both is charged to per-peer quotas (`PeerContext`).
@@ -72,6 +72,9 @@ pub mod protocol {
     pub const SNAPSHOT: u8 = 0x05;
     /// HTTP/2, for the streaming subscriptions of newer Consul agents. herald does not serve it.
     pub const SUBSCRIBE: u8 = 0x08;
+    /// A herald agent's request for a certificate. TLS without a client certificate follows, and
+    /// inside it this byte again.
+    pub const ENROLMENT: u8 = 0x45;
     /// Raft between herald servers.
     pub const RAFT: u8 = 0x48;
 }

@@ -161,6 +161,12 @@ flags! {
     /// Number of `-retry-join-wan` attempts after which the agent exits; 0 means unlimited. Default
     /// 0.
     "retry-max-wan" Number("count") => "retry_max_wan",
+    /// File with the join secret of a closed cluster, such as `@client.secret`. It is needed only
+    /// until the agent has joined.
+    "secret" Text("@path") => "join_secret",
+    /// Create a closed cluster, which agents can join only with a secret, and print how to join it.
+    /// For the first server.
+    "secure" Boolean => "secure",
     /// Network segment; only the default segment exists.
     "segment" Text("name") => "segment",
     /// Network whose agents may join the LAN pool, such as 10.0.0.0/8; may be repeated. Default:

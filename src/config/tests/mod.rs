@@ -825,6 +825,7 @@ mod hcl;
 mod membership;
 mod raft;
 mod rpc;
+mod security;
 
 mod arbitrary {
     use proptest::prelude::*;

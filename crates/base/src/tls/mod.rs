@@ -2,15 +2,18 @@
 //!
 //! The submodule `credentials` reads PEM files, and `trust` decides which servers a client accepts.
 //! `endpoint` is TLS on one of an agent's ports, and `settings` reads its configuration. `client`
-//! is TLS for the command line.
+//! is TLS for the command line, and `delegation` verifies the certificates of `auto_encrypt`.
 
 mod client;
 mod credentials;
+mod delegation;
 mod endpoint;
 mod error;
 mod settings;
 mod trust;
 mod version;
+
+pub use tokio_rustls::server::TlsStream as ServerStream;
 
 pub use self::client::{TlsClient, TlsSettings};
 pub use self::credentials::CredentialsError;

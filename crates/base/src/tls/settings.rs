@@ -88,6 +88,14 @@ keys! {
         /// `verify_outgoing`.
         verify_server_hostname: bool
             => outgoing_setting("verify_server_hostname").shown("VerifyServerHostname"),
+        /// Makes a client agent create a key and ask a server for a certificate for RPC. Requires
+        /// `ca_file` or `ca_path`, and implies `verify_server_hostname`.
+        requests_certificate: bool => key("auto_encrypt.tls").shown("AutoEncryptTLS"),
+        /// Makes a server sign certificates for herald's client agents that ask for one, and accept
+        /// those that the other servers of its datacenter have signed.
+        signs_certificates: bool => key("auto_encrypt.allow_tls").shown("AutoEncryptAllowTLS"),
+        /// Whether the cluster issues the files for RPC. See [`AgentTlsConfig::use_issued`].
+        is_issued: bool,
     }
 }
 
@@ -104,12 +112,28 @@ impl AgentTlsConfig {
             verify_incoming: self.verify_incoming.get(protocol),
             verify_outgoing: is_rpc && self.verify_outgoing,
             verify_server_hostname: is_rpc && self.verify_server_hostname,
+            is_issued: is_rpc && self.is_issued,
+            accepts_delegated: is_rpc && self.signs_certificates,
             alpn: match protocol {
                 Protocol::Https => &["h2", "http/1.1"],
                 Protocol::Dns => &["dot"],
                 Protocol::Rpc => &[],
             },
         }
+    }
+
+    /// Makes RPC use mutual TLS 1.3 with files that the cluster issues. `identity` will hold the
+    /// certificate and its key, and `ca_file`, if given, the CA.
+    pub fn use_issued(&mut self, identity: PathBuf, ca_file: Option<PathBuf>) {
+        const RPC: usize = Protocol::Rpc as usize;
+        self.cert_file.0[RPC] = Some(identity.clone());
+        self.key_file.0[RPC] = Some(identity);
+        if ca_file.is_some() {
+            self.ca_file.0[RPC] = ca_file;
+        }
+        self.min_version.0[RPC] = Some(TlsVersion::Tls13);
+        self.verify_incoming.0[RPC] = true;
+        (self.verify_server_hostname, self.is_issued) = (true, true);
     }
 
     /// Returns the settings of the server port.

@@ -1,10 +1,10 @@
 //! Builds this agent's gossip tags, and parses the tags of other members to recognise servers.
 //!
-//! Consul agents read these tags too, so their names and formats follow Consul. Four tags are
+//! Consul agents read these tags too, so their names and formats follow Consul. Some tags are
 //! specific to herald, and Consul agents ignore them. `impl` (`herald/VERSION`) identifies herald
 //! agents. `cmd` is the number of the newest kind of Raft command that a server can apply.
 //! [`RAFT_STOPPED`] marks a server that no longer applies the Raft log, and `tls` holds an
-//! agent's [`TlsMode`].
+//! agent's [`TlsMode`]. [`OPEN`] and [`ROTATION`] concern who may join.
 //!
 //! **Invariant**: peers' tags are untrusted strings until parsed here. A member whose tags do not
 //! parse as a server's is not a server.
@@ -25,6 +25,12 @@ pub const BUILD: &str = "1.8.7:herald";
 
 /// The tag of a server whose Raft has stopped after an error. A restart clears it.
 pub const RAFT_STOPPED: &str = "raft_stopped";
+
+/// The tag of a server that admits agents which have no secret. It serves only to inform operators.
+pub const OPEN: &str = "open";
+
+/// The tag in which a server announces the newest rotation of the join secrets.
+pub const ROTATION: &str = "rotation";
 
 /// Returns the Consul release in `BUILD`, such as `1.8.7`.
 pub fn consul_release() -> &'static str {

@@ -27,6 +27,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use herald_base::clock;
+use herald_gossip::tags;
 use herald_raft::{ProposeError, Raft};
 use herald_store::StoreError;
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
@@ -80,7 +81,7 @@ pub(super) struct Reconciler<M> {
     isolation: Isolation,
     verifier: Verifier,
     /// Members that gossip reports as failed or left, but whose absence this leader has not
-    /// confirmed.
+    /// confirmed, and members that have not proven to be the servers that they claim to be.
     unconfirmed: HashSet<String>,
 }
 
@@ -171,8 +172,8 @@ impl<M: MemberSource> Reconciler<M> {
         }
     }
 
-    /// Returns the members. A member whose failure or leave is not confirmed yet gets
-    /// `MemberStatus::None`, which leaves its node unchanged.
+    /// Returns the members. A member whose failure, leave or role as a server is not confirmed yet
+    /// gets `MemberStatus::None`, which leaves its node unchanged.
     async fn verified_members(&mut self) -> Arc<[Member]> {
         let mut members = self.members.members();
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
@@ -182,6 +183,18 @@ impl<M: MemberSource> Reconciler<M> {
         }
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
         self.unconfirmed = unconfirmed.iter().map(|it| it.name.clone()).collect();
+        if self.config.verifies_servers {
+            // Without this, an impostor would get the `consul` service, and with it the requests
+            // of programs that look up the servers in DNS.
+            let status = self.raft.status();
+            let is_in_raft = |claim: &tags::Server| {
+                let mut peers = status.servers.iter().map(|server| &server.peer);
+                peers.any(|peer| peer.name == claim.name && peer.address == claim.address)
+            };
+            let claims = members.iter().filter_map(tags::Server::from_member);
+            let unproven = claims.filter(|it| it.status == MemberStatus::Alive && !is_in_raft(it));
+            self.unconfirmed.extend(unproven.map(|it| it.name));
+        }
         if !self.unconfirmed.is_empty() {
             for member in Arc::make_mut(&mut members) {
                 if self.unconfirmed.contains(&member.name) {

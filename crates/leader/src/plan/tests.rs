@@ -92,6 +92,7 @@ impl Leader {
             node,
             datacenter: "dc1".parse().unwrap(),
             interval: std::time::Duration::from_secs(60),
+            verifies_servers: false,
         };
         Self {
             config,

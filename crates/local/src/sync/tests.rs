@@ -57,6 +57,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: SOON,
+        verifies_servers: false,
     };
     leader::start(
         reconciler_config,

@@ -104,6 +104,9 @@ pub struct Handlers {
     pub service: Arc<dyn Service>,
     /// Handles Raft between herald servers. If `None`, such connections are closed.
     pub raft: Option<Arc<dyn ConnectionHandler>>,
+    /// Handles requests for a certificate, whose callers have proven nothing. If `None`, such
+    /// connections are closed.
+    pub enrolment: Option<Arc<dyn ConnectionHandler>>,
 }
 
 /// A bound socket that is not yet accepting connections.
@@ -186,6 +189,7 @@ fn build_server(
             max_request_bytes: config.max_request_bytes,
         },
         raft: handlers.raft,
+        enrolment: handlers.enrolment,
         disconnects,
         metrics: rpc_metrics,
         tls: config.tls,

@@ -75,6 +75,7 @@ impl TestServer {
             waits: sender,
         });
         let handlers = Handlers {
+            enrolment: None,
             service,
             raft: None,
         };

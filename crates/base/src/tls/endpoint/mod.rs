@@ -11,24 +11,32 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::RwLock;
-use rustls::client::verify_server_name;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use herald_types::Datacenter;
 
 use super::credentials::{self, CredentialsError, Identity};
+use super::delegation::{DelegationVerifier, is_delegated, verify_name};
 use super::error::{TlsError, explain_handshake_error};
 use super::trust::Trust;
 use super::version::TlsVersion;
+use crate::clock;
+
+const NOT_ISSUED: &str = "this agent has not received its certificate yet";
 
 /// The TLS settings of one port. [`AgentTlsConfig`](super::AgentTlsConfig) documents them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the settings are independent"
+)]
 pub struct TlsConfig {
     /// PEM file of the certificate and its chain.
     pub cert_file: Option<PathBuf>,
@@ -46,6 +54,11 @@ pub struct TlsConfig {
     pub verify_outgoing: bool,
     /// Whether a server's certificate must also have the name that servers have.
     pub verify_server_hostname: bool,
+    /// Whether the agent gets its files from the cluster, so that they may not exist yet. Until they
+    /// do, it accepts no connections, and opens only those of [`Tls::for_enrolment`].
+    pub is_issued: bool,
+    /// Whether a client's certificate may also be signed by a server's own key (`auto_encrypt`).
+    pub accepts_delegated: bool,
     /// The application protocols that a server offers, preferred first (RFC 7301). A client that
     /// asks for none is served too.
     pub alpn: &'static [&'static str],
@@ -73,8 +86,14 @@ impl TlsConfig {
         self.verify_outgoing || self.verify_server_hostname
     }
 
-    fn has_ca(&self) -> bool {
+    /// Returns whether CAs are configured.
+    pub fn has_ca(&self) -> bool {
         self.ca_file.is_some() || self.ca_path.is_some()
+    }
+
+    /// Returns `path`, unless it is a file that the cluster has not issued yet.
+    fn available<'a>(&self, path: Option<&'a Path>) -> Option<&'a Path> {
+        path.filter(|path| !self.is_issued || path.exists())
     }
 
     /// Returns the current versions of the files, with blocking I/O.
@@ -115,34 +134,42 @@ impl TlsConfig {
 pub struct Tls {
     config: Arc<TlsConfig>,
     #[debug(skip)]
-    loaded: Arc<RwLock<Loaded>>,
+    loaded: watch::Sender<Loaded>,
     server_name: ServerName<'static>,
+    is_for_enrolment: bool,
 }
 
 /// What has been built from the files of a [`TlsConfig`].
 struct Loaded {
     /// `None` without a certificate.
     acceptor: Option<TlsAcceptor>,
+    /// Like `acceptor`, but asks for no client certificate.
+    enrolment_acceptor: Option<TlsAcceptor>,
     connector: TlsConnector,
     expiry: Option<i64>,
     versions: FileVersions,
 }
 
 impl Loaded {
-    fn read(config: &TlsConfig) -> Result<Self, TlsError> {
+    fn read(config: &TlsConfig, server_name: &ServerName<'static>) -> Result<Self, TlsError> {
         // Take the versions first, so that a write during the reads below counts as a change.
         let versions = config.file_versions();
-        let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
-        let authorities = Arc::new(credentials::load_roots(file, directory)?);
+        let file = config.available(config.ca_file.as_deref());
+        let authorities = Arc::new(credentials::load_roots(file, config.ca_path.as_deref())?);
         let identity = load_identity(config)?;
         let expiry = identity.as_ref().and_then(Identity::expiry);
-        let acceptor = identity
-            .clone()
-            .map(|it| build_acceptor(config, it, &authorities));
-        let acceptor = acceptor.transpose()?;
+        let (mut acceptor, mut enrolment_acceptor) = (None, None);
+        if let Some(identity) = &identity {
+            let verifier = client_verifier(config, &authorities, server_name)?;
+            acceptor = Some(build_acceptor(config, identity.clone(), verifier)?);
+            enrolment_acceptor = Some(build_acceptor(config, identity.clone(), None)?);
+        }
         // With `verify_server_hostname`, the CA and the name are verified; with `verify_outgoing`,
         // only the CA. With neither, TLS only encrypts: any server certificate is accepted.
-        let trust = if config.verify_server_hostname {
+        let trust = if config.is_issued && authorities.is_empty() {
+            // This trusts nobody. The verifier for names cannot be built without a CA.
+            Trust::AnyName(authorities)
+        } else if config.verify_server_hostname {
             Trust::MatchingName(authorities)
         } else if config.verify_outgoing {
             Trust::AnyName(authorities)
@@ -152,24 +179,29 @@ impl Loaded {
         let client = trust.client_config_from(config.min_version, identity)?;
         Ok(Self {
             acceptor,
+            enrolment_acceptor,
             connector: Arc::new(client).into(),
             expiry,
             versions,
         })
+    }
+
+    fn has_current_certificate(&self) -> bool {
+        self.expiry > Some(clock::since_epoch().as_secs().cast_signed())
     }
 }
 
 /// Files that have been read again and checked, but are not in use yet.
 #[must_use = "the files are not used until `apply` is called"]
 pub struct Renewal {
-    target: Arc<RwLock<Loaded>>,
+    target: watch::Sender<Loaded>,
     loaded: Loaded,
 }
 
 impl Renewal {
     /// Uses the new files for all further handshakes.
     pub fn apply(self) {
-        *self.target.write() = self.loaded;
+        self.target.send_replace(self.loaded);
     }
 }
 
@@ -187,9 +219,10 @@ impl Tls {
         let name = server_name.trim_end_matches('.').to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
         Ok(Self {
-            loaded: Arc::new(RwLock::new(Loaded::read(config)?)),
+            loaded: watch::Sender::new(Loaded::read(config, &name)?),
             config: Arc::new(config.clone()),
             server_name: name,
+            is_for_enrolment: false,
         })
     }
 
@@ -199,8 +232,8 @@ impl Tls {
     /// [`TlsError`]. The files that were read before stay in use.
     pub fn read_again(&self) -> Result<Renewal, TlsError> {
         Ok(Renewal {
-            target: Arc::clone(&self.loaded),
-            loaded: Loaded::read(&self.config)?,
+            target: self.loaded.clone(),
+            loaded: Loaded::read(&self.config, &self.server_name)?,
         })
     }
 
@@ -208,13 +241,13 @@ impl Tls {
     /// I/O.
     pub fn changed_files(&self) -> Option<FileVersions> {
         let on_disk = self.config.file_versions();
-        (on_disk != self.loaded.read().versions).then_some(on_disk)
+        (on_disk != self.loaded.borrow().versions).then_some(on_disk)
     }
 
     /// Returns when the first certificate of the agent's own chain expires, in seconds since the
     /// Unix epoch. Returns `None` without a certificate.
     pub fn expiry(&self) -> Option<i64> {
-        self.loaded.read().expiry
+        self.loaded.borrow().expiry
     }
 
     /// Returns a copy for calls to another datacenter, whose server certificates name that
@@ -233,6 +266,24 @@ impl Tls {
         }
     }
 
+    /// Returns a copy for the connection on which an agent asks for its certificate. That agent
+    /// verifies the server as usual, but presents no certificate.
+    #[must_use]
+    pub fn for_enrolment(&self) -> Self {
+        Self {
+            is_for_enrolment: true,
+            ..self.clone()
+        }
+    }
+
+    /// Waits until the cluster has issued a certificate that has not expired. Returns immediately if
+    /// the certificate is configured instead.
+    pub async fn wait_until_issued(&self) {
+        let is_ready = |it: &Loaded| !self.config.is_issued || it.has_current_certificate();
+        // The wait cannot fail, because `self` holds the sender.
+        drop(self.loaded.subscribe().wait_for(is_ready).await);
+    }
+
     /// Performs the server side of the TLS handshake.
     ///
     /// # Errors
@@ -242,8 +293,17 @@ impl Tls {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        let Some(acceptor) = self.loaded.read().acceptor.clone() else {
-            let reason = "no certificate is configured";
+        let acceptor = if self.is_for_enrolment {
+            self.loaded.borrow().enrolment_acceptor.clone()
+        } else {
+            self.loaded.borrow().acceptor.clone()
+        };
+        let Some(acceptor) = acceptor else {
+            let reason = if self.config.is_issued {
+                NOT_ISSUED
+            } else {
+                "no certificate is configured"
+            };
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         };
         let accepted = acceptor.accept(connection).await;
@@ -264,14 +324,22 @@ impl Tls {
         let Some(certificate) = presented.and_then(<[_]>::first) else {
             return Err(io::Error::other("the peer presented no certificate"));
         };
-        let parsed = ParsedCertificate::try_from(certificate).map_err(io::Error::other)?;
-        verify_server_name(&parsed, &self.server_name).map_err(io::Error::other)
+        verify_name(certificate, &self.server_name).map_err(io::Error::other)?;
+        if !self.is_verified(stream) {
+            return Err(io::Error::other("its certificate is not signed by the CA"));
+        }
+        Ok(())
     }
 
-    /// Returns whether the peer presented a certificate. If so, a configured CA signed it, because
-    /// the server requests a certificate only with `verify_incoming`, and then verifies it.
-    pub fn is_verified<C>(stream: &server::TlsStream<C>) -> bool {
-        stream.get_ref().1.peer_certificates().is_some()
+    /// Returns whether the peer presented a certificate that a configured CA has signed. A server
+    /// requests a certificate only with `verify_incoming`, and then verifies it. A certificate from
+    /// `auto_encrypt` does not count, because it may have been given to any caller.
+    pub fn is_verified<C>(&self, stream: &server::TlsStream<C>) -> bool {
+        let chain = stream.get_ref().1.peer_certificates();
+        let Some((_, intermediates)) = chain.and_then(<[_]>::split_first) else {
+            return false;
+        };
+        !(self.config.accepts_delegated && is_delegated(intermediates, &self.server_name))
     }
 
     /// Performs the client side of the TLS handshake with a server.
@@ -282,7 +350,13 @@ impl Tls {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        let connector = self.loaded.read().connector.clone();
+        // The server would reject the connection only after the handshake, when a caller can no
+        // longer tell that its request was not executed.
+        let needs_certificate = self.config.is_issued && !self.is_for_enrolment;
+        if needs_certificate && !self.loaded.borrow().has_current_certificate() {
+            return Err(io::Error::other(NOT_ISSUED));
+        }
+        let connector = self.loaded.borrow().connector.clone();
         let connected = connector
             .connect(self.server_name.clone(), connection)
             .await;
@@ -292,27 +366,49 @@ impl Tls {
 
 /// Loads the certificate and key, if configured.
 fn load_identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError> {
-    match (&config.cert_file, &config.key_file) {
+    match (
+        config.available(config.cert_file.as_deref()),
+        &config.key_file,
+    ) {
         (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some),
         _ => Ok(None),
     }
 }
 
+/// Returns the verifier of clients' certificates, or `None` if the port asks for none.
+fn client_verifier(
+    config: &TlsConfig,
+    roots: &Arc<RootCertStore>,
+    server_name: &ServerName<'static>,
+) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
+    // Request a client certificate only when it is verified; `is_verified` relies on that.
+    if !config.verify_incoming {
+        return Ok(None);
+    }
+    let provider = Arc::new(ring::default_provider());
+    let direct =
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build()?;
+    if !config.accepts_delegated {
+        return Ok(Some(direct));
+    }
+    let server_name = server_name.clone();
+    Ok(Some(Arc::new(DelegationVerifier {
+        direct,
+        server_name,
+    })))
+}
+
 fn build_acceptor(
     config: &TlsConfig,
     identity: Identity<'_>,
-    roots: &Arc<RootCertStore>,
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
 ) -> Result<TlsAcceptor, TlsError> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
-    // Request a client certificate only when it is verified; `is_verified` relies on that.
-    let builder = if config.verify_incoming {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider);
-        builder.with_client_cert_verifier(verifier.build()?)
-    } else {
-        builder.with_no_client_auth()
+    let builder = match verifier {
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
+        None => builder.with_no_client_auth(),
     };
     let mut server = identity.install_with(|chain, key| builder.with_single_cert(chain, key))?;
     if config.verify_incoming {

@@ -192,7 +192,7 @@ async fn client_is_verified_only_with_verify_incoming() {
         let (accepted, connected) =
             tokio::join!(server.accept(server_io), client.connect(client_io));
         connected.unwrap();
-        assert_eq!(Tls::is_verified(&accepted.unwrap()), expected);
+        assert_eq!(server.is_verified(&accepted.unwrap()), expected);
     }
 }
 
@@ -217,6 +217,62 @@ async fn expired_and_self_signed_certificates_are_rejected() {
     let expected = "certificate is self-signed or a CA certificate, so it does not authenticate \
                     the peer";
     assert_eq!(client.unwrap_err(), expected);
+}
+
+/// Returns the settings of a client whose certificate is signed with the key of `signer`.
+fn delegate(signer: &TlsConfig, name: &str, directory: &Directory) -> TlsConfig {
+    let read = |path: &Option<PathBuf>| fs::read_to_string(path.as_ref().unwrap()).unwrap();
+    let (chain, signer_key) = (read(&signer.cert_file), read(&signer.key_file));
+    let issuer = rcgen::Issuer::from_ca_cert_pem(&chain, KeyPair::from_pem(&signer_key).unwrap());
+    let key = KeyPair::generate().unwrap();
+    let parameters = CertificateParams::new([name.to_owned()]).unwrap();
+    let certificate = parameters.signed_by(&key, &issuer.unwrap()).unwrap();
+    TlsConfig {
+        cert_file: Some(directory.write("delegated.pem", &(certificate.pem() + &chain))),
+        key_file: Some(directory.write("delegated.key", &key.serialize_pem())),
+        ..TlsConfig::default()
+    }
+}
+
+#[tokio::test]
+async fn only_a_valid_server_can_sign_for_a_client() {
+    let [own, other, past] = ["own", "other", "own"].map(Authority::new);
+    let roots = own
+        .directory
+        .write("roots.pem", &(own.issuer.pem() + &past.issuer.pem()));
+    let server = TlsConfig {
+        ca_file: Some(roots),
+        verify_incoming: true,
+        verify_server_hostname: true,
+        accepts_delegated: true,
+        ..own.sign(NAME)
+    };
+    let directory = Directory::new();
+    let client = delegate(&server, "client", &directory);
+    assert_eq!(handshake(&server, &client).await, BOTH_OK);
+    assert_eq!(handshake(&server, &own.sign("client")).await, BOTH_OK);
+    let without_setting = TlsConfig {
+        accepts_delegated: false,
+        ..server.clone()
+    };
+    assert!(handshake(&without_setting, &client).await[0].is_err());
+    let second_level = Directory::new();
+    for signer in [
+        own.sign("client"),
+        other.sign(NAME),
+        past.sign_for(NAME, [2_000, 2_001]),
+        delegate(&server, NAME, &second_level),
+    ] {
+        let client = delegate(&signer, "client", &directory);
+        assert!(handshake(&server, &client).await[0].is_err(), "{signer:?}");
+    }
+
+    // Whatever its name, such a certificate is not a server's.
+    let (client, server) = (load(&delegate(&server, NAME, &directory)), load(&server));
+    let (server_io, client_io) = tokio::io::duplex(65_536);
+    let (accepted, _connected) = tokio::join!(server.accept(server_io), client.connect(client_io));
+    let accepted = accepted.unwrap();
+    assert!(!server.is_verified(&accepted) && server.verify_peer_is_server(&accepted).is_err());
 }
 
 #[tokio::test]

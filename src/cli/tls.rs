@@ -3,33 +3,25 @@
 //!
 //! **Invariant**: no existing file is ever overwritten, and only its owner can read a private key.
 
-mod authority;
-
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use itertools::Itertools as _;
 use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints,
-    SanType,
+    Certificate, CertificateParams, ExtendedKeyUsagePurpose, GeneralSubtree, KeyPair,
+    NameConstraints, SanType,
 };
 use rustls::pki_types::DnsName;
 
-use herald_base::clock;
 use herald_base::document::parse_domain;
+use herald_pki::{Authority, PkiError, ca_params, common_params, key_pem};
 
-use self::authority::{Authority, sec1_pem};
 use super::{Command, commands, print};
-
-/// A new certificate is valid from this long ago, so that a machine whose clock is behind accepts
-/// it.
-const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 pub(super) const COMMANDS: [Command; 2] = commands! {
     "ca" => [CA, "Creates a certificate authority."]: "Creates a certificate authority",
@@ -111,13 +103,7 @@ fn create_ca(options: &CaOptions) -> Result<()> {
         options.name_constraint || options.additional_name_constraint.is_empty(),
         "-additional-name-constraint needs -name-constraint"
     );
-    // Clients find a CA by its name, so two CAs that are trusted during a rotation must differ.
-    let unique_name = || format!("herald agent CA {}", rand::random::<u64>());
-    let name = options.common_name.clone().unwrap_or_else(unique_name);
-    let mut params = common_params(&name, options.days);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let usages = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.key_usages.extend(usages);
+    let mut params = ca_params(options.common_name.clone(), Some(options.days));
     let domains = [options.domain.clone(), "localhost".to_owned()].into_iter();
     let domains = domains.chain(options.additional_name_constraint.clone());
     params.name_constraints = options.name_constraint.then(|| NameConstraints {
@@ -143,7 +129,12 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
     let defaults = Files::new(&ca_stem(domain));
     let ca_file = options.ca.as_ref().unwrap_or(&defaults.certificate);
     let ca_key_file = options.key.as_ref().unwrap_or(&defaults.key);
-    let authority = Authority::read(ca_file, ca_key_file)?;
+    let authority = match Authority::read(ca_file.as_ref(), ca_key_file.as_ref()) {
+        Err(error @ PkiError::Read { .. }) => {
+            bail!("{error} (`herald tls ca create` creates a CA)")
+        }
+        authority => authority?,
+    };
     let key = KeyPair::generate()?;
     let certificate = authority.sign(&params, &key)?;
     print(&format!("==> Using {ca_file} and {ca_key_file}\n"));
@@ -165,7 +156,7 @@ impl CertificateOptions {
         let node = self.node.iter().map(|node| format!("{node}.{name}"));
         let names = [name.to_owned(), "localhost".to_owned()].into_iter();
         let names = names.chain(node).chain(self.additional_dnsname.clone());
-        let mut params = common_params(name, self.days);
+        let mut params = common_params(name, Some(self.days));
         for name in names.unique() {
             let name = SanType::DnsName(name.try_into()?);
             params.subject_alt_names.push(name);
@@ -174,7 +165,6 @@ impl CertificateOptions {
         let addresses = loopback.iter().chain(&self.additional_ipaddress).unique();
         let addresses = addresses.map(|address| SanType::IpAddress(*address));
         params.subject_alt_names.extend(addresses);
-        params.is_ca = IsCa::ExplicitNoCa;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         // A client agent is a TLS server too, for HTTPS and DNS.
         if !self.cli {
@@ -182,20 +172,6 @@ impl CertificateOptions {
         }
         Ok(params)
     }
-}
-
-/// Returns the content that all certificates share.
-fn common_params(common_name: &str, lifetime: Duration) -> CertificateParams {
-    let now = SystemTime::UNIX_EPOCH + clock::since_epoch();
-    let mut params = CertificateParams::default();
-    params.not_before = (now - CLOCK_SKEW).into();
-    params.not_after = (now + lifetime).into();
-    params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, common_name);
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params
 }
 
 fn ca_stem(domain: &str) -> String {
@@ -222,7 +198,7 @@ impl Files {
 
     /// Writes both files, or neither.
     fn save(&self, certificate: &Certificate, key: &KeyPair) -> Result<()> {
-        let key = sec1_pem(key)?;
+        let key = key_pem(key)?;
         create_file(&self.certificate, &certificate.pem(), 0o644)?;
         create_file(&self.key, &key, 0o600)
             .inspect_err(|_| drop(fs::remove_file(&self.certificate)))?;

@@ -1,0 +1,205 @@
+//! Signs certificates with a key from a file, and encodes keys and certificates as PEM.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use data_encoding::BASE64;
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
+    SignatureAlgorithm, SubjectPublicKeyInfo,
+};
+use rustls::SignatureScheme;
+use rustls::crypto::ring::sign::any_supported_type;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::Signer;
+
+use herald_base::clock;
+
+use crate::error::{PkiError, read_text};
+
+/// A new certificate is valid from this long ago, so that a machine whose clock is behind accepts
+/// it.
+const CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+/// For each type of key, the signature scheme that rcgen names in the certificates that it signs.
+const SCHEMES: [SignatureScheme; 4] = [
+    SignatureScheme::ECDSA_NISTP256_SHA256,
+    SignatureScheme::ECDSA_NISTP384_SHA384,
+    SignatureScheme::ED25519,
+    SignatureScheme::RSA_PKCS1_SHA256,
+];
+
+/// A certificate and its key, which sign other certificates.
+pub struct Authority {
+    issuer: Issuer<'static, CaKey>,
+    expiry: i64,
+}
+
+/// A CA's private key. rustls does the signing, because rcgen reads only PKCS #8, and Consul writes
+/// its keys in the SEC 1 format.
+struct CaKey {
+    signer: Box<dyn Signer>,
+    public: SubjectPublicKeyInfo,
+}
+
+impl Authority {
+    /// Reads the first certificate of one PEM file, and its key from another.
+    ///
+    /// # Errors
+    /// A file cannot be read, the key belongs to another certificate, or the certificate has expired
+    /// or is not that of a CA.
+    pub fn read(certificate_file: &Path, key_file: &Path) -> Result<Self, PkiError> {
+        Self::read_any(certificate_file, key_file, true)
+    }
+
+    /// Like [`Authority::read`], but the certificate must be that of a CA only with `needs_ca`.
+    pub(crate) fn read_any(
+        certificate_file: &Path,
+        key_file: &Path,
+        needs_ca: bool,
+    ) -> Result<Self, PkiError> {
+        let invalid = |reason| PkiError::content(certificate_file, reason);
+        let der: CertificateDer<'_> = read_pem("certificate", certificate_file)?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der)
+            .map_err(|_| invalid("contains an invalid certificate"))?;
+        if needs_ca && !certificate.is_ca() {
+            return Err(invalid("is not the certificate of a CA"));
+        }
+        let expiry = certificate.validity().not_after.timestamp();
+        if expiry <= clock::since_epoch().as_secs().cast_signed() {
+            return Err(invalid("has expired"));
+        }
+
+        let key = any_supported_type(&read_pem::<PrivateKeyDer<'_>>("key", key_file)?).ok();
+        let (signer, public) = key
+            .as_ref()
+            .and_then(|key| key.choose_scheme(&SCHEMES).zip(key.public_key()))
+            .ok_or_else(|| PkiError::content(key_file, "is not RSA, P-256, P-384 or Ed25519"))?;
+        if *public != *certificate.public_key().raw {
+            let certificate_file = certificate_file.display();
+            let reason = format!("does not belong to the certificate in {certificate_file}");
+            return Err(PkiError::content(key_file, reason));
+        }
+        let public = SubjectPublicKeyInfo::from_der(&public)?;
+        let issuer = Issuer::from_ca_cert_der(&der, CaKey { signer, public })?;
+        Ok(Self { issuer, expiry })
+    }
+
+    /// Returns when the authority's own certificate expires, in seconds since the Unix epoch.
+    pub fn expiry(&self) -> i64 {
+        self.expiry
+    }
+
+    /// Creates a certificate for `key`.
+    ///
+    /// # Errors
+    /// [`PkiError::Create`].
+    pub fn sign(
+        &self,
+        params: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<Certificate, PkiError> {
+        Ok(params.signed_by(key, &self.issuer)?)
+    }
+}
+
+impl PublicKeyData for CaKey {
+    fn der_bytes(&self) -> &[u8] {
+        self.public.der_bytes()
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        self.public.algorithm()
+    }
+}
+
+impl rcgen::SigningKey for CaKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        let signature = self.signer.sign(message);
+        signature.map_err(|_| rcgen::Error::RemoteKeyError)
+    }
+}
+
+/// Returns the content that all certificates share. Without a `lifetime`, the certificate is valid
+/// from 1975 to 4096, so that no clock can invalidate it.
+pub fn common_params(common_name: &str, lifetime: Option<Duration>) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    if let Some(lifetime) = lifetime {
+        let now = SystemTime::UNIX_EPOCH + clock::since_epoch();
+        params.not_before = (now - CLOCK_SKEW).into();
+        params.not_after = (now + lifetime).into();
+    }
+    params.distinguished_name = DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.is_ca = IsCa::ExplicitNoCa;
+    params
+}
+
+/// Returns the content of a CA's certificate. The default name has a random number.
+pub fn ca_params(common_name: Option<String>, lifetime: Option<Duration>) -> CertificateParams {
+    // Clients find a CA by its name, so two CAs that are trusted during a rotation must differ.
+    let unique_name = || format!("herald agent CA {}", rand::random::<u64>());
+    let mut params = common_params(&common_name.unwrap_or_else(unique_name), lifetime);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let usages = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.key_usages.extend(usages);
+    params
+}
+
+/// Returns the content of an agent's certificate for RPC. Peers verify only `role_name`, such as
+/// `client.dc1.consul`.
+pub(crate) fn agent_params(
+    node: &str,
+    role_name: &str,
+    lifetime: Option<Duration>,
+) -> Result<CertificateParams, PkiError> {
+    // The prefix keeps a node name from passing as a host name with peers that still read those
+    // from the common name.
+    let mut params = common_params(&format!("node {node}"), lifetime);
+    let name = role_name.trim_end_matches('.').try_into()?;
+    params.subject_alt_names = vec![SanType::DnsName(name)];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
+}
+
+/// Encodes a P-256 key as an `EC PRIVATE KEY` (RFC 5915). Consul 1.8 cannot sign with a CA key in
+/// PKCS #8, which is the only format that rcgen writes.
+///
+/// # Errors
+/// The key is of another type.
+pub fn key_pem(key: &KeyPair) -> Result<String, PkiError> {
+    // In DER: version 1 and the header of the 32-byte private key; the curve; the header of the
+    // public key.
+    const VERSION: &[u8] = b"\x02\x01\x01\x04\x20";
+    const CURVE: &[u8] = b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    const PUBLIC: &[u8] = b"\xa1\x44\x03\x42\x00";
+    // PKCS #8 wraps the same structure, but leaves out the curve.
+    let mut windows = key.serialized_der().windows(VERSION.len() + 32);
+    let private = windows.find(|it| it.starts_with(VERSION));
+    let private = private.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
+    let der = [b"\x30\x77", private, CURVE, PUBLIC, key.public_key_raw()].concat();
+    Ok(pem("EC PRIVATE KEY", &der))
+}
+
+pub(crate) fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
+    pem("CERTIFICATE", certificate)
+}
+
+fn pem(label: &str, der: &[u8]) -> String {
+    let lines: Vec<_> = der.chunks(48).map(|it| BASE64.encode(it)).collect();
+    let lines = lines.join("\n");
+    format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
+}
+
+/// Reads the first item of type `T` from a PEM file. `kind` names that type in errors.
+pub(crate) fn read_pem<T: PemObject>(kind: &str, path: &Path) -> Result<T, PkiError> {
+    // The parser's error is left out, because it can quote a line of the key.
+    T::from_pem_slice(read_text(path)?.as_bytes())
+        .map_err(|_| PkiError::content(path, format!("contains no {kind} in PEM format")))
+}

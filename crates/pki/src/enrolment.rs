@@ -1,0 +1,303 @@
+//! Enrolment: an agent without a certificate asks a server for one.
+//!
+//! The connection goes to the server port, and uses TLS in which only the server has a certificate.
+//! Each side sends one line of JSON.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use rcgen::{KeyPair, PublicKeyData as _, SubjectPublicKeyInfo};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use herald_base::log::OncePerAddress;
+use herald_base::tls::Tls;
+use herald_rpc::{BoxFuture, ConnectionHandler, IoStream, dial, protocol};
+use herald_types::NodeName;
+
+use crate::authority::{Authority, agent_params, certificate_pem};
+use crate::error::{PkiError, read_text};
+use crate::secret::{Proof, Role};
+use crate::store::Store;
+
+/// Timeout of the whole exchange.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a request, in bytes.
+const MAX_REQUEST_BYTES: u64 = 4_096;
+/// Maximum size of a response, in bytes. It may hold the server's certificate chain.
+const MAX_RESPONSE_BYTES: u64 = 65_536;
+/// Lifetime of a certificate from `auto_encrypt`. It exceeds the 14 days before expiry at which the
+/// alert rules warn.
+const DELEGATED_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+
+/// Why an agent should get a certificate.
+#[derive(Clone, derive_more::Debug, Serialize, Deserialize)]
+pub enum Credential {
+    /// The agent has a join secret.
+    Proof(Proof),
+    /// The agent uses `auto_encrypt`, with this ACL token or anonymously.
+    Token(#[debug(skip)] Option<String>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    node: String,
+    /// The agent's public key, as a base64 `SubjectPublicKeyInfo`. A server has no use for it.
+    public_key: String,
+    credential: Credential,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Response {
+    /// A client agent's certificate chain, in PEM.
+    Certificate(String),
+    /// For a server: the CA's key in PEM, and the generation of join secrets.
+    Authority { key: String, generation: u32 },
+    /// The join secret is not valid, and never will be.
+    Refused(String),
+    /// Any other error.
+    Failed(String),
+}
+
+/// An agent got no certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum EnrolError {
+    /// A verified server rejected the join secret. A retry fails in the same way.
+    #[error("{0}")]
+    Refused(String),
+    /// The server could not issue a certificate. A retry may succeed.
+    #[error("{0}")]
+    Failed(String),
+    /// The server is unreachable or could not be verified. A retry may succeed.
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    /// The key could not be created, or the result not saved. A retry may succeed.
+    #[error(transparent)]
+    Files(#[from] PkiError),
+}
+
+/// Asks the server at `address`, which `tls` verifies, for credentials and saves them in `store`. A
+/// client agent gets its certificate. A server gets the CA's key, for
+/// [`Store::issue_own_certificate`].
+///
+/// # Errors
+/// [`EnrolError`].
+pub async fn enrol(
+    address: SocketAddr,
+    tls: &Tls,
+    node: &str,
+    credential: Credential,
+    store: Store,
+) -> Result<(), EnrolError> {
+    let key = KeyPair::generate().map_err(PkiError::from)?;
+    let request = Request {
+        node: node.to_owned(),
+        public_key: BASE64.encode(&key.subject_public_key_info()),
+        credential,
+    };
+    let exchange = async {
+        let mut connection = dial(address, protocol::ENROLMENT, Some(&tls.for_enrolment())).await?;
+        send(&mut connection, &request).await?;
+        receive(&mut connection, MAX_RESPONSE_BYTES).await
+    };
+    let response = timeout(TIMEOUT, exchange)
+        .await
+        .map_err(io::Error::from)??;
+    let save = move || match response {
+        Response::Certificate(chain) => Ok(store.save_identity(&chain, &key)?),
+        Response::Authority { key, generation } => Ok(store.save_authority(&key, generation)?),
+        Response::Refused(reason) => Err(EnrolError::Refused(reason)),
+        Response::Failed(reason) => Err(EnrolError::Failed(reason)),
+    };
+    spawn_blocking(save).await.map_err(io::Error::from)?
+}
+
+/// Decides whether the holder of an ACL token may have a certificate.
+pub trait Permit: Send + Sync + 'static {
+    /// Returns why `token` may not act as `node`, if it may not.
+    fn check<'a>(
+        &'a self,
+        token: Option<&'a str>,
+        node: &'a NodeName,
+    ) -> BoxFuture<'a, Result<(), String>>;
+}
+
+/// What a server needs for `auto_encrypt`.
+pub struct Delegation {
+    /// PEM file of the server's own certificate chain.
+    pub cert_file: PathBuf,
+    /// PEM file of the server's own key.
+    pub key_file: PathBuf,
+    /// Authorizes each request.
+    pub permit: Box<dyn Permit>,
+}
+
+/// What a server issues.
+pub struct Issuer {
+    /// The name in the certificates of client agents, such as `client.dc1.consul`.
+    pub client_name: String,
+    /// The files of a closed cluster. Without them, join secrets are not accepted.
+    pub store: Option<Store>,
+    /// Without this, `auto_encrypt` is not accepted.
+    pub delegation: Option<Delegation>,
+}
+
+/// Serves enrolment connections.
+struct Handler {
+    issuer: Arc<Issuer>,
+    /// Held while a request reads files and signs, so that strangers occupy one thread at most.
+    turn: Mutex<()>,
+    rejection_log: OncePerAddress,
+}
+
+impl Issuer {
+    /// Returns the handler for the server port.
+    pub fn into_handler(self) -> Arc<dyn ConnectionHandler> {
+        Arc::new(Handler {
+            issuer: Arc::new(self),
+            turn: Mutex::default(),
+            rejection_log: OncePerAddress::default(),
+        })
+    }
+
+    /// Answers a request whose token, if it has one, is authorized. Does blocking I/O.
+    fn issue(&self, request: &Request) -> Result<Response, PkiError> {
+        let sign = |authority: Authority, lifetime| {
+            let key = BASE64
+                .decode(request.public_key.as_bytes())
+                .unwrap_or_default();
+            let params = agent_params(&request.node, &self.client_name, lifetime)?;
+            Ok::<_, PkiError>(
+                authority
+                    .sign(&params, &SubjectPublicKeyInfo::from_der(&key)?)?
+                    .pem(),
+            )
+        };
+        Ok(match (&request.credential, &self.store, &self.delegation) {
+            (Credential::Proof(proof), Some(store), _) => {
+                let generation = store.generation()?;
+                if !store.root_key()?.is_genuine(proof) {
+                    Response::Refused("the join secret is not valid".to_owned())
+                } else if proof.generation < generation {
+                    let reason = "the join secret has been rotated: `herald join-secret` on a \
+                                  server names the current one";
+                    Response::Refused(reason.to_owned())
+                } else if proof.role == Role::Server {
+                    // The proof is the newer one if this server has not heard of a rotation yet.
+                    let (key, generation) = (read_text(&store.ca_key_file())?, proof.generation);
+                    Response::Authority { key, generation }
+                } else {
+                    Response::Certificate(sign(store.authority()?, None)?)
+                }
+            }
+            (
+                Credential::Token(_),
+                _,
+                Some(Delegation {
+                    cert_file,
+                    key_file,
+                    ..
+                }),
+            ) => {
+                let authority = Authority::read_any(cert_file, key_file, false)?;
+                let mut chain = sign(authority, Some(DELEGATED_LIFETIME))?;
+                // Never copy the file as it is, because it may contain the server's key too.
+                let own = read_text(cert_file)?;
+                let own = CertificateDer::pem_slice_iter(own.as_bytes()).map_while(Result::ok);
+                chain.extend(own.map(|it| certificate_pem(&it)));
+                Response::Certificate(chain)
+            }
+            (Credential::Proof(_), ..) => failed("the server has no join secret"),
+            (Credential::Token(_), ..) => failed("the server does not set auto_encrypt.allow_tls"),
+        })
+    }
+}
+
+impl Handler {
+    async fn respond(&self, request: Request) -> Response {
+        let Ok(node) = request.node.parse::<NodeName>() else {
+            return failed("the node name is not valid");
+        };
+        if let (Credential::Token(token), Some(it)) = (&request.credential, &self.issuer.delegation)
+            && let Err(reason) = it.permit.check(token.as_deref(), &node).await
+        {
+            return Response::Failed(reason);
+        }
+        let (_turn, issuer) = (self.turn.lock().await, Arc::clone(&self.issuer));
+        match spawn_blocking(move || issuer.issue(&request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => Response::Failed(error.to_string()),
+            Err(_) => failed("the server is stopping"),
+        }
+    }
+
+    async fn exchange(
+        &self,
+        mut connection: Box<dyn IoStream>,
+        peer: SocketAddr,
+    ) -> io::Result<()> {
+        let request: Request = receive(&mut connection, MAX_REQUEST_BYTES).await?;
+        let (node, ip) = (request.node.clone(), peer.ip());
+        let has_secret = matches!(request.credential, Credential::Proof(_));
+        let response = self.respond(request).await;
+        match &response {
+            // Every agent with `auto_encrypt` comes back regularly, which would flood the log.
+            Response::Certificate(_) if !has_secret => {
+                tracing::debug!("signed for {node:?} at {ip}");
+            }
+            Response::Certificate(_) => {
+                tracing::info!("admitted the client agent {node:?} at {ip}");
+            }
+            Response::Authority { .. } => tracing::info!("admitted the server {node:?} at {ip}"),
+            Response::Refused(reason) | Response::Failed(reason) => {
+                if self.rejection_log.should_log(ip) {
+                    tracing::warn!("issued no certificate to {ip}: {reason}");
+                }
+            }
+        }
+        send(&mut connection, &response).await
+    }
+}
+
+impl ConnectionHandler for Handler {
+    fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let result = timeout(TIMEOUT, self.exchange(connection, peer)).await;
+            if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                tracing::debug!("enrolment of {peer} failed: {error}");
+            }
+        })
+    }
+}
+
+fn failed(reason: &str) -> Response {
+    Response::Failed(reason.to_owned())
+}
+
+async fn send(connection: &mut impl IoStream, message: &impl Serialize) -> io::Result<()> {
+    let line = serde_json::to_string(message)? + "\n";
+    connection.write_all(line.as_bytes()).await?;
+    connection.flush().await
+}
+
+async fn receive<T: DeserializeOwned>(
+    connection: &mut impl IoStream,
+    max_bytes: u64,
+) -> io::Result<T> {
+    let mut line = Vec::new();
+    BufReader::new(connection.take(max_bytes))
+        .read_until(b'\n', &mut line)
+        .await?;
+    // The parser's error is left out, because it can quote a secret.
+    serde_json::from_slice(&line).map_err(|_| io::Error::other("invalid enrolment message"))
+}

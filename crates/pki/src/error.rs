@@ -1,0 +1,51 @@
+//! The errors of certificate authorities and their files.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// A certificate or key cannot be read, created or saved. No file is left half written.
+#[derive(Debug, thiserror::Error)]
+pub enum PkiError {
+    /// A file cannot be read.
+    #[error("cannot read {}: {source}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// A file cannot be written.
+    #[error("cannot write {}: {source}", path.display())]
+    Write {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// A file has the wrong content.
+    #[error("{} {reason}", path.display())]
+    Content {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong, as a predicate.
+        reason: String,
+    },
+    /// A key or certificate cannot be created.
+    #[error("cannot create a certificate: {0}")]
+    Create(#[from] rcgen::Error),
+}
+
+impl PkiError {
+    pub(crate) fn content(path: &Path, reason: impl Into<String>) -> Self {
+        let (path, reason) = (path.to_owned(), reason.into());
+        Self::Content { path, reason }
+    }
+}
+
+/// Reads a text file.
+pub(crate) fn read_text(path: &Path) -> Result<String, PkiError> {
+    std::fs::read_to_string(path).map_err(|source| {
+        let path = path.to_owned();
+        PkiError::Read { path, source }
+    })
+}

@@ -1,0 +1,35 @@
+//! How agents get their certificates: from `herald tls`, with a join secret, or with `auto_encrypt`.
+//!
+//! # A closed cluster
+//!
+//! 1. The first server creates a certificate authority (CA) in its `Store`, and derives the gossip
+//!    key and two join secrets from the CA's key.
+//! 2. A `JoinSecret` holds the CA's certificate, the gossip key and a `Proof` for one role. With the
+//!    first two, a new agent joins gossip, finds a server and verifies it.
+//! 3. The agent sends the proof to that server (`enrolment`). A client agent gets a certificate for
+//!    a key that it has created. A server gets the CA's key, and signs its own certificate.
+//! 4. From then on, agents use the same mutual TLS as with configured certificates.
+//!
+//! A rotation raises the generation that proofs must have. It changes neither the CA nor the gossip
+//! key, so agents that have joined are not affected.
+//!
+//! With `auto_encrypt`, a client agent sends its ACL token instead of a proof, and the server signs
+//! with the key of its own certificate.
+//!
+//! # Invariants
+//!
+//! - A proof or token is sent only to a peer with a server's certificate.
+//! - The server chooses the names in a certificate. The CA's key goes only to the holder of a
+//!   current proof for servers.
+//! - Only its owner can read a file of the store, and no error or `Debug` output contains a secret.
+
+mod authority;
+pub mod enrolment;
+mod error;
+mod secret;
+mod store;
+
+pub use self::authority::{Authority, ca_params, common_params, key_pem};
+pub use self::error::PkiError;
+pub use self::secret::{JoinSecret, Proof, Role, RootKey, SecretError};
+pub use self::store::Store;

@@ -1,0 +1,217 @@
+//! The directory in which an agent keeps what the cluster has issued. All I/O here is blocking.
+//!
+//! | file | on | content |
+//! |---|---|---|
+//! | `ca.pem` | all agents of a closed cluster | the CA's certificate |
+//! | `agent.pem` | all agents that have joined | the agent's certificate chain and key |
+//! | `ca-key.pem` | servers | the CA's key |
+//! | `generation` | servers | the number of rotations |
+//! | `client.secret`, `server.secret` | servers | the join secrets, for operators to copy; never read |
+//!
+//! **Invariant**: each file is replaced atomically.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use herald_gossip::keyring::{Key, Keyring};
+
+use crate::authority::{Authority, agent_params, ca_params, certificate_pem, key_pem, read_pem};
+use crate::error::{PkiError, read_text};
+use crate::secret::{JoinSecret, Role, RootKey};
+
+/// A directory of issued files. It is created when the first file is written.
+#[derive(Clone, Debug)]
+pub struct Store {
+    directory: PathBuf,
+    keyring_file: PathBuf,
+}
+
+impl Store {
+    /// Refers to `directory`. `keyring_file` is where the LAN pool saves its gossip keys, if it does.
+    pub fn new(directory: PathBuf, keyring_file: PathBuf) -> Self {
+        Self {
+            directory,
+            keyring_file,
+        }
+    }
+
+    /// Returns the path of the CA's certificate.
+    pub fn ca_file(&self) -> PathBuf {
+        self.directory.join("ca.pem")
+    }
+
+    /// Returns the path of the CA's key, which only servers have.
+    pub fn ca_key_file(&self) -> PathBuf {
+        self.directory.join("ca-key.pem")
+    }
+
+    /// Returns the path of the agent's certificate and key.
+    pub fn identity_file(&self) -> PathBuf {
+        self.directory.join("agent.pem")
+    }
+
+    /// Returns the path of a join secret.
+    pub fn secret_file(&self, role: Role) -> PathBuf {
+        self.directory.join(format!("{role}.secret"))
+    }
+
+    fn generation_file(&self) -> PathBuf {
+        self.directory.join("generation")
+    }
+
+    /// Returns whether the agent has joined in this role, so that it needs no secret any more.
+    pub fn has_joined(&self, role: Role) -> bool {
+        match role {
+            Role::Server => self.ca_file().exists() && self.ca_key_file().exists(),
+            Role::Client => self.identity_file().exists(),
+        }
+    }
+
+    /// Creates the CA of a new cluster.
+    ///
+    /// # Errors
+    /// [`PkiError`].
+    pub fn create_authority(&self) -> Result<(), PkiError> {
+        let key = KeyPair::generate()?;
+        let certificate = ca_params(None, None).self_signed(&key)?;
+        self.save_authority(&key_pem(&key)?, 0)?;
+        // This file marks the cluster as created, so it comes last.
+        self.write(&self.ca_file(), &certificate.pem())
+    }
+
+    /// Saves the CA's key, and the generation without which the key would admit old secrets.
+    pub(crate) fn save_authority(&self, key: &str, generation: u32) -> Result<(), PkiError> {
+        self.write(&self.generation_file(), &format!("{generation}\n"))?;
+        self.write(&self.ca_key_file(), key)
+    }
+
+    /// Saves the CA in `secret` as that of the agent's cluster.
+    ///
+    /// # Errors
+    /// [`PkiError::Content`] if the agent already belongs to another cluster.
+    pub fn trust(&self, secret: &JoinSecret) -> Result<(), PkiError> {
+        let path = self.ca_file();
+        if !path.exists() {
+            return self.write(&path, &certificate_pem(&secret.authority));
+        }
+        if self.ca_certificate()? == secret.authority {
+            return Ok(());
+        }
+        let reason = "belongs to another cluster than the join secret: to move this agent to that \
+                      cluster, start it with an empty data directory";
+        Err(PkiError::content(&path, reason))
+    }
+
+    /// Creates a key for this server, and signs a certificate that names it `server_name`.
+    ///
+    /// # Errors
+    /// [`PkiError`].
+    pub fn issue_own_certificate(&self, node: &str, server_name: &str) -> Result<(), PkiError> {
+        let mut params = agent_params(node, server_name, None)?;
+        params.insert_extended_key_usage(ExtendedKeyUsagePurpose::ServerAuth);
+        let key = KeyPair::generate()?;
+        self.save_identity(&self.authority()?.sign(&params, &key)?.pem(), &key)
+    }
+
+    /// Saves certificate and key in one file, so that no reader sees only one of them renewed.
+    pub(crate) fn save_identity(&self, chain: &str, key: &KeyPair) -> Result<(), PkiError> {
+        self.write(&self.identity_file(), &format!("{chain}{}", key_pem(key)?))
+    }
+
+    pub(crate) fn authority(&self) -> Result<Authority, PkiError> {
+        Authority::read(&self.ca_file(), &self.ca_key_file())
+    }
+
+    fn ca_certificate(&self) -> Result<CertificateDer<'static>, PkiError> {
+        read_pem("certificate", &self.ca_file())
+    }
+
+    /// Derives the cluster's keys from the CA's key.
+    ///
+    /// # Errors
+    /// [`PkiError`].
+    pub fn root_key(&self) -> Result<RootKey, PkiError> {
+        let key: PrivateKeyDer<'_> = read_pem("key", &self.ca_key_file())?;
+        Ok(RootKey::derive(key.secret_der()))
+    }
+
+    /// Returns the primary gossip key, if the agent has saved a valid keyring.
+    pub fn saved_gossip_key(&self) -> Option<Key> {
+        Some(Keyring::load(&self.keyring_file).ok()?.primary().clone())
+    }
+
+    /// Returns the oldest generation of join secrets that is still valid.
+    ///
+    /// # Errors
+    /// The file is missing or invalid. No secret may be accepted then.
+    pub fn generation(&self) -> Result<u32, PkiError> {
+        let path = self.generation_file();
+        let parsed = read_text(&path)?.trim().parse();
+        parsed.map_err(|_| PkiError::content(&path, "does not contain a number"))
+    }
+
+    /// Invalidates the join secrets before `generation`, and writes the current ones.
+    ///
+    /// # Errors
+    /// [`PkiError`].
+    pub fn advance_to(&self, generation: u32) -> Result<(), PkiError> {
+        if generation > self.generation()? {
+            self.write(&self.generation_file(), &format!("{generation}\n"))?;
+        }
+        self.write_secrets()
+    }
+
+    /// Writes the current join secrets. They get the gossip key in use, which `herald keyring` may
+    /// have changed.
+    ///
+    /// # Errors
+    /// [`PkiError`].
+    pub fn write_secrets(&self) -> Result<(), PkiError> {
+        let (root, generation) = (self.root_key()?, self.generation()?);
+        for role in [Role::Client, Role::Server] {
+            let secret = JoinSecret {
+                proof: root.proof(role, generation),
+                gossip_key: self.saved_gossip_key().unwrap_or_else(|| root.gossip_key()),
+                authority: self.ca_certificate()?,
+            };
+            self.write(&self.secret_file(role), &(secret.reveal() + "\n"))?;
+        }
+        Ok(())
+    }
+
+    fn write(&self, path: &Path, content: &str) -> Result<(), PkiError> {
+        // The name is random, because the agent and `herald join-secret` may write concurrently.
+        let temporary = path.with_extension(format!("{:08x}", rand::random::<u32>()));
+        let write = || -> io::Result<()> {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.directory)?;
+            let mut options = OpenOptions::new();
+            let mut file = options
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&temporary)?;
+            // If root runs the command, the agent's user must still be able to read the file.
+            let owner = self.directory.metadata()?.uid();
+            if file.metadata()?.uid() == 0 && owner != 0 {
+                fchown(&file, Some(owner), None)?;
+            }
+            file.write_all(content.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&temporary, path)?;
+            File::open(&self.directory)?.sync_all()
+        };
+        write().map_err(|source| {
+            drop(fs::remove_file(&temporary));
+            let path = path.to_owned();
+            PkiError::Write { path, source }
+        })
+    }
+}

@@ -1,0 +1,318 @@
+//! Gets this agent its certificate from the cluster, and on a server issues those of other agents.
+//! The crate `herald_pki` describes the protocol.
+//!
+//! Until the certificate has arrived, the agent takes part in gossip and serves HTTP and DNS, but
+//! neither makes nor accepts calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+use tokio::task::spawn_blocking;
+
+use herald_api::{Api, Resource};
+use herald_base::task::Tasks;
+use herald_base::tls::{Tls, TlsError};
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags;
+use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, enrol};
+use herald_pki::{PkiError, Role, Store};
+use herald_rpc::{BoxFuture, ConnectionHandler};
+use herald_types::{MemberStatus, NodeName, RequestContext};
+
+use super::rotation;
+use crate::agent::leave::{ExitReason, ExitSignal};
+use crate::config::{CertificateSource, Config};
+
+/// The first and the longest delay before the servers are asked again.
+const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
+/// Interval at which `auto_encrypt` renews its certificate. It is far shorter than the lifetime,
+/// because the certificate also ends with that of the server which signed it.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The files that the cluster issues cannot be obtained or used.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    Files(#[from] PkiError),
+    /// No server issued a certificate.
+    #[error(transparent)]
+    Enrol(#[from] EnrolError),
+    /// The files cannot be used for TLS.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The agent is stopping.
+    #[error(transparent)]
+    Stopping(#[from] tokio::task::JoinError),
+}
+
+/// Creates the CA of a new closed cluster or adopts that of the join secret, and chooses the gossip
+/// key. Does blocking I/O, and needs the lock on the data directory. Returns whether it created a
+/// cluster.
+pub(in crate::agent) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
+    let CertificateSource::ClosedCluster(store) = &config.security.source else {
+        return Ok(false);
+    };
+    let secret = config.security.secret.as_ref();
+    let is_new = secret.is_none() && !store.ca_file().exists();
+    if let Some(secret) = secret {
+        store.trust(secret)?;
+    } else if is_new {
+        store.create_authority()?;
+    }
+    let mut key = store
+        .saved_gossip_key()
+        .or_else(|| secret.map(|it| it.gossip_key.clone()));
+    if config.identity.server && store.has_joined(Role::Server) {
+        key = key.or(Some(store.root_key()?.gossip_key()));
+    }
+    config.gossip.encrypt = config.gossip.encrypt.take().or(key);
+    Ok(is_new)
+}
+
+/// Starts to use the files that the cluster has issued so far. A server that has the CA's key first
+/// signs its own certificate and writes the join secrets. Does blocking I/O.
+pub(in crate::agent) fn load_files(config: &Config) -> Result<(), CredentialsError> {
+    let Some(store) = config.security.source.store() else {
+        return Ok(());
+    };
+    if config.identity.server && store.has_joined(Role::Server) {
+        let name = config.certificate_name(Role::Server);
+        // Sign on every start, because the name changes with the datacenter and the domain.
+        let issued = store.issue_own_certificate(config.identity.node.as_str(), &name);
+        match issued.and_then(|()| store.write_secrets()) {
+            // A full disk must not keep a server from starting with the files of its last run.
+            Err(error @ PkiError::Write { .. }) if store.identity_file().exists() => {
+                tracing::warn!(target: "herald::agent", "{error}");
+            }
+            result => result?,
+        }
+    }
+    if let Some(tls) = &config.rpc_pool.tls {
+        tls.read_again()?.apply();
+    }
+    Ok(())
+}
+
+/// Returns whether this agent still has to present its join secret.
+pub(in crate::agent) fn is_pending(config: &Config) -> bool {
+    matches!(&config.security.source,
+        CertificateSource::ClosedCluster(store) if !store.has_joined(config.identity.role()))
+}
+
+/// Starts the task that gets the certificate. Makes the agent exit if its join secret is refused.
+pub(in crate::agent) fn start(
+    config: &Config,
+    membership: &Membership,
+    exit: &ExitSignal,
+    tasks: &Tasks,
+) {
+    let (Some(store), Some(tls)) = (config.security.source.store(), &config.rpc_pool.tls) else {
+        return;
+    };
+    let applicant = Applicant {
+        config: Arc::new(config.clone()),
+        membership: membership.clone(),
+        store: store.clone(),
+        tls: tls.clone(),
+    };
+    let exit = exit.clone();
+    tasks.spawn(async move {
+        if let Err(error) = applicant.run().await {
+            exit.trigger(ExitReason::Failed(format!(
+                "cannot join the closed cluster: {error}"
+            )));
+        }
+    });
+}
+
+/// An agent whose certificate comes from the cluster.
+struct Applicant {
+    config: Arc<Config>,
+    membership: Membership,
+    store: Store,
+    tls: Tls,
+}
+
+impl Applicant {
+    async fn run(self) -> Result<(), CredentialsError> {
+        let security = &self.config.security;
+        if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
+            loop {
+                self.obtain(&Credential::Token(None)).await?;
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
+            }
+        }
+        if let Some(secret) = security
+            .secret
+            .as_ref()
+            .filter(|_| is_pending(&self.config))
+        {
+            self.obtain(&Credential::Proof(secret.proof.clone()))
+                .await?;
+        }
+        if self.config.identity.server {
+            rotation::follow(self.store, &self.membership).await;
+        }
+        Ok(())
+    }
+
+    /// Asks the servers until one issues a certificate or refuses the join secret.
+    async fn obtain(&self, credential: &Credential) -> Result<(), CredentialsError> {
+        let (mut delay, mut logged) = (BACKOFF[0], Vec::new());
+        let mut known = Vec::new();
+        loop {
+            let mut servers = self.servers();
+            // Back off only while the same servers keep failing.
+            delay = if servers.is_empty() || servers != known {
+                BACKOFF[0]
+            } else {
+                (delay * 2).min(BACKOFF[1])
+            };
+            known.clone_from(&servers);
+            servers.shuffle(&mut rand::rng());
+            let mut failures = Vec::new();
+            for server in servers {
+                let name = &server.name;
+                match self.ask(&server, credential.clone()).await {
+                    Ok(()) => {
+                        tracing::info!(target: "herald::agent", "received this agent's certificate from {name}");
+                        return Ok(());
+                    }
+                    Err(error @ CredentialsError::Enrol(EnrolError::Refused(_))) => {
+                        return Err(error);
+                    }
+                    Err(error) => failures.push(format!("{name}: {error}")),
+                }
+            }
+            for failure in failures.iter().filter(|it| !logged.contains(*it)) {
+                tracing::warn!(target: "herald::agent", "cannot get a certificate, will retry: {failure}");
+            }
+            logged = failures;
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    async fn ask(
+        &self,
+        server: &tags::Server,
+        credential: Credential,
+    ) -> Result<(), CredentialsError> {
+        let (tls, node) = (
+            self.tls.for_datacenter(&server.datacenter),
+            self.config.identity.node.as_str(),
+        );
+        enrol(server.address, &tls, node, credential, self.store.clone()).await?;
+        let config = Arc::clone(&self.config);
+        spawn_blocking(move || load_files(&config)).await?
+    }
+
+    /// Returns the other alive servers. Those in the WAN pool count too, because the first server of
+    /// a new datacenter can ask no others.
+    fn servers(&self) -> Vec<tags::Server> {
+        let Membership { lan, wan } = &self.membership;
+        let in_pool = |pool: &Pool| {
+            let members = pool.members();
+            let servers = members.iter().filter_map(tags::Server::from_member);
+            let alive =
+                servers.filter(|it| it.status == MemberStatus::Alive && it.name != pool.name());
+            alive.collect::<Vec<_>>()
+        };
+        std::iter::once(lan).chain(wan).flat_map(in_pool).collect()
+    }
+}
+
+/// Returns the handler of enrolment connections, or `None` if this agent issues no certificates.
+pub(in crate::agent) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHandler>> {
+    let store = match &config.security.source {
+        CertificateSource::ClosedCluster(store) => Some(store.clone()),
+        _ => None,
+    };
+    let tls = config.tls.rpc();
+    let files = tls
+        .cert_file
+        .zip(tls.key_file)
+        .filter(|_| config.tls.signs_certificates);
+    let delegation = files.map(|(cert_file, key_file)| Delegation {
+        cert_file,
+        key_file,
+        permit: Box::new(NodeWrite(api.clone())),
+    });
+    let client_name = config.certificate_name(Role::Client);
+    let issues = store.is_some() || delegation.is_some();
+    issues.then(|| {
+        Issuer {
+            client_name,
+            store,
+            delegation,
+        }
+        .into_handler()
+    })
+}
+
+/// Lets a token have a certificate for a node if it may write that node.
+struct NodeWrite(Api);
+
+impl Permit for NodeWrite {
+    fn check<'a>(
+        &'a self,
+        token: Option<&'a str>,
+        node: &'a NodeName,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let context = RequestContext {
+                token: token.map(Arc::from),
+                ..RequestContext::default()
+            };
+            let permissions = self
+                .0
+                .authorize(&context, &[Resource::NODE.write(node.as_str())]);
+            permissions.map(drop).map_err(|error| error.to_string())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_api::{Authorizer, Permission, Servers, TokenPermissions};
+    use herald_base::metrics::Metrics;
+    use herald_rpc::PoolConfig;
+
+    use super::*;
+
+    /// Knows one token, which may write only the node `n1`.
+    #[derive(Debug)]
+    struct OneNode;
+
+    impl Authorizer for OneNode {
+        fn resolve_token(
+            self: Arc<Self>,
+            token: Option<&str>,
+        ) -> Option<Arc<dyn TokenPermissions>> {
+            (token == Some("t")).then_some(self)
+        }
+    }
+
+    impl TokenPermissions for OneNode {
+        fn allows(&self, permission: Permission<'_>) -> bool {
+            permission == Resource::NODE.write("n1")
+        }
+    }
+
+    #[tokio::test]
+    async fn certificate_needs_write_access_to_the_node() {
+        let config = herald_api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 1).into());
+        let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &Tasks::new());
+        let permit = NodeWrite(Api::for_client(config, servers).with_authorizer(Arc::new(OneNode)));
+        for (token, node, expected) in [
+            (Some("t"), "n1", true),
+            (Some("t"), "n2", false),
+            (None, "n1", false),
+        ] {
+            let result = permit.check(token, &node.parse().unwrap()).await;
+            assert_eq!(result.is_ok(), expected, "{token:?} {node}");
+        }
+    }
+}

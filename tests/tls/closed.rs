@@ -1,0 +1,259 @@
+//! A closed cluster: creating it, joining it, and rotating its join secrets.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use super::*;
+use crate::interop::agents::consul;
+use crate::support::loopback;
+
+/// Starts the first server of a closed cluster, and waits until it has printed how to join it.
+pub(super) async fn create(flags: &[&str]) -> TestCluster {
+    let mut cluster = TestCluster::empty();
+    wait_for_log(
+        cluster.add(1, &[&["-secure"], flags].concat()),
+        "agent running",
+    )
+    .await;
+    cluster
+}
+
+/// Returns the current join secret for `role` on `server`.
+pub(super) fn secret(server: &Server, role: &str) -> String {
+    fs::read_to_string(data_file(server, &format!("secure/{role}.secret"))).unwrap()
+}
+
+/// Copies a secret to a file in `directory`, and returns the flag that reads it.
+pub(super) fn secret_flag(directory: &Directory, secret: &str) -> String {
+    let path = directory.write(&format!("{}.secret", rand::random::<u32>()), secret);
+    format!("-secret=@{}", path.display())
+}
+
+/// Runs `herald join-secret` on the data directory of `server`.
+pub(super) async fn join_secret(server: &Server, flags: &[&str]) -> Finished {
+    let data_dir = format!("-data-dir={}", data_file(server, "").display());
+    herald(&[&["join-secret", &data_dir], flags].concat()).await
+}
+
+/// Waits until `agent` has exited because its secret was refused for `reason`.
+pub(super) async fn assert_refused(agent: &mut Server, reason: &str) {
+    agent.wait_for_exit().await;
+    let expected = format!("cannot join the closed cluster: the join secret {reason}");
+    assert!(agent.log().contains(&expected), "{}", agent.log());
+    assert!(!data_file(agent, "secure/agent.pem").exists());
+    assert!(!data_file(agent, "secure/ca-key.pem").exists());
+}
+
+async fn security(agent: &Server) -> Value {
+    agent.get("/v1/agent/self").await.unwrap()["Stats"]["security"].take()
+}
+
+#[tokio::test]
+async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
+    let cluster = create(&["-bootstrap", "-log-level=trace"]).await;
+    let server = &cluster.servers[0];
+    let log = server.log();
+    let line = log
+        .lines()
+        .find_map(|it| it.trim().strip_prefix("herald agent -join"))
+        .unwrap();
+    let ip = loopback(9);
+    let line = format!("agent -join{line} -node c -bind {ip} -client {ip} -log-level trace");
+    let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
+    let client = Server::spawn("c", ip, Directory::new(), &arguments);
+    wait_for_write(&client).await;
+    cluster.wait_for_addresses("consul", &[server.ip]).await;
+
+    let key = join_secret(server, &["-gossip-key"]).await.out;
+    let mut secrets = vec![key.trim().to_owned()];
+    for role in ["client", "server"] {
+        secrets.extend(
+            secret(server, role)
+                .split('.')
+                .skip(3)
+                .take(2)
+                .map(str::to_owned),
+        );
+    }
+    for agent in [server, &client] {
+        assert_eq!(security(agent).await, json!({"cluster": "closed"}));
+        assert_eq!(run_at(agent, "members").await.err, "");
+        let own = agent.get("/v1/agent/self").await.unwrap();
+        assert_eq!(own["Stats"]["serf_lan"]["encrypted"], "true");
+        let shown = format!("{own}{}{}", agent.log(), join_secret(server, &[]).await.out);
+        assert!(!secrets.iter().any(|it| shown.contains(it)) && !shown.contains("PRIVATE KEY"));
+        assert!(
+            !agent.log().contains("rejected") && !agent.log().contains("is open"),
+            "{}",
+            agent.log()
+        );
+    }
+    for (directory, count) in [
+        (data_file(server, "secure"), 6),
+        (client.directory.0.join("DIR/secure"), 2),
+    ] {
+        let files = fs::read_dir(directory).unwrap();
+        let modes = files.map(|it| it.unwrap().metadata().unwrap().permissions().mode() & 0o777);
+        assert_eq!(modes.collect::<Vec<_>>(), vec![0o600; count]);
+    }
+}
+
+#[tokio::test]
+async fn open_cluster_says_so_and_stays_closed_once_secured() {
+    let pki = Pki(Directory::new());
+    let flag = pki.config_flag("s", &json!({}));
+    let mut cluster = TestCluster::start_with(1, &[&flag]).await;
+    let client = cluster.client("c", 9);
+    wait_for_write(&client).await;
+    let cure = "`herald agent -server -secure`";
+    for agent in [&cluster.servers[0], &client] {
+        assert!(agent.log().contains(cure));
+        for command in ["members", "status"] {
+            let finished = run_at(agent, command).await;
+            assert!(
+                finished.code == 0 && finished.err.contains(cure),
+                "{finished:?}"
+            );
+        }
+        let security = security(agent).await;
+        assert!(security["cluster"] == "open" && security["notice"].to_string().contains(cure));
+    }
+    assert!(
+        join_secret(&cluster.servers[0], &[])
+            .await
+            .err
+            .contains("in a closed cluster")
+    );
+    drop(client);
+
+    let server = &mut cluster.servers[0];
+    for settings in [json!({"secure": true}), json!({})] {
+        pki.config_flag("s", &settings);
+        server.terminate().await;
+        server.start();
+        wait_until(async || server.get("/v1/kv/k").await.is_ok()).await;
+        assert_eq!(security(server).await["cluster"], "closed");
+        assert!(call(server, None, "Status.Ping").await.is_err());
+    }
+    assert_eq!(server.log().matches("To add an agent").count(), 1);
+}
+
+#[tokio::test]
+async fn rotation_reaches_every_server_and_keeps_the_members() {
+    let (mut cluster, copies) = (create(&["-bootstrap-expect=3"]).await, Directory::new());
+    let old = ["server", "client"].map(|role| secret(&cluster.servers[0], role));
+    let [old_server, old_client] = old.each_ref().map(|it| secret_flag(&copies, it));
+    for number in [2, 3] {
+        cluster.add(number, &["-bootstrap-expect=3", &old_server]);
+    }
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+    let mut member = cluster.client_with("member", 9, &[&old_client]);
+    wait_for_write(&member).await;
+
+    // s3 misses the rotation, and the new secrets must carry a gossip key that has changed too.
+    let (first_key, key) = (
+        join_secret(&cluster.servers[0], &["-gossip-key"]).await.out,
+        herald(&["keygen"]).await.out,
+    );
+    let address = format!("-http-addr={}:8500", cluster.servers[0].ip);
+    for (action, key) in [("-install", &key), ("-use", &key), ("-remove", &first_key)] {
+        wait_until(async || {
+            herald(&["keyring", &address, action, key.trim()])
+                .await
+                .code
+                == 0
+        })
+        .await;
+    }
+    cluster.servers[2].terminate().await;
+    assert_eq!(join_secret(&cluster.servers[1], &["-rotate"]).await.code, 0);
+    cluster.servers[2].start();
+    let new = secret(&cluster.servers[1], "client");
+    for server in &cluster.servers {
+        wait_for_log(server, "the join secrets are at generation 1").await;
+        assert_eq!(secret(server, "client"), new);
+    }
+
+    let encrypt = format!("-encrypt={}", key.trim());
+    assert_refused(
+        &mut cluster.client_with("late", 10, &[&old_client, &encrypt]),
+        "has been rotated",
+    )
+    .await;
+    let mut late_server = cluster.prepare("s4", 4, &[&old_server, &encrypt]);
+    late_server.start();
+    assert_refused(&mut late_server, "has been rotated").await;
+    wait_for_write(&cluster.client_with("new", 11, &[&secret_flag(&copies, &new)])).await;
+    member.terminate().await;
+    member.start();
+    wait_for_write(&member).await;
+    wait_for_write(&cluster.servers[2]).await;
+}
+
+#[tokio::test]
+async fn second_datacenter_joins_with_the_secret_for_servers() {
+    let (dc1, copies) = (create(&["-bootstrap"]).await, Directory::new());
+    let first = &dc1.servers[0];
+    let [server, client] =
+        ["server", "client"].map(|role| secret_flag(&copies, &secret(first, role)));
+    let join = format!("-retry-join-wan={}", first.ip);
+    let mut dc2 = TestCluster::empty();
+    // Neither server can bootstrap before it has been admitted, and only one knows dc1.
+    dc2.add(
+        21,
+        &["-datacenter=dc2", "-bootstrap-expect=2", &server, &join],
+    );
+    dc2.add(22, &["-datacenter=dc2", "-bootstrap-expect=2", &server]);
+    let client = dc2.client_with("c", 29, &["-datacenter=dc2", &client]);
+    wait_until(async || client.put("/v1/kv/k?dc=dc1", &json!(1)).await.is_ok()).await;
+    wait_until(async || first.put("/v1/kv/k?dc=dc2", &json!(2)).await.is_ok()).await;
+    assert_eq!(first.get("/v1/kv/k?raw").await.unwrap(), 1);
+    assert_eq!(client.get("/v1/kv/k?raw").await.unwrap(), 2);
+
+    assert_eq!(join_secret(first, &["-rotate"]).await.code, 0);
+    wait_until(async || secret(&dc2.servers[1], "server") == secret(first, "server")).await;
+}
+
+#[tokio::test]
+async fn agent_of_one_cluster_rejects_the_secret_of_another() {
+    let (mut cluster, pki) = (TestCluster::empty(), Pki(Directory::new()));
+    let flag = pki.config_flag("s", &json!({"secure": true}));
+    let mut own = cluster.prepare("own", 2, &[&flag]);
+    own.start();
+    wait_for_log(&own, "agent running").await;
+    cluster = create(&[]).await;
+    let before = secret(&own, "server");
+    pki.config_flag(
+        "s",
+        &json!({"join_secret": secret(&cluster.servers[0], "server").trim()}),
+    );
+    own.terminate().await;
+    own.start();
+    own.wait_for_exit().await;
+    assert!(own.log().contains("belongs to another cluster"));
+    assert_eq!(secret(&own, "server"), before);
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn consul_agent_joins_with_the_gossip_key_and_a_certificate() {
+    let (cluster, pki) = (create(&["-bootstrap"]).await, Pki(Directory::new()));
+    let server = &cluster.servers[0];
+    let [ca, key] = ["ca.pem", "ca-key.pem"].map(|it| data_file(server, "secure").join(it));
+    pki.create(&format!(
+        "cert create -client -ca {} -key {}",
+        ca.display(),
+        key.display()
+    ))
+    .await;
+    fs::copy(ca, pki.pem(CA)).unwrap();
+    let (ip, gossip_key) = (loopback(9), join_secret(server, &["-gossip-key"]).await.out);
+    let settings = json!({"node_name": "c", "bind_addr": ip, "client_addr": ip,
+        "data_dir": pki.0.0.join("data"), "retry_join": [server.ip], "encrypt": gossip_key.trim(),
+        "verify_outgoing": true, "verify_server_hostname": true});
+    let flag = pki.config_flag("c", &pki.settings(CLIENT, settings));
+    let mut command = herald_testkit::command(consul());
+    command.args(["agent", &flag]);
+    let _process = herald_testkit::Process::start(command, &pki.0.0.join("log")).unwrap();
+    wait_for_write(&Server::new("c", ip, Directory::new(), &[])).await;
+}

@@ -1,0 +1,168 @@
+//! What a caller cannot do in a closed cluster with only the gossip key, a client's join secret, a
+//! client's certificate, or a certificate that is not valid.
+
+use rcgen::{CertificateParams, KeyPair};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use herald_pki::enrolment::{Credential, enrol};
+use herald_pki::{Authority, Store};
+use herald_rpc::protocol;
+
+use super::closed::{assert_refused, create, join_secret, secret, secret_flag};
+use super::*;
+
+#[tokio::test]
+async fn gossip_key_opens_no_call() {
+    let cluster = create(&["-bootstrap"]).await;
+    let server = &cluster.servers[0];
+    let key = format!(
+        "-encrypt={}",
+        join_secret(server, &["-gossip-key"]).await.out.trim()
+    );
+    let client = cluster.client_with("c", 9, &[&key]);
+    wait_for_log(server, "that agent needs the join secret").await;
+    wait_for_log(&client, "c cannot call the server s1").await;
+    assert!(client.get("/v1/catalog/nodes").await.is_err());
+    let anonymous = caller(None);
+    assert!(
+        call(server, Some(anonymous.clone()), "Status.Ping")
+            .await
+            .is_err()
+    );
+
+    // The connection for enrolment needs no certificate, so it must lead nowhere else.
+    let address = (server.ip, 8300).into();
+    let refused = r#"herald_rpc_connections_rejected_total{reason="protocol_byte"}"#;
+    for (count, inner) in (1..).zip([
+        protocol::RPC,
+        protocol::MUX,
+        protocol::RAFT,
+        protocol::SNAPSHOT,
+    ]) {
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        connection.write_u8(protocol::ENROLMENT).await.unwrap();
+        let mut connection = anonymous.connect(connection).await.unwrap();
+        connection.write_u8(inner).await.unwrap();
+        assert!(connection.read_u8().await.is_err());
+        wait_until(async || server.metric(refused).await == Some(count)).await;
+    }
+    let directory = Directory::new();
+    let store = Store::new(directory.0.clone(), PathBuf::new());
+    let result = enrol(address, &anonymous, "c", Credential::Token(None), store).await;
+    assert!(
+        result
+            .unwrap_err()
+            .to_string()
+            .contains("auto_encrypt.allow_tls")
+    );
+}
+
+#[tokio::test]
+async fn secret_for_clients_makes_no_server() {
+    let (cluster, pki) = (create(&["-bootstrap"]).await, Pki(Directory::new()));
+    let server = &cluster.servers[0];
+    let own = secret(server, "client");
+    let relabelled = secret_flag(&pki.0, &own.replace(".client.", ".server."));
+    let mut applicant = cluster.prepare("applicant", 2, &[&relabelled]);
+    applicant.start();
+    assert_refused(&mut applicant, "is not valid").await;
+
+    let client = cluster.client_with("c", 9, &[&secret_flag(&pki.0, &own)]);
+    wait_for_write(&client).await;
+    let identity = data_file(&client, "secure/agent.pem");
+    let tls = caller(Some(identity.clone()));
+    call(server, Some(tls.clone()), "Status.Ping")
+        .await
+        .unwrap();
+    assert_raft_is_refused(server, &tls).await;
+
+    // A server that runs with everything a client agent holds.
+    let key = join_secret(server, &["-gossip-key"]).await.out;
+    let settings = json!({"ca_file": data_file(&client, "secure/ca.pem"), "cert_file": identity,
+        "key_file": identity, "verify_outgoing": true, "encrypt": key.trim()});
+    let mut impostor = cluster.prepare("impostor", 3, &[&pki.config_flag("i", &settings)]);
+    impostor.start();
+    wait_for_log(server, "impostor is not added").await;
+    let configuration = server.get("/v1/operator/raft/configuration").await.unwrap();
+    assert_eq!(configuration["Servers"].as_array().unwrap().len(), 1);
+    assert_eq!(server.addresses("consul").await, [server.ip.to_string()]);
+
+    // Even with no other server left, the client agent sends it nothing.
+    drop(cluster);
+    wait_until(async || {
+        let error = client
+            .get("/v1/catalog/nodes?stale&token=t")
+            .await
+            .unwrap_err();
+        error.to_string().contains("invalid peer certificate")
+    })
+    .await;
+    assert_eq!(impostor.metric("herald_rpc_calls_total").await, Some(0));
+}
+
+#[tokio::test]
+async fn invalid_certificates_are_refused_with_the_reason() {
+    let (pki, other) = (Pki::new().await, Pki::new().await);
+    let cluster =
+        TestCluster::start_with(1, &[&pki.config_flag("s", &pki.settings(SERVER, mutual()))]).await;
+    let server = &cluster.servers[0];
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::new(["client.dc1.consul".to_owned()]).unwrap();
+    let self_signed = params.self_signed(&key).unwrap();
+    params.not_after = rcgen::date_time_ymd(2_001, 1, 1);
+    let authority = Authority::read(&pki.pem(CA), &pki.key(CA)).unwrap();
+    let expired = authority.sign(&params, &key).unwrap();
+    for (stem, certificate) in [("self-signed", self_signed), ("expired", expired)] {
+        std::fs::write(pki.pem(stem), certificate.pem()).unwrap();
+        std::fs::write(pki.key(stem), key.serialize_pem()).unwrap();
+    }
+    let mut foreign = other.settings(CLIENT, mutual());
+    foreign["ca_file"] = json!(pki.pem(CA));
+    let not_trusted = "certificate is signed by an authority that is not trusted here";
+    for (number, (settings, reason)) in (10..).zip([
+        (
+            pki.settings("expired", mutual()),
+            "invalid peer certificate: certificate expired",
+        ),
+        (pki.settings("self-signed", mutual()), not_trusted),
+        (
+            pki.settings(CA, mutual()),
+            "certificate is self-signed or a CA certificate",
+        ),
+        (foreign, not_trusted),
+    ]) {
+        let client = cluster.client_with(
+            &format!("c{number}"),
+            number,
+            &[&pki.config_flag("c", &settings)],
+        );
+        wait_for_log(
+            server,
+            &format!("from {}: the TLS handshake failed: {reason}", client.ip),
+        )
+        .await;
+        assert!(client.get("/v1/catalog/nodes").await.is_err());
+    }
+
+    // A client agent in another domain expects another name.
+    let flag = pki.config_flag("c", &pki.settings(CLIENT, mutual()));
+    let client = cluster.client_with("c", 9, &[&flag, "-domain=other"]);
+    wait_for_log(
+        &client,
+        r#"certificate not valid for name "server.dc1.other""#,
+    )
+    .await;
+
+    let identity =
+        [pki.pem(CLIENT), pki.key(CLIENT)].map(|it| std::fs::read_to_string(it).unwrap());
+    assert_raft_is_refused(
+        server,
+        &caller(Some(pki.0.write("both.pem", &identity.concat()))),
+    )
+    .await;
+    wait_for_log(
+        server,
+        "may not take part in Raft: invalid peer certificate: certificate not valid for name",
+    )
+    .await;
+}
