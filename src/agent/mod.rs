@@ -108,6 +108,8 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
 /// How long the tasks that serve clients (the front layer of `Layers`) may take to finish their
 /// requests and queries in flight when the agent stops.
 const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
+/// How long a stopping server waits for the calls that other agents have in flight.
+const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for transferring leadership to another server.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the middle and back layers may each take to stop.
@@ -197,6 +199,7 @@ pub struct Agent {
     dns: Option<dns::Handle>,
     http: http::Handle,
     rpc: Option<SocketAddr>,
+    rpc_drain: Option<rpc::Drain>,
     local: Local,
     membership: Membership,
     leaver: Arc<leave::LeaveCoordinator>,
@@ -293,10 +296,14 @@ impl Agent {
     }
 
     /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
-    /// This takes at most 2.5 seconds. Returns whether everything finished in time.
+    /// This takes at most 3 seconds. Returns whether everything finished in time.
     ///
-    /// A leader first transfers leadership, so that no client waits for an election.
+    /// A server first sends client agents to the other servers, and a leader then transfers
+    /// leadership, so that no write fails and no client waits for an election.
     pub async fn stop(self) -> bool {
+        if let Some(drain) = &self.rpc_drain {
+            drain.run(RPC_DRAIN_TIMEOUT).await;
+        }
         if let Some(raft) = &self.raft
             && raft.status().is_leader()
         {
@@ -416,7 +423,7 @@ async fn start_components(
         exec::start(node, &events, http.client(), &metrics, &layers.front);
     }
     reloader.set_started(http.clone(), watches);
-    if let Some(listener) = listener {
+    let rpc_drain = listener.map(|listener| {
         if let Some(raft) = raft.clone() {
             // When an agent vanishes and its RPC connections close, the leader marks that agent's
             // node as unreachable, so that DNS prefers instances on other nodes. Subscribe to
@@ -425,8 +432,8 @@ async fn start_components(
             let (settings, reader) = (config.leader.clone(), opened.reader);
             leader::start_reachability(settings, lan.clone(), reader, raft, disconnects, middle);
         }
-        listener.serve(handlers, &metrics, &layers.front);
-    }
+        listener.serve(handlers, &metrics, &layers.front)
+    });
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
     // The background joins start first, so that they do not wait for a slow `start_join`.
@@ -443,6 +450,7 @@ async fn start_components(
         dns,
         http,
         rpc: server_address,
+        rpc_drain,
         local,
         membership,
         leaver,

@@ -22,6 +22,7 @@ use herald_base::task::Tasks;
 use herald_base::tls::{ServerStream, Tls};
 
 use super::codec::MemoryBudget;
+use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
 use super::serve::{CallServer, CallTransport, PeerContext};
 use super::{ConnectionHandler, IoStream, protocol, snapshot, yamux};
@@ -46,6 +47,7 @@ pub(super) struct Server {
     /// Quota of open streams, across all muxes.
     pub(super) streams: QuotaPool,
     pub(super) tasks: Tasks,
+    pub(super) drain: Drain,
     /// Whether the warning that streaming subscriptions are unsupported has been logged. It is
     /// logged only once.
     pub(super) subscribe_warned: AtomicBool,
@@ -219,7 +221,8 @@ impl Server {
         let context = Arc::new(self.peer_context(peer, verified));
         let stream_quota = self.streams.for_address(peer.ip());
         let accept = |stream| self.serve_stream(stream, &context, &stream_quota);
-        let close_reason = yamux::serve(connection, self.mux.clone(), accept).await;
+        let (_open, draining) = (self.drain.muxes.token(), self.drain.started.cancelled());
+        let close_reason = yamux::serve_until(connection, self.mux.clone(), draining, accept).await;
         tracing::debug!("session with {peer} ended: {close_reason}");
         self.metrics.muxes.with([close_reason.into()]).inc();
     }

@@ -37,6 +37,7 @@
 mod codec;
 mod connection;
 mod dial;
+mod drain;
 mod listener;
 mod metrics;
 mod pool;
@@ -54,6 +55,7 @@ use std::pin::Pin;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use self::dial::dial;
+pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};

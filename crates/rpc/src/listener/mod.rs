@@ -23,6 +23,7 @@ use herald_base::tls::Tls;
 use super::codec::MemoryBudget;
 use super::connection::Server;
 use super::dial::set_socket_options;
+use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
 use super::serve::CallServer;
 use super::{ConnectionHandler, Service, serve, yamux};
@@ -154,16 +155,20 @@ impl Listener {
         Arc::clone(&self.max_conns_per_client)
     }
 
-    /// Starts accepting connections.
-    pub fn serve(self, handlers: Handlers, metrics: &Metrics, tasks: &Tasks) {
-        self.start(handlers, RpcMetrics::new(metrics), tasks);
+    /// Starts accepting connections, until `tasks` stop or the returned handle is run.
+    pub fn serve(self, handlers: Handlers, metrics: &Metrics, tasks: &Tasks) -> Drain {
+        self.start(handlers, RpcMetrics::new(metrics), tasks)
     }
 
-    fn start(self, handlers: Handlers, rpc_metrics: RpcMetrics, tasks: &Tasks) {
+    fn start(self, handlers: Handlers, rpc_metrics: RpcMetrics, tasks: &Tasks) -> Drain {
         let limiter =
             ConnectionLimiter::new(self.config.max_connections, self.max_conns_per_client);
         let server = build_server(self.config, handlers, self.disconnects, rpc_metrics, tasks);
-        tasks.spawn(accept_loop(self.socket, server, limiter));
+        let drain = server.drain.clone();
+        let accepting = accept_loop(self.socket, server, limiter);
+        let accepting = drain.started.clone().run_until_cancelled_owned(accepting);
+        tasks.spawn(async move { accepting.await.unwrap_or_default() });
+        drain
     }
 }
 
@@ -200,6 +205,7 @@ fn build_server(
         response_memory: serve::response_quota(),
         streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
         tasks: tasks.clone(),
+        drain: Drain::default(),
         subscribe_warned: AtomicBool::new(false),
     })
 }

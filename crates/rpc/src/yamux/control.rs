@@ -11,6 +11,8 @@ pub(super) enum Control {
     Pong(u32),
     /// A reset for a stream that was not accepted.
     Reject(u32),
+    /// Asks the peer to open no more streams.
+    GoAway,
 }
 
 impl Control {
@@ -20,6 +22,7 @@ impl Control {
             Self::Ping(token) => (Kind::Ping, Flags::SYN, 0, token),
             Self::Pong(token) => (Kind::Ping, Flags::ACK, 0, token),
             Self::Reject(stream) => (Kind::WindowUpdate, Flags::RST, stream, 0),
+            Self::GoAway => (Kind::GoAway, Flags::NONE, 0, 0),
         };
         Header::new(kind, flags, stream, length).write(out);
     }

@@ -98,8 +98,24 @@ pub async fn serve(
     settings: Settings,
     accept: impl FnMut(Stream) + Send,
 ) -> CloseReason {
+    serve_until(connection, settings, std::future::pending(), accept).await
+}
+
+/// Like [`serve`], but once `going_away` completes, asks the peer to open no more streams.
+pub(crate) async fn serve_until(
+    connection: impl IoStream,
+    settings: Settings,
+    going_away: impl Future<Output = ()>,
+    accept: impl FnMut(Stream) + Send,
+) -> CloseReason {
     let max_streams = settings.max_streams;
     let state = MuxState::new(Side::Accepting { max_streams });
     let shared = Arc::new(Shared::new(settings.apply_to(state)));
-    Driver::new(connection, settings, shared).run(accept).await
+    let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
+    let mut running = std::pin::pin!(driver.run(accept));
+    tokio::select! {
+        close_reason = &mut running => return close_reason,
+        () = going_away => shared.with(MuxState::go_away),
+    }
+    running.await
 }

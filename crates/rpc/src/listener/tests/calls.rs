@@ -229,3 +229,36 @@ async fn waiting_call_uses_little_memory() {
     let bytes = size_of_val(&serving);
     assert!(bytes < 1_200, "{bytes}");
 }
+
+#[tokio::test]
+async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent() {
+    let mut listener = TestListener::start(config());
+    let pool = crate::Pool::new(
+        crate::PoolConfig::default(),
+        &Metrics::new(),
+        &listener.tasks,
+    );
+    let (address, deadline) = (listener.address, crate::test_server::far_deadline());
+    let call = |method| pool.call(address, method, &[0x80], deadline);
+    let mut parked = Box::pin(call("Test.Park"));
+    tokio::select! {
+        result = &mut parked => panic!("{result:?}"),
+        () = listener.wait_for_parked(1) => {}
+    }
+    let mut drained = std::pin::pin!(listener.drain.run(Duration::MAX));
+    let refused = async {
+        loop {
+            if let Err(error) = call("Test.Echo").await {
+                return error;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = &mut drained => panic!("a call is still in flight"),
+        result = &mut parked => panic!("{result:?}"),
+        error = refused => assert!(matches!(error, crate::CallError::Connect { .. }), "{error}"),
+    }
+    drop(parked);
+    drained.await;
+}

@@ -97,6 +97,7 @@ struct TestListener {
     /// Serves in-memory connections, which bypass the socket.
     server: Arc<Server>,
     tasks: Tasks,
+    drain: Drain,
 }
 
 impl TestListener {
@@ -111,7 +112,7 @@ impl TestListener {
         let listener = Listener::bind(config.clone()).unwrap();
         let (address, max_conns_per_client) = (listener.address(), listener.max_conns_per_client());
         let disconnects = listener.disconnects.clone();
-        listener.start(handlers.clone(), metrics.clone(), &tasks);
+        let drain = listener.start(handlers.clone(), metrics.clone(), &tasks);
         Self {
             address,
             max_conns_per_client,
@@ -119,6 +120,7 @@ impl TestListener {
             server: build_server(config, handlers, disconnects, metrics.clone(), &tasks),
             metrics,
             tasks,
+            drain,
         }
     }
 

@@ -19,6 +19,12 @@ impl MuxState {
         }
     }
 
+    /// Queues a go-away. Streams that the peer still opens are served.
+    pub(in crate::yamux) fn go_away(&mut self) {
+        self.control.push_back(Control::GoAway);
+        self.wakes.wake(&mut self.driver);
+    }
+
     /// Records that data arrived. Like a pong, any data shows that the peer is alive.
     pub(in crate::yamux) fn on_data(&mut self) {
         self.pending_ping = None;
