@@ -46,6 +46,8 @@ pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) ip: Ipv4Addr,
+    /// Whether [`TestCluster::client`] started this agent.
+    pub(crate) is_client_agent: bool,
     /// The address on which HTTP and DNS listen, as set by the `-client` flag. It may differ from
     /// `ip`.
     pub(crate) client: Ipv4Addr,
@@ -88,6 +90,7 @@ impl Server {
         Self {
             name: name.to_owned(),
             ip,
+            is_client_agent: false,
             client: ip,
             directory,
             wrapper: Vec::new(),
@@ -447,7 +450,9 @@ impl TestCluster {
         let servers = self.servers.iter();
         arguments.extend(servers.map(|server| format!("-retry-join={}", server.ip)));
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
-        Server::spawn(name, ip, directory, &arguments)
+        let mut agent = Server::spawn(name, ip, directory, &arguments);
+        agent.is_client_agent = true;
+        agent
     }
 
     /// Returns the running servers.

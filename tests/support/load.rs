@@ -128,12 +128,15 @@ impl Load {
             }),
             tasks: Tasks::new(),
         };
-        for server_index in 0..load.shared.targets.len() {
+        for (server_index, server) in cluster.servers.iter().enumerate() {
             let shared = || Arc::clone(&load.shared);
             load.tasks.spawn(register(shared(), server_index));
             load.tasks.spawn(resolve(shared(), server_index));
-            // One task makes stale reads, and one makes default-mode reads.
-            load.tasks.spawn(read(shared(), server_index, true));
+            // One task makes stale reads, and one makes default-mode reads. A client agent passes
+            // stale reads to any server, so their index can go back when it changes servers.
+            if !server.is_client_agent {
+                load.tasks.spawn(read(shared(), server_index, true));
+            }
             load.tasks.spawn(read(shared(), server_index, false));
         }
         load

@@ -37,6 +37,49 @@ async fn three_rolling_restarts_enable_tls_under_load() {
     }
 }
 
+/// Follows the steps of "Closing a running cluster" in `docs/closed-cluster.md`, with load on three
+/// servers and a client agent. No lookup and no write may fail. A client may retry a write at
+/// another agent only while its own is restarting.
+#[tokio::test(flavor = "multi_thread")]
+async fn open_cluster_is_closed_under_load() {
+    let pki = Pki::new().await;
+    let key = pki.0.write("gossip.key", &herald(&["keygen"]).await.out);
+    let mut cluster = TestCluster::start_with(3, &[&pki.config_flag(SERVER, &json!({}))]).await;
+    let client = cluster.client_with("c", 9, &[&pki.config_flag(CLIENT, &json!({}))]);
+    wait_for_write(&client).await;
+    cluster.servers.push(client);
+    let load = Load::start_for_restarts(&cluster).await;
+    for mut step in [
+        json!({"encrypt_verify_incoming": false, "encrypt_verify_outgoing": false}),
+        json!({"encrypt_verify_incoming": false, "verify_server_hostname": true}),
+        json!({"verify_server_hostname": true, "verify_incoming": true}),
+    ] {
+        assert!(
+            run_at(&cluster.servers[3], "members")
+                .await
+                .err
+                .contains("This cluster is open")
+        );
+        step["encrypt"] = json!(format!("@{}", key.display()));
+        for role in [SERVER, CLIENT] {
+            pki.config_flag(role, &pki.settings(role, step.clone()));
+        }
+        roll(&mut cluster, &load).await;
+    }
+    let client = cluster.servers.pop().unwrap();
+    load.finish(&cluster).await;
+    wait_until(async || run_at(&client, "members").await.err.is_empty()).await;
+    assert!(
+        call(&cluster.servers[0], None, "Status.Ping")
+            .await
+            .is_err()
+    );
+    let stranger = cluster.client("stranger", 10);
+    let join = format!("/v1/agent/join/{}", client.ip);
+    wait_until(async || stranger.get("/v1/agent/self").await.is_ok()).await;
+    assert!(stranger.put(&join, &Value::Null).await.is_err());
+}
+
 /// Follows the steps of "Replacing the CA" in `docs/tls.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn ca_and_certificates_are_replaced_under_load() {
