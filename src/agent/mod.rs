@@ -3,8 +3,9 @@
 //!
 //! This module owns only what concerns the agent as a whole: queries about the agent itself
 //! (`control`), its gossip pools, joining and leaving (`pools`, `join`, `leave`), configuration
-//! reloads (`reload`), renewed TLS files (`certificates`), the log (`logging`), the startup
-//! banner, the PID file, and each component's share of the file descriptors (`descriptors`).
+//! reloads (`reload`), renewed TLS files (`certificates`), who may join (`security`), the log
+//! (`logging`), the startup banner, the PID file, and each component's share of the file
+//! descriptors (`descriptors`).
 //!
 //! # Startup
 //!
@@ -55,6 +56,7 @@ mod pid_file;
 mod pools;
 mod process_metrics;
 mod reload;
+mod security;
 mod servers;
 mod state;
 mod streaming;
@@ -80,6 +82,7 @@ use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::MemberStatus;
 
+use self::security::enrolment;
 use crate::config::{Config, NodeIdFileError};
 use crate::{exec, watch};
 
@@ -90,6 +93,8 @@ pub use keyring_file::KeyringFileError;
 pub use leave::ExitReason;
 pub use pid_file::PidFileError;
 pub use pools::PoolsError;
+pub use security::enrolment::CredentialsError;
+pub use security::{OPEN_NOTICE, join_instructions};
 
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -104,6 +109,8 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
 /// How long the tasks that serve clients (the front layer of `Layers`) may take to finish their
 /// requests and queries in flight when the agent stops.
 const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
+/// How long a stopping server waits for the calls that other agents have in flight.
+const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for transferring leadership to another server.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the middle and back layers may each take to stop.
@@ -148,6 +155,9 @@ pub enum StartError {
     /// The persisted tokens or the audit log cannot be opened.
     #[error(transparent)]
     Access(#[from] herald_acl::StartError),
+    /// The files of a closed cluster cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     /// The node ID cannot be persisted.
     #[error(transparent)]
     NodeId(#[from] NodeIdFileError),
@@ -193,12 +203,15 @@ pub struct Agent {
     dns: Option<dns::Handle>,
     http: http::Handle,
     rpc: Option<SocketAddr>,
+    rpc_drain: Option<rpc::Drain>,
     local: Local,
     membership: Membership,
     leaver: Arc<leave::LeaveCoordinator>,
     exit: leave::ExitSignal,
     reloader: Arc<reload::Reloader>,
     pid_file: Option<pid_file::PidFile>,
+    /// Whether this start created the CA of a closed cluster.
+    has_created_cluster: bool,
 }
 
 impl Agent {
@@ -287,10 +300,14 @@ impl Agent {
     }
 
     /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
-    /// This takes at most 2.5 seconds. Returns whether everything finished in time.
+    /// This takes at most 3 seconds. Returns whether everything finished in time.
     ///
-    /// A leader first transfers leadership, so that no client waits for an election.
+    /// A server first sends client agents to the other servers, and a leader then transfers
+    /// leadership, so that no write fails and no client waits for an election.
     pub async fn stop(self) -> bool {
+        if let Some(drain) = &self.rpc_drain {
+            drain.run(RPC_DRAIN_TIMEOUT).await;
+        }
         if let Some(raft) = &self.raft
             && raft.status().is_leader()
         {
@@ -323,13 +340,19 @@ async fn start_components(
     process_metrics::register(&metrics);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
     // be corrupt.
-    let registrations = open_directory(config).await?;
+    let (config, registrations, has_created_cluster) = open_directory(config).await?;
+    let config = &config;
     let server = state::open_server(config, &metrics, layers).await?;
     // The admission rules decide which servers may be members of the WAN pool. The pool gets a
     // clone of them. They are completed below, once Raft is running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::default();
+    enrolment::start(config, &membership, &exit, &layers.middle);
+    let is_open = security::is_open(config);
+    if is_open && !config.identity.development {
+        tracing::info!("{OPEN_NOTICE}");
+    }
     let opened = Box::pin(state::open(config, server, &membership, &metrics, layers)).await?;
     let (api, raft) = (opened.api, opened.raft);
     let raft_membership = servers::raft_membership(config, raft.as_ref());
@@ -370,6 +393,7 @@ async fn start_components(
     let control: Arc<dyn Control> = Arc::new(control::AgentControl {
         description: control::describe(config),
         bootstrap: config.identity.bootstrap,
+        is_open,
         data_dir: config.identity.data_dir.clone(),
         api: api.clone(),
         raft: raft.clone(),
@@ -388,6 +412,7 @@ async fn start_components(
     let handlers = rpc::Handlers {
         service: Arc::new(RpcService::new(api.clone(), membership.clone())),
         raft: raft.as_ref().map(raft::Raft::handler),
+        enrolment: enrolment::handler(config, &api),
     };
     client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
@@ -413,7 +438,7 @@ async fn start_components(
         );
     }
     reloader.set_started(http.clone(), watches);
-    if let Some(listener) = listener {
+    let rpc_drain = listener.map(|listener| {
         if let Some(raft) = raft.clone() {
             // When an agent vanishes and its RPC connections close, the leader marks that agent's
             // node as unreachable, so that DNS prefers instances on other nodes. Subscribe to
@@ -422,8 +447,8 @@ async fn start_components(
             let (settings, reader) = (config.leader.clone(), opened.reader);
             leader::start_reachability(settings, lan.clone(), reader, raft, disconnects, middle);
         }
-        listener.serve(handlers, &metrics, &layers.front);
-    }
+        listener.serve(handlers, &metrics, &layers.front)
+    });
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
     // The background joins start first, so that they do not wait for a slow `start_join`.
@@ -440,12 +465,14 @@ async fn start_components(
         dns,
         http,
         rpc: server_address,
+        rpc_drain,
         local,
         membership,
         leaver,
         exit,
         reloader,
         pid_file,
+        has_created_cluster,
     })
 }
 
@@ -500,14 +527,15 @@ async fn start_local(
 }
 
 /// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
-/// that ID from its first start.
-async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
-    let config = config.clone();
+/// that ID from its first start. Then prepares the files of a closed cluster. Returns the
+/// configuration with that cluster's gossip key, and whether the cluster was just created.
+async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, bool), StartError> {
     let open = move || {
         let registrations = local::Storage::open(config.local.data_dir.as_deref());
         let registrations = registrations.map_err(local::StartError::from)?;
         config.identity.persist_node_id()?;
-        Ok(registrations)
+        let has_created_cluster = enrolment::prepare(&mut config)?;
+        Ok((config, registrations, has_created_cluster))
     };
     // This does blocking file I/O.
     tokio::task::spawn_blocking(open).await?
@@ -520,7 +548,12 @@ async fn start_pools(
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
     let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
-    let start = move || pools::start(&config, wan_rules, &metrics, &tasks);
+    let start = move || {
+        let membership = pools::start(&config, wan_rules, &metrics, &tasks)?;
+        // The join secrets contain the gossip key, which the pools have only now saved.
+        enrolment::load_files(&config)?;
+        Ok(membership)
+    };
     // This does blocking file I/O.
-    Ok(tokio::task::spawn_blocking(start).await??)
+    tokio::task::spawn_blocking(start).await?
 }

@@ -6,8 +6,9 @@ use herald_base::document::keys::{UNSUPPORTED, is_no_op};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
 
 /// The unsupported settings, by section.
-const UNSUPPORTED_KEYS: [(&str, &[&str]); 13] = [
+const UNSUPPORTED_KEYS: [(&str, &[&str]); 14] = [
     ("", &TOP_LEVEL),
+    ("auto_encrypt", &["dns_san", "ip_san"]),
     ("addresses", &["grpc", "grpc_tls"]),
     (
         "ports",
@@ -148,14 +149,13 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 1] = ["tls_cipher_suites"];
 
-const TOP_LEVEL: [&str; 44] = [
+const TOP_LEVEL: [&str; 43] = [
     "advertise_addr_ipv4",
     "advertise_addr_ipv6",
     "advertise_addr_wan_ipv4",
     "advertise_addr_wan_ipv6",
     "advertise_reconnect_timeout",
     "auto_config",
-    "auto_encrypt",
     "auto_reload_config",
     "cache",
     "cloud",

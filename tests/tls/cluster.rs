@@ -1,35 +1,27 @@
 //! TLS between agents: turning it on, renewing certificates, and settings that do not fit together.
 
 use super::*;
-use crate::cli::herald;
-use crate::support::cluster::wait_until;
 use crate::support::load::Load;
 
-/// Returns the settings that require TLS and certificates in both directions.
-fn mutual() -> Value {
-    json!({"verify_incoming": true, "verify_outgoing": true, "verify_server_hostname": true})
-}
-
-/// Restarts one server after the other, as in a rolling upgrade.
+/// Restarts one agent after the other, as in a rolling upgrade.
 async fn roll(cluster: &mut TestCluster, load: &Load) {
-    for index in 0..cluster.servers.len() {
-        cluster.servers[index].terminate().await;
+    let all: Vec<_> = (0..cluster.servers.len()).collect();
+    for &index in &all {
+        cluster.servers[index].signal(herald_testkit::Signal::SIGUSR2);
+        cluster.servers[index].wait_for_exit().await;
         cluster.servers[index].start();
         cluster.wait_for_leader().await;
-        load.wait_for_progress(&[0, 1, 2]).await;
+        load.wait_for_progress(&all).await;
     }
 }
 
-async fn status(agent: &Server) -> Finished {
-    herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await
-}
-
-/// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`.
+/// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`. No lookup and no
+/// write may fail. A client may retry a write at another agent only while its own is restarting.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_rolling_restarts_enable_tls_under_load() {
     let pki = Pki::new().await;
     let mut cluster = TestCluster::start_with(3, &[&pki.config_flag("tls", &json!({}))]).await;
-    let load = Load::start(&cluster).await;
+    let load = Load::start_for_restarts(&cluster).await;
     let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
     for step in [json!({}), outgoing, mutual()] {
         pki.config_flag("tls", &pki.settings(SERVER, step));
@@ -43,6 +35,49 @@ async fn three_rolling_restarts_enable_tls_under_load() {
             server.log()
         );
     }
+}
+
+/// Follows the steps of "Closing a running cluster" in `docs/closed-cluster.md`, with load on three
+/// servers and a client agent. No lookup and no write may fail. A client may retry a write at
+/// another agent only while its own is restarting.
+#[tokio::test(flavor = "multi_thread")]
+async fn open_cluster_is_closed_under_load() {
+    let pki = Pki::new().await;
+    let key = pki.0.write("gossip.key", &herald(&["keygen"]).await.out);
+    let mut cluster = TestCluster::start_with(3, &[&pki.config_flag(SERVER, &json!({}))]).await;
+    let client = cluster.client_with("c", 9, &[&pki.config_flag(CLIENT, &json!({}))]);
+    wait_for_write(&client).await;
+    cluster.servers.push(client);
+    let load = Load::start_for_restarts(&cluster).await;
+    for mut step in [
+        json!({"encrypt_verify_incoming": false, "encrypt_verify_outgoing": false}),
+        json!({"encrypt_verify_incoming": false, "verify_server_hostname": true}),
+        json!({"verify_server_hostname": true, "verify_incoming": true}),
+    ] {
+        assert!(
+            run_at(&cluster.servers[3], "members")
+                .await
+                .err
+                .contains("This cluster is open")
+        );
+        step["encrypt"] = json!(format!("@{}", key.display()));
+        for role in [SERVER, CLIENT] {
+            pki.config_flag(role, &pki.settings(role, step.clone()));
+        }
+        roll(&mut cluster, &load).await;
+    }
+    let client = cluster.servers.pop().unwrap();
+    load.finish(&cluster).await;
+    wait_until(async || run_at(&client, "members").await.err.is_empty()).await;
+    assert!(
+        call(&cluster.servers[0], None, "Status.Ping")
+            .await
+            .is_err()
+    );
+    let stranger = cluster.client("stranger", 10);
+    let join = format!("/v1/agent/join/{}", client.ip);
+    wait_until(async || stranger.get("/v1/agent/self").await.is_ok()).await;
+    assert!(stranger.put(&join, &Value::Null).await.is_err());
 }
 
 /// Follows the steps of "Replacing the CA" in `docs/tls.md`.
@@ -107,7 +142,7 @@ async fn both_logs_and_status_explain_a_mismatch() {
         wait_until(async || cluster.servers[0].log().contains(server_says)).await;
         wait_until(async || client.log().contains(client_says)).await;
         for (agent, code) in [(&cluster.servers[0], 2), (&client, 1)] {
-            let finished = status(agent).await;
+            let finished = run_at(agent, "status").await;
             assert!(
                 finished.code == code && finished.err.contains(client_says),
                 "{finished:?}"

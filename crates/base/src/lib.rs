@@ -9,7 +9,7 @@
 //! - `msgpack`: a bounded reader and a writer for the msgpack dialects of Go agents.
 //! - `private_file`: atomic writes of files that hold secrets.
 //! - `task`: spawning, cancelling and joining tasks and threads.
-//! - `tls`: certificates, trust roots and TLS configuration for RPC, checks and the CLI.
+//! - `tls`: certificates, trust roots and TLS for RPC, HTTPS, DNS, checks and the CLI.
 
 pub mod activation;
 pub mod clock;
