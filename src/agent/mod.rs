@@ -54,6 +54,7 @@ mod pid_file;
 mod pools;
 mod process_metrics;
 mod reload;
+mod request_limits;
 mod servers;
 mod state;
 mod streaming;
@@ -66,6 +67,7 @@ use std::time::Duration;
 use herald_api::{Api, RpcService, methods};
 use herald_base::activation;
 use herald_base::metrics::Metrics;
+use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_gossip::admission;
@@ -353,11 +355,13 @@ async fn start_components(
     let explainer = dns_handles
         .as_ref()
         .map(|dns_handles| dns_handles.explainer.clone());
+    let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, &metrics));
     let reload_targets = reload::ReloadTargets {
         local: local.clone(),
         dns_settings: dns_handles.map(|dns_handles| dns_handles.settings),
         capacity: Arc::clone(api.capacity()),
         max_rpc_connections_per_client: listener.as_ref().map(rpc::Listener::max_conns_per_client),
+        request_limiter: Arc::clone(&request_limiter),
         log_level: log.level,
         tasks: layers.front.clone(),
     };
@@ -378,7 +382,12 @@ async fn start_components(
     certificates::start(config, lan, &metrics, middle);
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
     let handlers = rpc::Handlers {
-        service: Arc::new(RpcService::new(api.clone(), membership.clone())),
+        service: Arc::new(request_limits::LimitedService {
+            service: RpcService::new(api.clone(), membership.clone()),
+            limiter: Arc::clone(&request_limiter),
+            raft: raft.clone(),
+            wan: membership.wan.clone(),
+        }),
         raft: raft.as_ref().map(raft::Raft::handler),
     };
     client::wait_for_rejoin(lan, &api).await;
@@ -390,8 +399,12 @@ async fn start_components(
         membership: Some(membership.clone()),
         events: events.clone(),
     };
+    let http_config = http::Config {
+        request_limiter: Some(request_limiter),
+        ..config.http.clone()
+    };
     // HTTP starts late, so that no request finds a component missing.
-    let http = http::start(config.http.clone(), dependencies, &metrics, &layers.front).await?;
+    let http = http::start(http_config, dependencies, &metrics, &layers.front).await?;
     // Watches and remote exec use the HTTP API through an in-process client.
     let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
     if !config.disable_remote_exec {

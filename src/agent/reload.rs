@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 
 use herald_api::Capacity;
+use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
 use herald_base::tls::TlsError;
 use herald_dns as dns;
@@ -38,6 +39,8 @@ pub(super) struct ReloadTargets {
     pub(super) capacity: Arc<Capacity>,
     /// The per-address connection limit of the RPC server. `None` on a client agent.
     pub(super) max_rpc_connections_per_client: Option<Arc<AtomicUsize>>,
+    /// The rate limits of HTTP and of the RPC server.
+    pub(super) request_limiter: Arc<RequestLimiter>,
     /// The log level, if this agent owns the process's log.
     pub(super) log_level: Option<LevelHandle>,
     /// Runs the reloads.
@@ -183,6 +186,9 @@ impl Reloader {
         {
             max.store(rpc.max_conns_per_client, Ordering::Relaxed);
         }
+        self.targets
+            .request_limiter
+            .set_limits(effective.request_limits);
         if let Some(log_level) = &self.targets.log_level {
             log_level.set(effective.log.level);
         }

@@ -80,6 +80,7 @@ use herald_base::document::keys;
 use herald_base::document::keys::Keys as _;
 use herald_base::log::FileConfig;
 use herald_base::metrics;
+use herald_base::rate_limit::RequestLimits;
 use herald_base::tls::{AgentTlsConfig, Protocol, Tls};
 use herald_dns as dns;
 use herald_http as http;
@@ -153,6 +154,8 @@ keys! {
         /// about 750 bytes. At the limit, new sessions are rejected.
         max_session_bytes: u64 = 134_217_728
             => integer("limits.session_max_bytes", 0..=i64::MAX).reloads(),
+        /// Limits on the rate of HTTP requests and RPCs from one client address.
+        request_limits: RequestLimits => nested(),
         /// Services and checks of this node.
         local: local::Config
             = local::Config::new(identity.node_entry(), identity.server, identity.state_dir()) => nested(),

@@ -22,12 +22,7 @@ const UNSUPPORTED_KEYS: [(&str, &[&str]); 13] = [
     ),
     (
         "limits",
-        &[
-            "request_limits",
-            "rpc_client_timeout",
-            "rpc_max_burst",
-            "rpc_rate",
-        ],
+        &["rpc_client_timeout", "rpc_max_burst", "rpc_rate"],
     ),
     (
         "autopilot",

@@ -27,6 +27,7 @@ mod load;
 mod locks;
 mod membership;
 mod network;
+mod request_limits;
 mod restart;
 mod unreachable;
 mod watchers;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use herald_raft::{FreshnessError, ProposeError};
-use herald_rpc::{CallError, CallerError, ServiceError};
+use herald_rpc::{CallError, CallerError, RATE_LIMIT_EXCEEDED, ServiceError};
 use herald_store::{StoreError, UnknownKind, catalog};
 
 use super::authorize::AccessDenied;
@@ -99,6 +99,9 @@ pub enum RemoteError {
     /// There was no leader, or no server was reachable. No state changed; a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
+    /// This agent exceeded the server's rate limit. No state changed; a retry may succeed.
+    #[error("{0}")]
+    RateLimited(String),
     /// Any other failure. A write may have been applied.
     #[error("{0}")]
     Failed(String),
@@ -136,6 +139,7 @@ impl MethodError {
             false if contains("Permission denied") || contains("ACL not found") => {
                 RemoteError::Denied
             }
+            false if bare_message.starts_with(RATE_LIMIT_EXCEEDED) => RemoteError::RateLimited,
             false if contains("No cluster leader") => RemoteError::Unavailable,
             false => RemoteError::Failed,
         };

@@ -7,6 +7,7 @@
 //! - `log`: log formatting, file rotation, live monitors and rate limiting.
 //! - `metrics`: the metrics registry and the Prometheus text format.
 //! - `msgpack`: a bounded reader and a writer for the msgpack dialects of Go agents.
+//! - `rate_limit`: limits on the rate of requests and answers per client.
 //! - `task`: spawning, cancelling and joining tasks and threads.
 //! - `tls`: certificates, trust roots and TLS configuration for RPC, checks and the CLI.
 
@@ -17,5 +18,6 @@ pub mod document;
 pub mod log;
 pub mod metrics;
 pub mod msgpack;
+pub mod rate_limit;
 pub mod task;
 pub mod tls;

@@ -149,6 +149,9 @@ impl From<RemoteError> for ApiError {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             // No server could handle the call just now, so a retry may succeed.
             RemoteError::Unavailable(_) => Self::internal(text).with_retry_after(),
+            RemoteError::RateLimited(_) => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
+            }
             // Consul agents also return 500 here, since they cannot distinguish client errors from
             // server errors.
             RemoteError::Rejected(_)

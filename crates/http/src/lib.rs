@@ -10,9 +10,9 @@
 //! 1. `server` accepts the connection if the total and per-address limits allow it (otherwise 503
 //!    or 429), and enforces the idle, header and write timeouts. On the HTTPS port it first
 //!    completes the TLS handshake, which selects HTTP/1.1 or HTTP/2.
-//! 2. `server` checks `Host` and `Origin` against DNS rebinding and cross-site writes, redirects a
-//!    path that has empty, `.` or `..` segments, and calls the router. A path without a route goes
-//!    to `unsupported`.
+//! 2. `server` checks `Host` and `Origin` against DNS rebinding and cross-site writes, applies the
+//!    client's rate limit, redirects a path that has empty, `.` or `..` segments, and calls the
+//!    router. A path without a route goes to `unsupported`.
 //! 3. The middleware in `routes` checks the declared body size, parses the query, and rejects
 //!    namespaces and partitions. It also authorizes the request, unless an API method will do so.
 //! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
@@ -46,6 +46,7 @@ use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
 use herald_base::document::{domain, keys};
 use herald_base::metrics::Metrics;
+use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 use herald_client::http::HttpClient;
@@ -137,6 +138,8 @@ keys! {
                 let count = field.integer(0..=1_000_000)?;
                 Some(ClientLimit::uniform(if count == 0 { MAX_CONNECTIONS } else { count }))
             }).reloads().shown_as("HTTPMaxConnsPerClient", |limit| limit.remote.into()),
+        /// Limits the rate of requests per client address. Further requests get 429.
+        request_limiter: Option<Arc<RequestLimiter>>,
         /// Any duration above zero enables metrics in Prometheus format. The length of the duration
         /// has no other effect: the agent retains metrics for as long as it runs.
         prometheus_retention: Duration = Duration::from_secs(24 * 3_600)

@@ -76,6 +76,10 @@ pub mod protocol {
     pub const RAFT: u8 = 0x48;
 }
 
+/// The start of the error for a call that exceeds a rate limit. Consul's agents respond with HTTP
+/// status 429 to an error that contains these words.
+pub const RATE_LIMIT_EXCEEDED: &str = "RPC rate limit exceeded";
+
 /// An incoming RPC.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use herald_base::clock::monotonic;
 
-use super::{is_control, join, pair, wait_for_records, wait_within};
+use super::{is_control, join, pair, pair_with, wait_for_records, wait_within};
 use crate::interop::agents::{HttpAgent, Role, wait_for_status};
 use crate::support::http::{self, Reply};
 use crate::support::loopback;
@@ -202,4 +202,23 @@ async fn services_resync_when_herald_replaces_a_consul_server() {
     }
     let leader = agent.get("/v1/status/leader").await.json();
     assert_eq!(leader, format!("{}:8300", loopback(4)));
+}
+
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn agent_responds_with_429_if_it_exceeds_the_servers_rate_limit() {
+    // Consul 1.8.7 servers lack the setting, but their agents have one with the same error.
+    let pair = if is_control() {
+        pair_with(
+            json!({}),
+            json!({"limits": {"rpc_rate": 1, "rpc_max_burst": 10}}),
+        )
+        .await
+    } else {
+        let limits = json!({"mode": "enforcing", "write_rate": 1});
+        pair_with(json!({"limits": {"request_limits": limits}}), json!({})).await
+    };
+    let write = async || pair.agent.put("/v1/kv/key", &json!(1)).await.status;
+    wait_within(15, "a write gets 429", async || write().await == 429).await;
+    wait_within(15, "a write succeeds again", async || write().await == 200).await;
 }

@@ -36,6 +36,7 @@ use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::GaugeGuard;
+use herald_base::rate_limit::{RequestKind, RequestPort};
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
@@ -44,7 +45,7 @@ use self::host::HostPolicy;
 use self::metrics::{HttpMetrics, Limit};
 use self::path::{KV_PREFIX, clean, escape_html};
 use self::response_budget::{OverBudget, ResponseBudget};
-use super::error::ApiError;
+use super::error::{ApiError, ApiResult};
 use super::extract::ClientAddr;
 use super::{Config, StartError};
 
@@ -232,6 +233,28 @@ impl Server {
         });
     }
 
+    /// Counts a request against the rate limit of `client`, and returns 429 if it exceeds that.
+    fn check_rate(&self, client: IpAddr, is_read: bool) -> ApiResult<()> {
+        let Some(limiter) = &self.config.request_limiter else {
+            return Ok(());
+        };
+        let kind = if is_read {
+            RequestKind::Read
+        } else {
+            RequestKind::Write
+        };
+        let checked = limiter.check(client, RequestPort::Http, kind, || false);
+        checked.map_err(|exceeded| {
+            let text = format!("rate limit exceeded: {exceeded}");
+            let error = ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after();
+            if is_read {
+                error.with_index_headers()
+            } else {
+                error
+            }
+        })
+    }
+
     fn with_timeouts<S>(&self, stream: S, phase: &Arc<Phase>) -> TimeoutStream<S> {
         let timeouts = Timeouts {
             idle: self.config.idle_timeout,
@@ -323,6 +346,8 @@ async fn handle_request(
     let (unread_body, is_read) = (request.body().share(), request.method().is_safe());
     let version = request.version();
     let mut response = if let Err(error) = server.host_policy.check(&request, local) {
+        error.into_response()
+    } else if let Err(error) = server.check_rate(client.ip(), is_read) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
         response

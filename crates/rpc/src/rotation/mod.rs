@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_base::task::Tasks;
 
-use super::{CallError, Pool};
+use super::{CallError, Pool, RATE_LIMIT_EXCEEDED};
 
 /// Total time for which a call waits for a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(7);
@@ -159,7 +159,7 @@ pub enum CallerError {
 /// Which errors move a server to the back of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotatePolicy {
-    /// Every error.
+    /// Every error except an exceeded rate limit.
     AnyError,
     /// Every error except a server's rejection of the call, since another server would reject it
     /// too.
@@ -172,6 +172,8 @@ impl RotatePolicy {
     fn rotates_on(self, error: &CallError) -> bool {
         match error {
             CallError::Connect { .. } | CallError::Broken(_) => true,
+            // A change of server moves all blocking queries, which would cause even more calls.
+            CallError::Remote(message) if message.starts_with(RATE_LIMIT_EXCEEDED) => false,
             CallError::Remote(message) if !message.contains(NO_LEADER) => self == Self::AnyError,
             CallError::Remote(_) | CallError::Deadline(_) => self != Self::ConnectionErrors,
         }

@@ -109,6 +109,13 @@ fn failed_server_moves_to_the_end_only_if_it_is_first() {
 }
 
 #[test]
+fn exceeded_rate_limit_does_not_rotate() {
+    let rotates = |text: &str| RotatePolicy::AnyError.rotates_on(&CallError::Remote(text.into()));
+    assert!(!rotates("RPC rate limit exceeded: details"));
+    assert!(rotates("another error"));
+}
+
+#[test]
 fn restore_returns_to_the_preferred_order() {
     let rotation = rotation(&addresses([1, 2, 3, 4, 5, 6, 7, 8]));
     let before = order(&rotation);

@@ -1,0 +1,112 @@
+//! Applies `limits.request_limits` to the calls on the server port.
+//!
+//! **Invariant**: the limits never reject the traffic that keeps a cluster together. Raft does not
+//! pass through here, and status calls and all calls of other servers are exempt.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use herald_base::rate_limit::{RequestKind, RequestLimiter, RequestPort};
+use herald_gossip::pool::Pool;
+use herald_raft::Raft;
+use herald_rpc::{BoxFuture, Call, CallResult, RATE_LIMIT_EXCEEDED, Service, ServiceError};
+use herald_types::MemberStatus;
+
+/// The endings of the names of Consul's methods that write, as in `KVS.Apply` or `ACL.TokenSet`.
+const WRITE_VERBS: [&str; 13] = [
+    "Apply",
+    "Bootstrap",
+    "Clone",
+    "Delete",
+    "Deregister",
+    "EventFire",
+    "KeyringOperation",
+    "Login",
+    "Logout",
+    "Register",
+    "Renew",
+    "Set",
+    "Update",
+];
+
+/// An RPC service behind the rate limits.
+pub(super) struct LimitedService<S> {
+    pub(super) service: S,
+    pub(super) limiter: Arc<RequestLimiter>,
+    pub(super) raft: Option<Raft>,
+    pub(super) wan: Option<Pool>,
+}
+
+impl<S> LimitedService<S> {
+    /// Returns whether `ip` is the address of a server. A server forwards the calls of many clients,
+    /// and has already applied its own limits to each.
+    fn is_server(&self, ip: IpAddr) -> bool {
+        let is_ip = |other: IpAddr| other.to_canonical() == ip.to_canonical();
+        // In this datacenter, Raft decides, because any member can claim in gossip to be a server.
+        let in_raft = |raft: &Raft| {
+            let status = raft.status();
+            status.servers.iter().any(|it| is_ip(it.peer.address.ip()))
+        };
+        let in_wan = |wan: &Pool| {
+            let members = wan.members();
+            let mut present = members.iter().filter(|it| it.status != MemberStatus::Left);
+            present.any(|member| is_ip(member.address))
+        };
+        self.raft.as_ref().is_some_and(in_raft) || self.wan.as_ref().is_some_and(in_wan)
+    }
+}
+
+impl<S: Service> Service for LimitedService<S> {
+    fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
+        let is_server = || self.is_server(call.peer);
+        if self.limiter.is_enabled()
+            && let Some(kind) = classify(call.method)
+            && let Err(exceeded) = self
+                .limiter
+                .check(call.peer, RequestPort::Rpc, kind, is_server)
+        {
+            let error = ServiceError::Method(format!("{RATE_LIMIT_EXCEEDED}: {exceeded}"));
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        self.service.call(call)
+    }
+
+    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        self.service.snapshot(request)
+    }
+}
+
+/// Returns the rate that applies to `method`, or `None` if it has no limit.
+fn classify(method: &str) -> Option<RequestKind> {
+    // Agents use these to decide whether a server is alive and their DNS answers are current, and
+    // servers use them to bootstrap.
+    if method.starts_with("Status.") {
+        None
+    } else if WRITE_VERBS.iter().any(|verb| method.ends_with(verb)) {
+        Some(RequestKind::Write)
+    } else {
+        Some(RequestKind::Read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn methods_are_classified_by_their_verb() {
+        let reads = "Txn.Read KVS.ListKeys Health.ServiceNodes PreparedQuery.Execute \
+                     Session.TimeLeft ACL.TokenRead No.Such";
+        let writes = "Txn.Apply KVS.Apply Catalog.Register Catalog.Deregister Session.Renew \
+                      Coordinate.Update Internal.EventFire ACL.TokenSet ACL.Login";
+        for (methods, kind) in [
+            ("Status.Ping Status.Heartbeat Status.Leader", None),
+            (reads, Some(RequestKind::Read)),
+            (writes, Some(RequestKind::Write)),
+        ] {
+            for method in methods.split(' ') {
+                assert_eq!(classify(method), kind, "{method}");
+            }
+        }
+    }
+}
