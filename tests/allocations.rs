@@ -23,8 +23,8 @@ use herald_api::filter::{Filter, HealthRow, RowKind};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_dns::{
-    self as dns, Action, Config, Freshness, Handler, Options, ReceivedQuery, Responder, Settings,
-    Sources, StaticZones,
+    self as dns, Action, Config, Freshness, Handler, Options, ReceivedQuery, Responder,
+    ResponseLimiter, Settings, Sources, StaticZones,
 };
 use herald_store::catalog::{Operation, Registration};
 use herald_store::{Command, open_server};
@@ -189,12 +189,31 @@ fn count_allocations<H: Handler>(
 #[test]
 fn steady_state_does_not_allocate() {
     udp_query_does_not_allocate();
+    rate_limit_does_not_allocate();
     filtering_a_row_does_not_allocate();
     gossip::probe_does_not_allocate();
     gossip::acking_a_ping_does_not_allocate();
     gossip::compound_does_not_allocate();
     gossip::hostile_input_allocates_little();
     gossip::push_pull_header_does_not_preallocate();
+}
+
+/// Covers answers to public addresses, below and above the limit. The queries of the other cases
+/// come from loopback, which is exempt.
+fn rate_limit_does_not_allocate() {
+    let limiter = ResponseLimiter::new(sources().settings);
+    let mut answer = query("web.service.consul", 1);
+    let mut count_limited = |third_byte| {
+        let client = [198, 51, third_byte, 7].into();
+        let outcomes = (0..COUNTED).filter_map(|_| limiter.limit(client, &mut answer));
+        outcomes.count()
+    };
+    count_limited(100);
+    let region = Region::new(ALLOCATOR);
+    let truncated = count_limited(101);
+    let change = region.change();
+    assert!((1..COUNTED).contains(&truncated), "{truncated}");
+    assert_eq!(change.allocations + change.reallocations, 0, "rate limit");
 }
 
 /// Covers every operator and field type, except regular expressions, which keep a cache.

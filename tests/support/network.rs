@@ -48,6 +48,18 @@ impl Network {
         network
     }
 
+    /// Creates a network without machines, in which sockets can use any address of 198.51.100.0/24,
+    /// 203.0.113.0/24 and 10.9.9.0/24. No interface has these addresses, so an agent takes them for
+    /// those of distant hosts.
+    pub(crate) fn with_foreign_addresses(test: &str) -> Self {
+        let network = Self::new(test, 0);
+        run(&["ip", "link", "set", "lo", "up"]).unwrap();
+        for range in ["198.51.100.0/24", "203.0.113.0/24", "10.9.9.0/24"] {
+            run(&["ip", "route", "add", "local", range, "dev", "lo"]).unwrap();
+        }
+        network
+    }
+
     /// Creates a hub namespace with the two bridges, and a namespace for each machine. Then moves
     /// the calling thread into the hub.
     fn create_namespaces(&mut self, machines: u8) -> Result<(), String> {

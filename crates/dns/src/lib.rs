@@ -9,7 +9,8 @@
 //!    passes the others to a [`Handler`], in production a [`Responder`].
 //! 3. `wire::question` decodes the query, and `answer` finds its zone and parses the name. For a
 //!    service, `answer::instances` selects from its view: an immutable snapshot of its instances.
-//! 4. `answer::records` writes the response over the query, and the worker sends the batch.
+//! 4. `answer::records` writes the response over the query. The [`ResponseLimiter`] truncates it if
+//!    the client's network is over its rate limit, and the worker sends the batch.
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
@@ -60,6 +61,7 @@ pub use self::config::options::{
 pub use self::config::settings::Settings;
 pub use self::server::config::Config;
 pub use self::server::metrics::DatagramTotals;
+pub use self::server::rate_limit::ResponseLimiter;
 pub use self::server::slow_path::SlowPathSources;
 pub use self::server::socket::BindError;
 pub use self::server::{Handle, StartError, start, start_responders};

@@ -62,6 +62,8 @@ pub(crate) struct MetricsShard {
     pub(crate) partial: ShardCounter,
     /// Answers that failed over to another datacenter.
     pub(crate) failed_over: ShardCounter,
+    /// Answers truncated by the rate limit.
+    pub(crate) rate_limited: ShardCounter,
     questions: [ShardCounter; TYPES.len()],
     answers: [ShardCounter; RCODES],
     latency_buckets: [ShardCounter; BUCKETS],
@@ -243,6 +245,8 @@ impl DnsMetrics {
         register_sum("dns_partial_answers", help, |shard| &shard.partial);
         let help = "Answers that failed over to a datacenter in a service's dns-failover metadata";
         register_sum("dns_failover_answers", help, |shard| &shard.failed_over);
+        let help = "Answers truncated because the client's network exceeded dns_config.rate_limit";
+        register_sum("dns_rate_limited", help, |shard| &shard.rate_limited);
         let help = "Queries dropped during overload because they had waited too long";
         register_sum("dns_shed", help, |shard| &shard.shed);
         let help = "Messages dropped because they are not queries";

@@ -6,6 +6,7 @@ pub(crate) mod aliases;
 pub(crate) mod config;
 pub(crate) mod handler_pool;
 pub(crate) mod metrics;
+pub(crate) mod rate_limit;
 pub(crate) mod slow_path;
 pub(crate) mod socket;
 pub(crate) mod tcp;
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::config::Config;
 use self::handler_pool::HandlerPool;
 use self::metrics::{DatagramTotals, DnsMetrics};
+use self::rate_limit::ResponseLimiter;
 use self::slow_path::{SlowPath, SlowPathSources};
 use self::socket::{BindError, BoundSockets, DnsSocket};
 use self::udp::Worker;
@@ -129,7 +131,15 @@ pub fn start<H: Handler>(
     let memory_source = Arc::clone(&handler_pool);
     let sources: SlowPathSources = sources.into();
     let freshness = Arc::clone(&sources.freshness);
-    let slow_path = SlowPath::start(&config.slow, sources, memory_source, &dns_metrics, tasks);
+    let limiter = Arc::new(ResponseLimiter::new(Arc::clone(&sources.settings)));
+    let slow_path = SlowPath::start(
+        &config.slow,
+        sources,
+        memory_source,
+        Arc::clone(&limiter),
+        &dns_metrics,
+        tasks,
+    );
     // Workers block in system calls on their own threads, so they poll a flag instead of awaiting
     // the cancellation token of `tasks`.
     let stop = stop_flag(tasks);
@@ -140,6 +150,7 @@ pub fn start<H: Handler>(
             handler_factory: Arc::clone(&handlers),
             sockets: worker_sockets(&bound, index),
             slow_path: slow_path.clone(),
+            limiter: Arc::clone(&limiter),
             metrics: Arc::clone(&dns_metrics),
             stop: Arc::clone(&stop),
         };

@@ -30,6 +30,7 @@ use herald_store as store;
 use super::config::SlowPathConfig;
 use super::handler_pool::InMemoryResolver;
 use super::metrics::{DnsMetrics, ShardCounter};
+use super::rate_limit::ResponseLimiter;
 use super::socket::{DnsSocket, LocalAddress};
 use crate::config::options::Options;
 use crate::config::settings::Settings;
@@ -133,6 +134,7 @@ impl From<StaticZones> for SlowPathSources {
 struct Pool {
     sources: SlowPathSources,
     memory: Arc<dyn InMemoryResolver>,
+    limiter: Arc<ResponseLimiter>,
     /// Permits for the queued or running queries that herald can answer by itself.
     internal_permits: Arc<Semaphore>,
     /// Permits for the queued or running queries that may wait for a recursor.
@@ -150,6 +152,7 @@ impl SlowPath {
         limits: &SlowPathConfig,
         sources: SlowPathSources,
         memory: Arc<dyn InMemoryResolver>,
+        limiter: Arc<ResponseLimiter>,
         metrics: &Arc<DnsMetrics>,
         tasks: &Tasks,
     ) -> Self {
@@ -158,6 +161,7 @@ impl SlowPath {
         let pool = Arc::new(Pool {
             sources,
             memory,
+            limiter,
             internal_permits: Arc::new(Semaphore::new(limits.max_queries)),
             recursor_permits: Arc::new(Semaphore::new(limits.max_queries)),
             concurrency: Semaphore::new(limits.max_concurrent),
@@ -276,12 +280,16 @@ impl Pool {
         self.send(&job, answer, reply_to);
     }
 
-    fn send(&self, job: &Job, answer: Vec<u8>, reply_to: ReplyTarget) {
+    fn send(&self, job: &Job, mut answer: Vec<u8>, reply_to: ReplyTarget) {
         match reply_to {
             // A closed connection needs no answer.
             ReplyTarget::Connection(sender) => drop(sender.send(answer)),
             ReplyTarget::Datagram(socket, local) => {
                 let (shard, add) = (&self.metrics.slow, ShardCounter::add_atomic);
+                if let Some(length) = self.limiter.limit(job.received.source.ip(), &mut answer) {
+                    answer.truncate(length);
+                    shard.rate_limited.add_atomic(1);
+                }
                 match socket.send(&answer, job.received.source, local) {
                     Ok(_) => shard.record_answer(&answer, clock::now() - job.started, add),
                     Err(_) => shard.send_errors.add_atomic(1),

@@ -8,3 +8,4 @@ pub(crate) mod name;
 pub(crate) mod padding;
 pub(crate) mod question;
 pub(crate) mod response;
+pub(crate) mod truncate;

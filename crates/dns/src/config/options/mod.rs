@@ -11,6 +11,7 @@ use herald_base::document::domain;
 use herald_base::document::keys;
 use herald_types::{Datacenter, Network, NodeName};
 
+pub(crate) use self::recursors::is_private;
 pub use self::recursors::{RecursorOptions, Strategy};
 pub use self::transfer::{Secret, TransferOptions};
 use crate::wire::name::DomainError;
@@ -89,6 +90,13 @@ keys! {
         max_udp_size: Option<u16>
             => key_with("dns_config.max_udp_size", |it| Some(it.integer(512..=65_000)))
                 .reloads(),
+        /// Maximum number of full UDP answers per second to one public network (a /24 or a /56); 0
+        /// means no limit. Further answers are truncated, so that clients retry over TCP.
+        responses_per_second: u32 = 50
+            => integer("dns_config.rate_limit.responses_per_second", 0..=1_000_000).reloads(),
+        /// Networks to which `responses_per_second` does not apply, besides loopback, the directly
+        /// connected networks and the private and link-local ranges. Default: none.
+        rate_limit_exempt: Vec<Network> => key("dns_config.rate_limit.exempt").reloads(),
         /// The networks of this machine's interfaces.
         local_networks: Vec<Network> => derived().reloads(),
         /// Reverse zones, such as `10.in-addr.arpa`, in which the agent answers for partial

@@ -51,18 +51,22 @@ impl RecursorOptions {
     /// resolver can be abused for amplification attacks (RFC 5358).
     #[inline]
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
-        // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.
-        let is_private = match client.to_canonical() {
-            IpAddr::V4(ip) => {
-                // 100.64.0.0/10 (RFC 6598) is common for pods and overlay networks.
-                let is_shared = || matches!(ip.octets(), [100, 64..=127, ..]);
-                ip.is_loopback() || ip.is_private() || ip.is_link_local() || is_shared()
-            }
-            IpAddr::V6(ip) => {
-                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
-            }
-        };
-        is_private || self.allowed.iter().any(|network| network.contains(client))
+        is_private(client) || self.allowed.iter().any(|network| network.contains(client))
+    }
+}
+
+/// Returns whether `client` has a loopback, private or link-local address, which the internet does
+/// not route.
+#[inline]
+pub(crate) fn is_private(client: IpAddr) -> bool {
+    // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.
+    match client.to_canonical() {
+        IpAddr::V4(ip) => {
+            // 100.64.0.0/10 (RFC 6598) is common for pods and overlay networks.
+            let is_shared = || matches!(ip.octets(), [100, 64..=127, ..]);
+            ip.is_loopback() || ip.is_private() || ip.is_link_local() || is_shared()
+        }
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
     }
 }
 

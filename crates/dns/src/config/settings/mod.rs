@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use herald_base::rate_limit::Rate;
 use herald_store::zone;
 use herald_types::{Datacenter, Network};
 
@@ -123,6 +124,9 @@ pub struct Settings {
     /// Maximum UDP size for clients in the local networks, and for all others.
     max_udp_size: (u16, u16),
     local_networks: Vec<Network>,
+    /// `None` if there is no limit.
+    response_rate: Option<Rate>,
+    rate_limit_exempt: Vec<Network>,
     pub(crate) edns_size: u16,
     pub(crate) recursors: RecursorOptions,
     pub(crate) transfer: TransferOptions,
@@ -182,6 +186,8 @@ impl Settings {
                 None => (MAX_UDP_BYTES, DEFAULT_EXTERNAL_UDP_BYTES),
             },
             local_networks: options.local_networks,
+            response_rate: Rate::per_second(options.responses_per_second, 1),
+            rate_limit_exempt: options.rate_limit_exempt,
             edns_size: options.edns_size,
             recursors: options.recursors,
             transfer_settings: options.transfer.is_enabled().then(|| Arc::new(zone)),
@@ -243,6 +249,13 @@ impl Settings {
         } else {
             edns_size.min(local)
         }
+    }
+
+    /// Returns the limit on UDP answers to `client`, a public address, or `None` if it has none.
+    pub(crate) fn response_rate(&self, client: IpAddr) -> Option<Rate> {
+        let mut exempt = self.local_networks.iter().chain(&self.rate_limit_exempt);
+        self.response_rate
+            .filter(|_| !exempt.any(|network| network.contains(client)))
     }
 
     fn is_local_client(&self, client: IpAddr) -> bool {

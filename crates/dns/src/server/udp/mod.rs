@@ -30,6 +30,7 @@ use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
 use super::config::Config;
 use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
+use super::rate_limit::ResponseLimiter;
 use super::slow_path::{ReplyTarget, SlowPath};
 use super::socket::{DnsSocket, POLL_TIMEOUT};
 use crate::handler::{Action, Handler, HandlerFactory, ReceivedQuery, Transport};
@@ -53,6 +54,8 @@ pub(crate) struct Worker<H> {
     pub(crate) sockets: Vec<Arc<DnsSocket>>,
     /// Takes the queries that memory cannot answer, and answers them in a pool of tasks.
     pub(crate) slow_path: SlowPath,
+    /// Limits the rate of answers to public networks.
+    pub(crate) limiter: Arc<ResponseLimiter>,
     /// The engine's metrics.
     pub(crate) metrics: Arc<DnsMetrics>,
     /// Set when the worker should stop.
@@ -80,6 +83,7 @@ struct WorkerLoop<'a, H> {
     handler_factory: HandlerFactory<H>,
     handler: H,
     slow_path: SlowPath,
+    limiter: Arc<ResponseLimiter>,
     /// This worker's own counters.
     shard: &'a MetricsShard,
 }
@@ -107,6 +111,7 @@ impl<H: Handler> Worker<H> {
             handler: (self.handler_factory)(),
             handler_factory: self.handler_factory,
             slow_path: self.slow_path,
+            limiter: self.limiter,
             shard,
         };
         let (deadline, target) = (config.queue_deadline, config.queue_target);
@@ -262,7 +267,13 @@ impl<H: Handler> WorkerLoop<'_, H> {
         self.shard
             .record_query(self.handler.summary(), ShardCounter::add);
         match action {
-            Action::Send(bytes) => bytes,
+            Action::Send(bytes) => {
+                let answer = buffer.get_mut(..bytes).unwrap_or_default();
+                let truncated = self.limiter.limit(slot.source.ip(), answer);
+                truncated
+                    .inspect(|_| self.shard.rate_limited.add(1))
+                    .unwrap_or(bytes)
+            }
             Action::Drop => {
                 self.shard.dropped.add(1);
                 0

@@ -1,0 +1,194 @@
+//! Shrinks a finished answer in place, so that it is barely longer than its query.
+
+use super::encode::rtype;
+use super::padding::{number, skip_name};
+use super::question::{HEADER_BYTES, QUESTION_TAIL_BYTES, TYPE_OPT};
+
+/// The type of a transaction signature (RFC 8945 §4.2).
+const TYPE_TSIG: u16 = 250;
+/// The TC flag, in the third byte of a message.
+const TRUNCATED: u8 = 0x02;
+/// The AD flag, in the fourth byte of a message.
+const AUTHENTIC_DATA: u8 = 0x20;
+/// Size of a record's type, class, TTL and RDLENGTH.
+const FIELDS_BYTES: usize = 10;
+/// A compression pointer to the name in the question.
+const QUESTION_NAME: [u8; 2] = [0xc0, 12];
+
+/// Sets TC in `answer` and removes all its records, except the first address if the question asks
+/// for addresses, and the OPT record without its options. Returns the new length.
+///
+/// The address stays because some stub resolvers, such as that of musl 1.2.3, never retry over TCP
+/// and take an empty answer to mean that the name does not exist.
+///
+/// Returns `None` and changes nothing if the answer has no question, is malformed or is signed.
+pub(crate) fn to_first_address(answer: &mut [u8]) -> Option<usize> {
+    let [questions, answers, authorities, additional] = [4, 6, 8, 10].map(|at| number(answer, at));
+    questions.filter(|count| *count == 1)?;
+    let name_end = skip_name(answer, HEADER_BYTES)?;
+    let query_type = u16::try_from(number(answer, name_end)?).ok()?;
+    let question_end = name_end + QUESTION_TAIL_BYTES;
+
+    let (mut address, mut opt, mut min_ttl) = (None, None, [u8::MAX; 4]);
+    let mut offset = question_end;
+    for index in 0..answers? + authorities? + additional? {
+        let start = skip_name(answer, offset)?;
+        let fields: [u8; FIELDS_BYTES] = *answer.get(start..)?.first_chunk()?;
+        let [type0, type1, _, _, ttl @ .., _, _] = fields;
+        offset = start + FIELDS_BYTES + number(answer, start + 8)?;
+        match u16::from_be_bytes([type0, type1]) {
+            TYPE_TSIG => return None,
+            TYPE_OPT => opt = Some(fields),
+            record_type if index < answers? && address.is_none() => {
+                // The address will stand for the aliases before it, so it must not outlive them.
+                min_ttl = min_ttl.min(ttl);
+                if record_type == query_type && matches!(record_type, rtype::A | rtype::AAAA) {
+                    address = Some(start..offset);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    // Assemble the records elsewhere first, because they overlap the ones that they come from. The
+    // buffer holds an AAAA record and an empty OPT record.
+    let (mut records, mut length) = ([0; 28 + 11], 0);
+    let mut put = |bytes: &[u8]| {
+        let target = records.get_mut(length..length + bytes.len())?;
+        target.copy_from_slice(bytes);
+        length += bytes.len();
+        Some(())
+    };
+    if let Some(range) = address.clone() {
+        let (type_and_class, rest) = answer.get(range)?.split_at_checked(4)?;
+        // The original owner may be the target of an alias that is now gone.
+        for part in [&QUESTION_NAME[..], type_and_class, &min_ttl, rest.get(4..)?] {
+            put(part)?;
+        }
+    }
+    if let Some([fields @ .., _, _]) = opt {
+        // The root name, the fields with the extended RCODE and the flags, and an RDLENGTH of 0.
+        for part in [&[0][..], &fields, &[0, 0]] {
+            put(part)?;
+        }
+    }
+    let end = question_end + length;
+    let target = answer.get_mut(question_end..end)?;
+    target.copy_from_slice(records.get(..length)?);
+    let [_, _, flags, code, _, _, counts @ ..] = answer.first_chunk_mut::<HEADER_BYTES>()?;
+    *flags |= TRUNCATED;
+    *code &= !AUTHENTIC_DATA;
+    *counts = [0, address.is_some().into(), 0, 0, 0, opt.is_some().into()];
+    Some(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::op::{Edns, Message, Query, ResponseCode};
+    use hickory_proto::rr::rdata::opt::EdnsOption;
+    use hickory_proto::rr::rdata::{A, AAAA, CNAME, TXT};
+    use hickory_proto::rr::{Name, RData, Record, RecordType};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn record(owner: &str, ttl: u32, data: RData) -> Record {
+        Record::from_rdata(owner.parse().unwrap(), ttl, data)
+    }
+
+    fn address(owner: &str, ttl: u32, last: u8) -> Record {
+        record(owner, ttl, RData::A(A::new(10, 0, 0, last)))
+    }
+
+    /// Builds an answer for `web.example.` with an EDNS option and an additional address.
+    fn answer(query_type: RecordType, records: Vec<Record>) -> Message {
+        let mut message = Message::query();
+        let name: Name = "web.example.".parse().unwrap();
+        message.add_query(Query::query(name, query_type));
+        message.answers = records;
+        message.additionals.push(address("web.example.", 0, 99));
+        let options = message.edns.insert(Edns::new()).options_mut();
+        options.insert(EdnsOption::Unknown(15, vec![0; 40]));
+        message
+    }
+
+    /// Returns the truncated message, and by how many bytes it is longer than a query with EDNS.
+    fn truncate(message: &Message) -> (Message, usize) {
+        let mut bytes = message.to_vec().unwrap();
+        let length = to_first_address(&mut bytes).unwrap();
+        let truncated = Message::from_vec(&bytes[..length]).unwrap();
+        assert!(truncated.truncation && truncated.edns.is_some());
+        assert!(truncated.authorities.is_empty() && truncated.additionals.is_empty());
+        assert_eq!(truncated.queries, message.queries);
+        // The query has a header, a question of 17 bytes and an empty OPT record.
+        (truncated, length - (12 + 17 + 11))
+    }
+
+    #[test]
+    fn only_the_first_address_remains() {
+        let records = (1..=50).map(|last| address("web.example.", 7, last));
+        let (truncated, growth) = truncate(&answer(RecordType::A, records.collect()));
+        assert_eq!(truncated.answers, [address("web.example.", 7, 1)]);
+        assert_eq!((truncated.answers[0].ttl, growth), (7, 16));
+
+        let data = RData::AAAA(AAAA::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+        let records = vec![record("web.example.", 7, data); 3];
+        let (truncated, growth) = truncate(&answer(RecordType::AAAA, records.clone()));
+        assert_eq!((&truncated.answers[..], growth), (&records[..1], 28));
+    }
+
+    #[test]
+    fn address_behind_an_alias_gets_the_queried_name_and_the_lower_ttl() {
+        let alias = RData::CNAME(CNAME("host.test.".parse().unwrap()));
+        let records = vec![
+            record("web.example.", 5, alias),
+            address("host.test.", 300, 1),
+        ];
+        let (truncated, _) = truncate(&answer(RecordType::A, records));
+        assert_eq!(truncated.answers, [address("web.example.", 5, 1)]);
+        assert_eq!(truncated.answers[0].ttl, 5);
+    }
+
+    #[test]
+    fn other_answers_lose_all_records_but_not_their_rcode() {
+        let text = record(
+            "web.example.",
+            0,
+            RData::TXT(TXT::new(vec!["x".repeat(200)])),
+        );
+        let mut missing = answer(RecordType::A, Vec::new());
+        missing.metadata.response_code = ResponseCode::NXDomain;
+        for message in [
+            answer(RecordType::TXT, vec![text]),
+            answer(RecordType::ANY, vec![address("web.example.", 0, 1)]),
+            missing,
+        ] {
+            let (truncated, growth) = truncate(&message);
+            assert_eq!(
+                (truncated.response_code, growth),
+                (message.response_code, 0)
+            );
+        }
+    }
+
+    #[test]
+    fn signed_answer_is_left_alone() {
+        let mut bytes = answer(RecordType::SOA, Vec::new()).to_vec().unwrap();
+        // Append an additional record: the root name, the type TSIG, the class ANY, and no data.
+        bytes.extend([0, 0, 250, 0, 255, 0, 0, 0, 0, 0, 0]);
+        bytes[11] += 1;
+        assert_eq!(to_first_address(&mut bytes), None);
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_answer_is_shortened_or_unchanged(at: prop::sample::Index, byte: u8) {
+            let records = vec![address("web.example.", 0, 1), address("web.example.", 0, 2)];
+            let mut bytes = answer(RecordType::A, records).to_vec().unwrap();
+            *at.get_mut(&mut bytes) = byte;
+            let before = bytes.clone();
+            let length = to_first_address(&mut bytes);
+            prop_assert!(length.map_or(bytes == before, |length| length <= before.len()));
+        }
+    }
+}
