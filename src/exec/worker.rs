@@ -235,7 +235,7 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
         (None, _) => shell_command(&job.command),
     };
     tracing::info!(?args, "starting remote command");
-    Ok((Subprocess::spawn(&args, &[])?, script))
+    Ok((Subprocess::spawn(&args, &[], None)?, script))
 }
 
 /// A temporary file that only the agent's user can read and execute. Removed on drop.

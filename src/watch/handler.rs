@@ -29,7 +29,7 @@ impl Handler {
         let index = change.index.to_string();
         match self {
             Self::Script(args, limit) => {
-                let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, &index)])?;
+                let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, &index)], None)?;
                 let exit = program.wait_with_output(change.content.as_bytes(), MAX_OUTPUT_BYTES);
                 // On timeout the future is dropped, which kills the process group.
                 let exit = tokio::time::timeout(*limit, exit).await;

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
-use crate::support::peers::{Peer, http_response};
+use crate::support::network::Network;
+use crate::support::peers::{Peer, http_response, redirect};
 
 /// Returns the status and output of the check `id` as the agent reports them, separated by a space.
 async fn check(agent: &TestAgent, id: &str) -> String {
@@ -336,5 +337,59 @@ async fn deregistering_a_running_check_closes_its_connection() {
     assert_eq!(next_event(&mut events).await, Some("connected"));
     agent.put("/v1/agent/check/deregister/c", Value::Null).await;
     assert_eq!(next_event(&mut events).await, Some("closed"));
+    agent.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and ip"]
+async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
+    let _network = Network::with_foreign_addresses("quote");
+    let peer = Peer::http(None, |request| match request.split(' ').nth(1) {
+        Some("/away") => redirect("http://other/secret"),
+        Some("/around" | "/around?secret") => redirect("/around?secret"),
+        _ => http_response("200 OK", "secret"),
+    });
+    let peer = peer.await;
+    // Relay connections to port 80 of every address to the peer, which listens on loopback.
+    let (relay, target) = (
+        tokio::net::TcpListener::bind("0.0.0.0:80").await.unwrap(),
+        peer.address,
+    );
+    herald_base::task::Tasks::new().spawn(async move {
+        while let Ok((mut stream, _)) = relay.accept().await {
+            let mut peer = tokio::net::TcpStream::connect(target).await.unwrap();
+            drop(tokio::io::copy_bidirectional(&mut stream, &mut peer).await);
+        }
+    });
+    let config = json!({
+        "check_allowed_networks": ["203.0.113.0/24"],
+        "check": {"id": "file", "http": "http://198.51.100.7/", "interval": "1h"},
+    });
+    let agent = TestAgent::with_config(&config.to_string()).await;
+    wait_for_check(&agent, "file", "200 OK Output: secret").await;
+    let hidden = "200 OK (the body is not shown unless check_allowed_networks includes this host)";
+    for (id, url, expected) in [
+        ("loopback", "127.0.0.1/", "200 OK Output: secret"),
+        ("interface", "10.78.0.254/", "200 OK Output: secret"),
+        ("service", "198.51.100.1/", "200 OK Output: secret"),
+        ("allowed", "203.0.113.7/", "200 OK Output: secret"),
+        ("unrelated", "198.51.100.7/", hidden),
+        ("away", "198.51.100.7/away", "is not followed"),
+        ("around", "198.51.100.7/around", "stopped after 5 redirects"),
+        // A check from a file loses its trust when a client replaces it.
+        ("file", "198.51.100.7/other", hidden),
+    ] {
+        let definition = json!({"CheckID": id, "HTTP": format!("http://{url}"), "Interval": "1s"});
+        agent
+            .register(json!({"Name": id, "Address": "198.51.100.1", "Check": definition}))
+            .await;
+        wait_for_check(&agent, id, expected).await;
+        let output = check(&agent, id).await;
+        assert_eq!(
+            output.contains("secret"),
+            expected.contains("secret"),
+            "{output}"
+        );
+    }
     agent.stop().await;
 }

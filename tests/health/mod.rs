@@ -11,7 +11,8 @@ mod program;
 use std::time::Duration;
 
 use herald_health::{
-    AliasResolver, AliasTarget, CheckKind, CheckResult, CheckRunner, CheckSettings, RunnerConfig,
+    AliasResolver, AliasTarget, CheckKind, CheckOrigin, CheckResult, CheckRunner, CheckSettings,
+    RunnerConfig,
 };
 use herald_types::Status;
 
@@ -42,7 +43,9 @@ async fn run(settings: CheckSettings) -> CheckResult {
 
 async fn run_with(config: RunnerConfig, settings: CheckSettings) -> CheckResult {
     let kind = CheckKind::from_settings(settings).unwrap();
-    CheckRunner::new(config).run(&kind, 4_096, &NoAliases).await
+    CheckRunner::new(config)
+        .run(&kind, CheckOrigin::File, 4_096, &NoAliases)
+        .await
 }
 
 /// Formats a check result as its status, a space and its output.

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use herald_health::CheckSettings;
 use herald_testkit::Directory;
@@ -118,6 +118,69 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
             "{name} was inherited"
         );
     }
+}
+
+/// Starts an agent with `config` and with `variables` in its environment. Returns the lines that
+/// `script` prints as a check, and those that it prints as a watch handler.
+async fn run_in_agent(
+    script: &str,
+    mut config: Value,
+    variables: &[(&str, &str)],
+) -> [Vec<String>; 2] {
+    let directory = Directory::new();
+    let record = format!("({script}; echo end) >$0");
+    config["enable_local_script_checks"] = true.into();
+    config["check"] = json!({"name": "c", "args": ["sh", "-c", script], "interval": "1h"});
+    let handler = json!(["sh", "-c", record, directory.0.join("watch")]);
+    config["watches"] = json!([{"type": "key", "key": "k", "args": handler}]);
+    let file = directory.write("agent.json", &config.to_string());
+    let flags = ["-dev", "-config-file", file.to_str().unwrap()];
+    let agent = AgentProcess::start_with_env(crate::cli::program(), &flags, variables).await;
+    let http = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
+    let check = async || get(http, "/v1/agent/checks").await.json()["c"].take();
+    eventually(async || check().await["Status"] == "passing").await;
+    eventually(async || {
+        directory
+            .lines("watch")
+            .last()
+            .is_some_and(|it| it == "end")
+    })
+    .await;
+    let check = check().await;
+    let lines = check["Output"].as_str().unwrap().lines();
+    [lines.map(str::to_owned).collect(), directory.lines("watch")]
+}
+
+#[tokio::test]
+async fn checks_get_a_clean_environment_and_watch_handlers_one_without_the_agents_secrets() {
+    // Each variable has its name, its value, and whether a check and a watch handler inherit it.
+    let expected = [
+        ("CONSUL_HTTP_ADDR", "here", [true, true]),
+        ("TZ", "UTC", [true, true]),
+        ("LISTED", "1", [true, true]),
+        ("UNLISTED", "1", [false, true]),
+        ("CONSUL_HTTP_TOKEN", "1", [false, false]),
+        ("HERALD_HTTP_TOKEN_FILE", "1", [false, false]),
+        ("CONSUL_MGMT_TOKEN", "1", [false, false]),
+        ("CONSUL_LOCAL_CONFIG", "{}", [false, false]),
+        ("HERALD_LOCAL_CONFIG", "{}", [false, false]),
+    ];
+    let variables = expected.map(|(name, value, _)| (name, value));
+    let config = json!({"check_env_vars": ["LISTED", "CONSUL_HTTP_TOKEN"]});
+    let names = run_in_agent("env | cut -d= -f1", config, &variables).await;
+    for (name, _, is_inherited) in expected {
+        let actual = names.each_ref().map(|all| all.iter().any(|it| it == name));
+        assert_eq!(actual, is_inherited, "{name}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn checks_run_as_the_configured_user_without_the_groups_of_root() {
+    let script = "id -un; id -Gn; echo $USER";
+    let [check, watch] = run_in_agent(script, json!({"check_user": "daemon"}), &[]).await;
+    assert_eq!(check, ["daemon"; 3]);
+    assert_eq!(watch[0], "root");
 }
 
 #[tokio::test]

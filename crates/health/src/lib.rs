@@ -33,6 +33,8 @@
 //! - A program that outlives its run is killed with its whole process group.
 //! - No check connects to a cloud metadata service or to another host's link-local address, unless
 //!   `check_allowed_networks` allows it.
+//! - The output of an HTTP check that a client registered quotes no more than the status line of
+//!   another host than this one or the check's service, unless that setting allows it.
 //! - Deadlines use the monotonic clock, so a wall-clock jump neither expires nor extends a check.
 
 mod kind;
@@ -43,6 +45,8 @@ pub mod subprocess;
 mod timers;
 
 pub use kind::{CheckKind, CheckKindError, CheckSettings, HttpCheck, Schedule};
-pub use run::{AliasResolver, AliasTarget, AliasedCheck, CheckRunner, RunnerConfig, TrustRoots};
+pub use run::{
+    AliasResolver, AliasTarget, AliasedCheck, CheckOrigin, CheckRunner, RunnerConfig, TrustRoots,
+};
 pub use state::{CheckActions, CheckInput, CheckLimits, CheckMachine, CheckResult};
 pub use timers::Timers;

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use herald_base::document::keys;
+use herald_health::CheckRunner;
+use herald_health::subprocess::{Account, Restrictions};
 use herald_types::{Network, Node};
 
 use super::{NodeCount, StartError};
@@ -39,8 +41,18 @@ keys! {
             => integer("check_output_max_size", 1..=1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
         /// Checks may not connect to link-local addresses or cloud metadata services, unless the
-        /// address is in one of these networks.
+        /// address is in one of these networks. Also, an HTTP check that was registered over HTTP
+        /// shows the response body only for this machine, its service's address and these networks.
         check_allowed_networks: Vec<Network> => key("check_allowed_networks").reloads(),
+        /// Names of further environment variables that script checks inherit from the agent. They
+        /// always get `PATH`, `HOME`, `USER`, `LOGNAME`, `SHELL`, `TMPDIR`, `TZ`, the locale, and
+        /// the `CONSUL_` and `HERALD_` variables that hold no secrets.
+        check_env_vars: Vec<String> => key("check_env_vars").reloads(),
+        /// The user that script checks run as, with only that user's primary group. The agent must
+        /// run as root. Default: the agent's user.
+        check_user: Option<Account>
+            => key_with("check_user", |it| Some(it.non_empty()?.parse("a user name as a string", str::parse)))
+                .reloads(),
         /// When the output of a check changes but its status does not, the agent waits at most this
         /// long before it syncs the new output to the catalog.
         check_update_interval: Duration = Duration::from_secs(300)
@@ -80,6 +92,17 @@ pub struct SyncConfig {
     /// How long a change waits for the catalog before it is acknowledged anyway. Default 250 ms.
     #[default(Duration::from_millis(250))]
     pub ack_timeout: Duration,
+}
+
+impl Limits {
+    /// Passes on the limits that `runner` enforces.
+    pub(super) fn apply_to(&self, runner: &CheckRunner) {
+        runner.set_allowed_networks(self.check_allowed_networks.clone());
+        runner.set_restrictions(Restrictions {
+            env_vars: self.check_env_vars.clone(),
+            user: self.check_user.clone(),
+        });
+    }
 }
 
 impl Config {

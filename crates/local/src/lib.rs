@@ -157,7 +157,7 @@ pub fn start_with_storage(
         JournalWriter::start(Arc::clone(&shared), journal_files, metrics, tasks)
     });
     let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));
-    runner.set_allowed_networks(config.limits.check_allowed_networks.clone());
+    config.limits.apply_to(&runner);
     let runs = runs::RunDispatcher {
         shared: Arc::clone(&shared),
         api: api.clone(),
@@ -338,11 +338,10 @@ impl Local {
         definitions: &FileDefinitions,
         limits: Limits,
     ) -> Result<(), FilesError> {
-        let networks = limits.check_allowed_networks.clone();
         self.change(|core, now| {
-            core.load(now, definitions, limits)?;
+            core.load(now, definitions, limits.clone())?;
             // No new check can have run yet, because runs cannot start while the core is locked.
-            self.runner.set_allowed_networks(networks);
+            limits.apply_to(&self.runner);
             Ok(())
         })
         .await

@@ -19,8 +19,8 @@ use herald_api::Api;
 use herald_base::clock;
 use herald_base::metrics::metrics;
 use herald_base::task::Tasks;
-use herald_health::{CheckKind, CheckResult, CheckRunner};
-use herald_types::CheckId;
+use herald_health::{CheckKind, CheckOrigin, CheckResult, CheckRunner};
+use herald_types::{CheckId, Service};
 
 use super::definition::CheckDefinition;
 use super::probe::AliasProbe;
@@ -100,9 +100,11 @@ impl RunDispatcher {
     /// For a check whose target is only a path, returns the check with its service's address and
     /// port filled in. If the service has no address, the node's address is used. Returns `None`
     /// for any other check.
-    fn resolve_against_service(&self, definition: &CheckDefinition) -> Option<CheckKind> {
-        let state = self.shared.published.load();
-        let service = state.service(definition.service_id.as_ref()?)?;
+    fn resolve_against_service(
+        &self,
+        definition: &CheckDefinition,
+        service: &Service,
+    ) -> Option<CheckKind> {
         let node = self.shared.node.load();
         let address = Some(&service.address).filter(|address| !address.is_none());
         let address = address.unwrap_or(&node.address).to_string();
@@ -117,9 +119,18 @@ impl RunDispatcher {
             api: self.api.clone(),
             id: job.run.id,
         };
-        let resolved = self.resolve_against_service(&job.definition);
+        let service_id = job.definition.service_id.as_ref();
+        let service = service_id.and_then(|id| self.shared.published.load().service(id).cloned());
+        let service = service.as_deref();
+        let resolved = service.and_then(|it| self.resolve_against_service(&job.definition, it));
         let kind = resolved.as_ref().unwrap_or(&job.definition.kind);
-        let run = self.runner.run(kind, job.max_output_bytes, &probe);
+        let origin = if job.is_from_file {
+            CheckOrigin::File
+        } else {
+            let service_address = service.map(|service| &service.address);
+            CheckOrigin::Api { service_address }
+        };
+        let run = self.runner.run(kind, origin, job.max_output_bytes, &probe);
         // If the check is removed or redefined meanwhile, abandon the run.
         let report = tokio::select! {
             report = run => Some(report),

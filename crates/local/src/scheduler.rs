@@ -37,6 +37,8 @@ pub(super) struct ScheduledRun {
 pub(super) struct RunJob {
     pub(super) run: ScheduledRun,
     pub(super) definition: Arc<CheckDefinition>,
+    /// Whether a configuration file defines the check.
+    pub(super) is_from_file: bool,
     /// Maximum bytes of output.
     pub(super) max_output_bytes: usize,
 }

@@ -462,6 +462,13 @@ fn unsupported_settings_are_rejected_unless_off() {
 }
 
 #[test]
+fn unknown_check_user_is_rejected() {
+    let error = load_error(r#"{"check_user": "no-such-user"}"#);
+    let expected = r#"c.json:1: check_user: this machine has no user "no-such-user""#;
+    assert!(error.contains(expected), "{error}");
+}
+
+#[test]
 fn disabled_features_and_no_op_settings_are_accepted() {
     for text in [
         r#""acl": {"enabled": false, "default_policy": "deny", "tokens": {"agent": "x"}}"#,

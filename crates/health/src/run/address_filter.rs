@@ -14,7 +14,7 @@ use herald_types::Network;
 
 /// The configuration key that lists networks which checks may reach although they are blocked by
 /// default.
-const ALLOW_KEY: &str = "check_allowed_networks";
+pub(super) const ALLOW_KEY: &str = "check_allowed_networks";
 
 /// Link-local networks. They are blocked except for the host's own addresses, where a DNS cache may
 /// listen.
@@ -86,9 +86,17 @@ impl AddressFilter {
         }
     }
 
+    /// Returns whether `ip` belongs to this host or to an explicitly allowed network.
+    pub(super) fn is_trusted(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || self.is_listed(ip) || is_local_address(ip)
+    }
+
     fn is_allowed(&self, ip: IpAddr) -> bool {
-        let is_exempt = || self.allowed.load().iter().any(|it| it.contains(ip));
-        !is_blocked(ip, is_local_address) || is_exempt()
+        !is_blocked(ip, is_local_address) || self.is_listed(ip)
+    }
+
+    fn is_listed(&self, ip: IpAddr) -> bool {
+        self.allowed.load().iter().any(|it| it.contains(ip))
     }
 }
 

@@ -15,6 +15,7 @@ use herald_client::address::Target;
 use herald_client::exchange::{self, Body, RequestLabel};
 use herald_types::Status;
 
+use super::address_filter::ALLOW_KEY;
 use super::tls::{Alpn, TlsOptions};
 use super::{RunContext, RunResult, report, truncate_lossy};
 use crate::{CheckResult, HttpCheck};
@@ -53,48 +54,61 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
     let invalid_check =
         |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
     let mut request = CheckRequest::new(check).map_err(invalid_check)?;
+    let label_of = |it: &CheckRequest| RequestLabel(it.method.clone(), redact_url(it.url.as_str()));
+    let mut label = label_of(&request);
     // All redirects share the run's one deadline.
     for _ in 0..=MAX_REDIRECTS {
-        let label = RequestLabel(request.method.clone(), redact_url(request.url.as_str()));
         let with_label = |problem: String| format!("{label}: {problem}");
-        let response = send(run, check, &request).await.map_err(with_label)?;
+        let (response, may_quote) = send(run, check, &request).await.map_err(with_label)?;
         let is_redirect = !check.disable_redirects
             && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
         // A redirect that is not followed, or has no `Location`, is evaluated like any other
         // response.
         let Some(location) = response.headers().get(LOCATION).filter(|_| is_redirect) else {
-            return Ok(evaluate(run, check, response).await);
+            return Ok(evaluate(run, check, response, may_quote).await);
         };
         let location = String::from_utf8_lossy(location.as_bytes());
         let redirected = request.redirect(response.status(), &location);
-        request = redirected.map_err(with_label)?;
+        request = redirected.map_err(|why| {
+            // A location can hold a secret too, such as the state of a login.
+            let shown = if may_quote { &*location } else { "…" };
+            format!("{label}: redirect to {shown:?} is not followed: {why}")
+        })?;
+        if may_quote {
+            label = label_of(&request);
+        }
     }
-    let label = RequestLabel(request.method, redact_url(request.url.as_str()));
     Err(format!("{label}: stopped after {MAX_REDIRECTS} redirects"))
 }
 
-/// Sends one request and reads the response head.
+/// Sends one request and reads the response head. Also returns whether the check's output may quote
+/// more of the response than its status line.
 async fn send(
     run: RunContext<'_>,
     check: &HttpCheck,
     request: &CheckRequest,
-) -> Result<Response<Body>, String> {
+) -> Result<(Response<Body>, bool), String> {
     let server_name = &check.tls_server_name;
     let tls_options = TlsOptions::new(check.tls_skip_verify, server_name, Alpn::Http1);
     let tls_options = (request.url.scheme() == "https").then_some(tls_options);
     let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
     let target = request.target()?;
-    let stream = run.connect(&target, tls_options, on_timeout).await?;
+    let stream = run.runner.dialer.connect(&target, run.deadline).await?;
+    let may_quote = run.may_quote(&target, &stream);
+    let stream = run
+        .start_tls(stream, &target, tls_options, on_timeout)
+        .await?;
     let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
-    run.await_response(sent).await
+    Ok((run.await_response(sent).await?, may_quote))
 }
 
 /// Turns the final response into the check's result. Its status code decides, and its body becomes
-/// part of the output.
+/// part of the output if `may_quote` is set.
 async fn evaluate(
     run: RunContext<'_>,
     check: &HttpCheck,
     mut response: Response<Body>,
+    may_quote: bool,
 ) -> CheckResult {
     let code = response.status();
     // As in Consul, 429 is the way for a service to report a warning.
@@ -109,6 +123,12 @@ async fn evaluate(
         None => code.canonical_reason().unwrap_or_default().to_owned(),
     };
     let status_line = format!("{} {reason}", code.as_u16());
+    let (method, status_line) = (&check.method, status_line.trim_end());
+    let summary = format!("HTTP {method} {}: {status_line}", redact_url(&check.url));
+    if !may_quote {
+        let note = format!("the body is not shown unless {ALLOW_KEY} includes this host");
+        return report(status, format!("{summary} ({note})"));
+    }
     let mut body = Vec::new();
     let reading = async {
         // Stop at the output limit, so that an endless body costs neither memory nor time.
@@ -120,11 +140,8 @@ async fn evaluate(
     };
     // The status determines the result. If the body times out, show what has arrived.
     run.deadline.within(reading).await;
-    let (method, status_line) = (&check.method, status_line.trim_end());
-    let url = redact_url(&check.url);
     let body = truncate_lossy(&body, run.max_output_bytes);
-    let output = format!("HTTP {method} {url}: {status_line} Output: {body}");
-    report(status, output)
+    report(status, format!("{summary} Output: {body}"))
 }
 
 /// Returns the URL with its password masked, for the check's output.
@@ -169,19 +186,19 @@ impl CheckRequest {
 
     /// Returns the request for a redirect, which must keep the host and port. Otherwise anyone who
     /// can register a check could have their own service redirect this agent to other hosts.
+    /// The error is the reason why the redirect is not followed.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
-        let rejected = |why: &str| format!("redirect to {location:?} is not followed: {why}");
         let url = self.url.join(location);
-        let url = url.map_err(|error| rejected(&error.to_string()))?;
+        let url = url.map_err(|error| error.to_string())?;
         if url.host_str() != self.url.host_str()
             || url.port_or_known_default() != self.url.port_or_known_default()
             || !matches!(url.scheme(), "http" | "https")
         {
-            return Err(rejected("it leads to another host or port"));
+            return Err("it leads to another host or port".to_owned());
         }
         if self.url.scheme() == "https" && url.scheme() != "https" {
             // The check's headers may hold secrets, which must not be sent unencrypted.
-            return Err(rejected("it leaves TLS"));
+            return Err("it leaves TLS".to_owned());
         }
         // Except after 307 and 308, the next request is a GET without a body, so that a method with
         // side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).
@@ -291,7 +308,8 @@ mod tests {
                 .redirect(StatusCode::FOUND, location)
                 .err()
                 .unwrap();
-            assert!(error.contains("not followed"), "{location}: {error}");
+            let reasons = ["it leads to another host or port", "invalid IPv6 address"];
+            assert!(reasons.contains(&&*error), "{location}: {error}");
         }
         for (location, url) in [
             ("/ready?x=1", "http://web/ready?x=1"),
@@ -350,6 +368,17 @@ mod tests {
         // A header name with a space is invalid.
         http_check.header = vec![("a b".to_owned(), vec![])];
         assert!(CheckRequest::new(&http_check).is_err());
+    }
+
+    #[test]
+    fn line_breaks_cannot_add_headers_to_the_request() {
+        let mut in_header = check("http://web/");
+        in_header.header = vec![("X-A".to_owned(), vec!["1\r\nX-B: 2".to_owned()])];
+        let mut in_method = check("http://web/");
+        in_method.method = "GET / HTTP/1.1\r\nX-B:".into();
+        assert!(in_header.validate().is_err() && in_method.validate().is_err());
+        let in_url = check_request("http://web/a\r\nb?c\r\nd").to_request();
+        assert_eq!(in_url.unwrap().uri(), "/ab?cd");
     }
 
     #[test]

@@ -21,14 +21,17 @@ mod udp;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_client::address::Target;
 use herald_client::exchange::IoStream;
 use herald_types::excerpt::truncate_lossy;
-use herald_types::{Network, Status};
+use herald_types::{Address, Network, Status};
 
+use super::subprocess::Restrictions;
 use super::{CheckKind, CheckResult, HttpCheck, Schedule};
 
 pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck};
@@ -57,6 +60,19 @@ pub struct CheckRunner {
     dialer: Dialer,
     tls: CheckTls,
     docker_socket: PathBuf,
+    restrictions: ArcSwap<Restrictions>,
+}
+
+/// Who defined a check, which decides what its output may reveal.
+#[derive(Clone, Copy, Debug)]
+pub enum CheckOrigin<'a> {
+    /// The operator, in a configuration file.
+    File,
+    /// A client of the HTTP API.
+    Api {
+        /// The address of the check's service, if it has one.
+        service_address: Option<&'a Address>,
+    },
 }
 
 /// The deadline of a run.
@@ -99,6 +115,7 @@ struct RunContext<'a> {
     deadline: Deadline,
     /// Maximum bytes of the peer's output that are retained.
     max_output_bytes: usize,
+    origin: CheckOrigin<'a>,
 }
 
 /// The result of a run, or the failure message that makes the check critical.
@@ -114,12 +131,41 @@ impl RunContext<'_> {
         on_timeout: impl FnOnce(Duration) -> String,
     ) -> Result<Box<dyn IoStream>, String> {
         let stream = self.runner.dialer.connect(target, self.deadline).await?;
+        self.start_tls(stream, target, tls_options, on_timeout)
+            .await
+    }
+
+    /// The second half of [`RunContext::connect`], for a `stream` that is connected to `target`.
+    async fn start_tls(
+        self,
+        stream: TcpStream,
+        target: &Target,
+        tls_options: Option<TlsOptions<'_>>,
+        on_timeout: impl FnOnce(Duration) -> String,
+    ) -> Result<Box<dyn IoStream>, String> {
         let Some(tls_options) = tls_options else {
             return Ok(Box::new(stream));
         };
         let handshake = self.runner.tls.handshake(stream, &target.host, tls_options);
         let stream = self.deadline.within_or_else(handshake, on_timeout).await?;
         Ok(Box::new(stream))
+    }
+
+    /// Returns whether the check's output may quote what `target` sends on `stream`. Otherwise,
+    /// whoever can register a check could read any web page that this machine can reach.
+    fn may_quote(self, target: &Target, stream: &TcpStream) -> bool {
+        let CheckOrigin::Api { service_address } = self.origin else {
+            return true;
+        };
+        // Go by the connected address, because a name may resolve differently each time.
+        let Ok(peer) = stream.peer_addr().map(|it| it.ip().to_canonical()) else {
+            return false;
+        };
+        let is_service = |address: &Address| match address.ip() {
+            Some(ip) => ip.to_canonical() == peer,
+            None => address.to_string().eq_ignore_ascii_case(&target.host),
+        };
+        service_address.is_some_and(is_service) || self.runner.dialer.filter.is_trusted(peer)
     }
 
     /// Awaits the peer's response until the deadline.
@@ -139,13 +185,19 @@ impl CheckRunner {
             dialer: Dialer::default(),
             tls: CheckTls::new(config.roots),
             docker_socket: config.docker_socket,
+            restrictions: ArcSwap::default(),
         }
     }
 
-    /// Sets the networks that checks may always reach. Link-local addresses and cloud metadata
-    /// services are blocked unless they are in one of these networks.
+    /// Sets the networks that checks may always reach and quote. Link-local addresses and cloud
+    /// metadata services are blocked unless they are in one of these networks.
     pub fn set_allowed_networks(&self, networks: Vec<Network>) {
         self.dialer.filter.set_allowed(networks);
+    }
+
+    /// Sets the environment and the user of the programs that checks run.
+    pub fn set_restrictions(&self, restrictions: Restrictions) {
+        self.restrictions.store(restrictions.into());
     }
 
     /// Sends the request that `http` describes, as an HTTP check would. This is for callers that
@@ -158,6 +210,7 @@ impl CheckRunner {
             runner: self,
             deadline: Deadline::after(timeout),
             max_output_bytes: MAX_FAILURE_BYTES,
+            origin: CheckOrigin::File,
         };
         // Reusing the HTTP check's code also blocks link-local and cloud metadata addresses, and
         // restricts redirects to the same host and port.
@@ -175,15 +228,34 @@ impl CheckRunner {
     pub async fn run(
         &self,
         kind: &CheckKind,
+        origin: CheckOrigin<'_>,
         max_output_bytes: usize,
         resolver: &impl AliasResolver,
     ) -> CheckResult {
+        // The future is boxed, because it takes 16 kB, which every caller's future would too.
+        let outcome = Box::pin(self.dispatch(kind, origin, max_output_bytes, resolver)).await;
+        // A failure message may quote the peer, so truncate it.
+        outcome.unwrap_or_else(|failure| {
+            let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
+            report(Status::Critical, output)
+        })
+    }
+
+    /// Calls the runner for `kind`.
+    async fn dispatch(
+        &self,
+        kind: &CheckKind,
+        origin: CheckOrigin<'_>,
+        max_output_bytes: usize,
+        resolver: &impl AliasResolver,
+    ) -> RunResult {
         let run = |schedule: &Schedule| RunContext {
             runner: self,
             deadline: Deadline::after(schedule.timeout),
             max_output_bytes,
+            origin,
         };
-        let outcome = match kind {
+        match kind {
             CheckKind::Http(schedule, check) => http::run(run(schedule), check).await,
             CheckKind::Tcp {
                 schedule,
@@ -227,12 +299,7 @@ impl CheckRunner {
                 alias::run(resolver, node, service, max_output_bytes).await
             }
             CheckKind::Ttl(_) | CheckKind::Maintenance => Err("this check does not run".to_owned()),
-        };
-        // A failure message may quote the peer, so truncate it.
-        outcome.unwrap_or_else(|failure| {
-            let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
-            report(Status::Critical, output)
-        })
+        }
     }
 }
 

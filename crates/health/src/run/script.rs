@@ -60,7 +60,8 @@ async fn execute(
     run: RunContext<'_>,
     args: &[String],
 ) -> Result<Option<(ExitStatus, String)>, String> {
-    let exit = Subprocess::spawn(args, &[])?.wait_with_output(&[], run.max_output_bytes);
+    let program = Subprocess::spawn(args, &[], Some(&run.runner.restrictions.load()))?;
+    let exit = program.wait_with_output(&[], run.max_output_bytes);
     // On timeout the future is dropped, which kills the process group.
     run.deadline.within(exit).await.transpose()
 }

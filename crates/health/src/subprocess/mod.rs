@@ -12,6 +12,7 @@
 //! **Invariant**: a process that is dropped before it exits is killed with its whole group.
 
 mod drain;
+mod environment;
 mod foreground;
 mod group;
 mod signals;
@@ -32,6 +33,7 @@ use tokio::signal::unix::{self, SignalKind};
 use herald_base::log::warn_if_unsupported;
 use herald_client::exchange::{drive, format_io_error};
 
+pub use environment::{Account, Restrictions};
 pub use foreground::{ForegroundProcess, SignalPolicy, StdinMode, WaitOutcome};
 use group::ProcessGroup;
 pub use signals::{Signals, is_fatal};
@@ -46,21 +48,6 @@ const MAX_READS_AFTER_EXIT: usize = 128;
 /// The text that is appended to the output of a process that was killed for trying to use the
 /// terminal.
 const NO_TERMINAL: &str = "killed: a program that the agent runs cannot use the terminal\n";
-
-/// Environment variables that child processes do not inherit: the agent's tokens and its systemd
-/// variables.
-const WITHHELD_ENV_VARS: [&str; 10] = [
-    "CONSUL_HTTP_AUTH",
-    "CONSUL_HTTP_TOKEN",
-    "CONSUL_HTTP_TOKEN_FILE",
-    "HERALD_HTTP_AUTH",
-    "HERALD_HTTP_TOKEN",
-    "HERALD_HTTP_TOKEN_FILE",
-    "LISTEN_FDNAMES",
-    "LISTEN_FDS",
-    "LISTEN_PID",
-    "NOTIFY_SOCKET",
-];
 
 /// A running background process.
 #[derive(Debug)]
@@ -94,12 +81,17 @@ pub fn shell_command(script: &str) -> Vec<String> {
 }
 
 impl Subprocess {
-    /// Spawns the command `args`, with `variables` added to its environment.
+    /// Spawns the command `args`, with `variables` added to its environment. It inherits the
+    /// agent's environment without the agent's secrets, or less under `restrictions`.
     ///
     /// # Errors
     /// The process cannot be started. The message uses Go's wording, because operators' tools may
     /// match the text.
-    pub fn spawn(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
+    pub fn spawn(
+        args: &[String],
+        variables: &[(&str, &str)],
+        restrictions: Option<&Restrictions>,
+    ) -> Result<Self, String> {
         let [name, ..] = args else {
             return Err("no program specified".to_owned());
         };
@@ -118,9 +110,7 @@ impl Subprocess {
         // Subscribe before spawning, or a child that is stopped immediately would be missed.
         let sigchld = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
         let mut command = Command::from(ProcessGroup::command(args).map_err(to_error)?);
-        for variable in WITHHELD_ENV_VARS {
-            command.env_remove(variable);
-        }
+        environment::apply(&mut command, restrictions);
         let child = command
             .envs(variables.iter().copied())
             .stdin(Stdio::piped())

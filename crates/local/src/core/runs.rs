@@ -46,6 +46,7 @@ impl Core {
         let definition = Arc::clone(&self.state.check(&scheduled.id)?.definition);
         let limits = definition.limits(self.limits.max_output_bytes);
         Some(RunJob {
+            is_from_file: self.files.defines_check(&scheduled.id),
             run: scheduled,
             definition,
             max_output_bytes: limits.max_output_bytes,

@@ -1,0 +1,87 @@
+//! Decides which of the agent's environment variables its programs get, and as whom they run.
+//!
+//! **Invariant**: no program inherits a variable that can hold the agent's tokens or keys.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use nix::unistd::User;
+use tokio::process::Command;
+
+/// The prefixes of the variables that configure herald.
+const OWN_PREFIXES: [&str; 2] = ["CONSUL_", "HERALD_"];
+/// Words that mark one of herald's own variables as secret. `LOCAL_CONFIG` holds a whole
+/// configuration, with any tokens and the gossip key.
+const SECRET_WORDS: [&str; 5] = ["AUTH", "LOCAL_CONFIG", "PASSWORD", "SECRET", "TOKEN"];
+/// The variables that systemd meant for the agent alone.
+const SYSTEMD_VARS: [&str; 4] = [
+    "LISTEN_FDNAMES",
+    "LISTEN_FDS",
+    "LISTEN_PID",
+    "NOTIFY_SOCKET",
+];
+/// The variables that every program gets, besides those for the locale and for herald.
+const BASIC_VARS: [&str; 8] = [
+    "HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "TZ", "USER",
+];
+
+/// Restrictions on a program whose output others can read, such as that of a check.
+#[derive(Clone, Debug, Default)]
+pub struct Restrictions {
+    /// The variables that the program inherits, besides the basic ones.
+    pub env_vars: Vec<String>,
+    /// The user that it runs as, instead of the agent's.
+    pub user: Option<Account>,
+}
+
+/// A user of this machine.
+#[derive(Clone, Debug)]
+pub struct Account {
+    name: String,
+    user_id: u32,
+    group_id: u32,
+    home: PathBuf,
+}
+
+impl FromStr for Account {
+    type Err = String;
+
+    /// Looks up a user by name.
+    fn from_str(name: &str) -> Result<Self, String> {
+        let user = User::from_name(name);
+        let user = user.map_err(|error| format!("cannot look up the user {name:?}: {error}"))?;
+        let user = user.ok_or_else(|| format!("this machine has no user {name:?}"))?;
+        Ok(Self {
+            name: user.name,
+            user_id: user.uid.as_raw(),
+            group_id: user.gid.as_raw(),
+            home: user.dir,
+        })
+    }
+}
+
+/// Sets the environment and the user of `command`.
+pub(super) fn apply(command: &mut Command, restrictions: Option<&Restrictions>) {
+    let is_passed_on =
+        |(name, _): &(OsString, _)| is_inherited(&name.to_string_lossy(), restrictions);
+    command
+        .env_clear()
+        .envs(std::env::vars_os().filter(is_passed_on));
+    if let Some(user) = restrictions.and_then(|it| it.user.as_ref()) {
+        // Setting the user ID also drops root's supplementary groups. If the agent may not change
+        // its user, the program does not start.
+        command.uid(user.user_id).gid(user.group_id);
+        command.env("HOME", &user.home);
+        command.env("USER", &user.name).env("LOGNAME", &user.name);
+    }
+}
+
+fn is_inherited(name: &str, restrictions: Option<&Restrictions>) -> bool {
+    if OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return !SECRET_WORDS.iter().any(|word| name.contains(word));
+    }
+    let is_basic = BASIC_VARS.contains(&name) || name.starts_with("LC_");
+    let is_listed = |restrictions: &Restrictions| restrictions.env_vars.iter().any(|it| it == name);
+    !SYSTEMD_VARS.contains(&name) && (is_basic || restrictions.is_none_or(is_listed))
+}
