@@ -83,7 +83,7 @@ pub enum RegisterError {
     /// The check has neither id nor name.
     #[error("Missing check name")]
     CheckName,
-    /// An ID derived from the service ID is too long.
+    /// The service name is reserved, or an ID derived from the service ID is too long.
     #[error(transparent)]
     Id(#[from] NameError),
 }

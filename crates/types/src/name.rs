@@ -14,6 +14,10 @@ const MAX_LABEL_BYTES: usize = 63;
 /// Maximum length of a service or check ID in bytes.
 const MAX_ID_BYTES: usize = 1024;
 
+/// Names that machines look up on their own, in every domain of their search list: to find a web
+/// proxy, an IPv6 router (RFC 5214 §8.3.2), or themselves (RFC 6761 §6.3).
+const RESERVED_SERVICE_NAMES: [&str; 3] = ["wpad", "isatap", "localhost"];
+
 /// The string is not a valid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
@@ -45,6 +49,31 @@ pub enum NameError {
         /// Length of the label, in bytes.
         bytes: usize,
     },
+    /// No service may be registered under this name.
+    #[error(
+        "service name {name:?} is reserved: machines that have the service domain in their search \
+         list would send their traffic to it"
+    )]
+    Reserved {
+        /// The rejected input.
+        name: String,
+    },
+}
+
+impl ServiceName {
+    /// Checks that a service may be registered under this name. Parsing accepts reserved names,
+    /// because they may be queried, and may be stored in older or other catalogs.
+    ///
+    /// # Errors
+    /// [`NameError::Reserved`].
+    pub fn reject_reserved(&self) -> Result<(), NameError> {
+        let is_same = |reserved: &&str| reserved.eq_ignore_ascii_case(self.as_str());
+        if RESERVED_SERVICE_NAMES.iter().any(is_same) {
+            let name = self.to_string();
+            return Err(NameError::Reserved { name });
+        }
+        Ok(())
+    }
 }
 
 /// Whether `text` is a single host name label of letters, digits and hyphens, as Consul expects.

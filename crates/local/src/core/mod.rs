@@ -312,6 +312,7 @@ impl Core {
 
     /// Validates a service against the rules that apply however it is registered.
     fn validate_service(&self, service: &Service) -> Result<(), RegisterError> {
+        service.name.reject_reserved()?;
         if service.address.is_unspecified() {
             Err(RegisterError::ServiceAddress)
         } else if self.server && service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {

@@ -80,7 +80,9 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     if let Some(weights) = row.weights.as_ref().filter(|it| !is_zero(*it)) {
         Weights::validated(weights.passing, weights.warning)?;
     }
-    Ok(row.into_model()?)
+    let service = row.into_model()?;
+    service.name.reject_reserved()?;
+    Ok(service)
 }
 
 fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterError> {
