@@ -102,6 +102,21 @@ async fn endless_chunked_body_is_413() {
 }
 
 #[tokio::test]
+async fn chunked_bodies_cannot_evade_the_limits_of_keys_and_transactions() {
+    let api = InProcessApi::start().await;
+    // A chunk has 64 KiB. A value may have 512 KiB, and a transaction 2 MiB.
+    let chunk = format!("10000\r\n{}\r\n", " ".repeat(0x10000));
+    for (path, chunks) in [("/v1/kv/large", 9), ("/v1/txn", 33)] {
+        let mut connection = Connection::open(api.address).await;
+        let head = format!("PUT {path} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked");
+        let request = format!("{head}\r\n\r\n{}0\r\n\r\n", chunk.repeat(chunks));
+        connection.send(request.as_bytes()).await;
+        assert_eq!(connection.reply().await.unwrap().status, 413, "{path}");
+    }
+    assert_eq!(get(api.address, "/v1/kv/large").await.status, 404);
+}
+
+#[tokio::test]
 async fn a_huge_header_is_431() {
     let api = InProcessApi::start().await;
     let mut connection = Connection::open(api.address).await;

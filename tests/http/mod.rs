@@ -6,6 +6,7 @@ mod clients;
 pub(crate) mod console;
 mod coordinates;
 mod filters;
+mod hostile;
 mod limits;
 mod passthrough_fields;
 mod permissions;
