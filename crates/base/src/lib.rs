@@ -8,6 +8,7 @@
 //! - `metrics`: the metrics registry and the Prometheus text format.
 //! - `msgpack`: a bounded reader and a writer for the msgpack dialects of Go agents.
 //! - `private_file`: atomic writes of files that hold secrets.
+//! - `rate_limit`: limits on the rate of requests and answers per client.
 //! - `task`: spawning, cancelling and joining tasks and threads.
 //! - `tls`: certificates, trust roots and TLS for RPC, HTTPS, DNS, checks and the CLI.
 
@@ -19,5 +20,6 @@ pub mod log;
 pub mod metrics;
 pub mod msgpack;
 pub mod private_file;
+pub mod rate_limit;
 pub mod task;
 pub mod tls;
