@@ -12,6 +12,7 @@ mod catalog;
 mod completion;
 mod connection;
 mod container;
+mod data;
 mod demo;
 mod environment;
 mod event;

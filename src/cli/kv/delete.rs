@@ -2,8 +2,9 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::shared::{KvFlags, MISSING_KEY, key_argument, print_line};
+use super::shared::{KvFlags, MISSING_KEY, key_argument};
 use crate::cli::block_on;
+use crate::cli::data::print_line;
 
 /// Deletes a key. A missing key is not an error. With -recurse it deletes all keys that start with
 /// a prefix: foo also matches food and foo/bar.

@@ -7,8 +7,9 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 
 use herald_client::kv::Condition;
 
-use super::shared::{KvFlags, READ_FAILED, decode_base64, key_argument, load_data, print_line};
+use super::shared::{KvFlags, READ_FAILED, decode_base64, key_argument};
 use crate::cli::block_on;
+use crate::cli::data::{load_data, print_line};
 
 /// One key of an export.
 #[derive(Serialize, Deserialize)]

@@ -5,8 +5,9 @@ use data_encoding::BASE64;
 
 use herald_client::kv::Entry;
 
-use super::shared::{KvFlags, MISSING_KEY, READ_FAILED, key_argument, print_line};
+use super::shared::{KvFlags, MISSING_KEY, READ_FAILED, key_argument};
 use crate::cli::block_on;
+use crate::cli::data::print_line;
 
 /// Prints the value of a key, and fails if it does not exist. With -recurse or -keys it lists all
 /// keys that start with a prefix.

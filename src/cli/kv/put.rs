@@ -4,8 +4,9 @@ use anyhow::{Context, Result, bail};
 
 use herald_client::kv::Condition;
 
-use super::shared::{KvFlags, MISSING_KEY, decode_base64, load_data, print_line, validate_key};
+use super::shared::{KvFlags, MISSING_KEY, decode_base64, validate_key};
 use crate::cli::block_on;
+use crate::cli::data::{load_data, print_line};
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
 
