@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use herald_client::http::encode;
 
+use super::acl::report_missing_permission;
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::table::{row, table};
 use super::text::{escape, format_pairs};
@@ -88,6 +89,8 @@ fn nodes(options: &NodesOptions) -> Result<()> {
     if nodes.is_empty() {
         // Like Consul, report this on standard error but exit with 0.
         eprintln!("No nodes match the given query - try expanding your search.");
+        let by_service = options.service.as_ref().map(|_| "service:read");
+        report_missing_permission(&client, &[&["node:read"], by_service.as_slice()].concat());
         return Ok(());
     }
     let mut header = row!["Node", "ID", "Address", "DC"];
@@ -175,6 +178,8 @@ fn services(options: &ServicesOptions) -> Result<()> {
     };
     if services.is_empty() {
         eprintln!("No services match the given query - try expanding your search.");
+        let by_node = options.node.as_ref().map(|_| "node:read");
+        report_missing_permission(&client, &[&["service:read"], by_node.as_slice()].concat());
         return Ok(());
     }
     if !options.tags {

@@ -69,8 +69,13 @@ impl ConnectionFlags {
     /// Builds an HTTP client for the agent. Flags override environment variables, which override
     /// the defaults.
     pub(super) fn client(&self) -> Result<HttpClient> {
+        self.client_with_token(self.read_token()?)
+    }
+
+    /// Like [`Self::client`], but sends `token` instead of the one from the flags and variables.
+    pub(super) fn client_with_token(&self, token: Option<String>) -> Result<HttpClient> {
         let address = self.address()?;
-        let mut client = HttpClient::new(address.clone(), self.read_token()?, REQUEST_TIMEOUT);
+        let mut client = HttpClient::new(address.clone(), token, REQUEST_TIMEOUT);
         // `value`, `variable` and `switch` read the environment variable `HERALD_<name>` or
         // `CONSUL_<name>`. `switch` parses it as a boolean.
         if let Some(credentials) = value("HTTP_AUTH") {

@@ -14,7 +14,7 @@ use super::{block_on, print, suggestion};
 
 /// Explains how a DNS question is answered: which form of name it asks for (such as a service or a
 /// node), why each instance is included or excluded, what is omitted because of limits, and where
-/// the TTL comes from.
+/// the TTL comes from. With ACLs, the command needs read permission on all services and nodes.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -16,9 +16,12 @@ use super::table::{row, table};
 use super::text::{Format, truncate_to_seconds};
 use super::{block_on, print};
 
+const AUTHOR_COLUMN: usize = 5;
+
 /// Lists recent changes of health status, registrations, membership and leadership, oldest first.
 /// The servers retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so
-/// the command works without a leader.
+/// the command works without a leader. With ACLs, the author of a change is the accessor ID of the
+/// token that made it.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -58,6 +61,8 @@ struct Change {
     from: String,
     to: String,
     output: String,
+    /// The accessor ID of the token that made the change, if any.
+    author: String,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
@@ -74,13 +79,21 @@ pub(super) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
     let changes = Vec::<Change>::deserialize(response).context(error_context)?;
-    let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Output"]];
+    let mut rows = vec![row![
+        "Time", "Service", "Change", "From", "To", "Author", "Output"
+    ]];
     // The API returns the newest first, but a terminal is read from the bottom.
     rows.extend(changes.iter().rev().map(|it| {
         let output = it.output.lines().next().unwrap_or_default();
         let time = truncate_to_seconds(&it.time);
-        row![time, it.service, it.text, it.from, it.to, output]
+        row![time, it.service, it.text, it.from, it.to, it.author, output]
     }));
+    // Without ACLs, no change has an author.
+    if changes.iter().all(|it| it.author.is_empty()) {
+        for row in &mut rows {
+            row.remove(AUTHOR_COLUMN);
+        }
+    }
     print(&table(&rows));
     let limit = options.limit.get();
     if changes.is_empty() {

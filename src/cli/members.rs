@@ -10,6 +10,7 @@ use herald_client::address::Target;
 use herald_client::http::encode;
 use herald_gossip::tags;
 
+use super::acl::report_missing_permission;
 use super::connection::ConnectionFlags;
 use super::table::{row, table};
 use super::text::format_pairs;
@@ -62,6 +63,9 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     // An agent that is not in the WAN pool returns `null`.
     let members: Option<Vec<Member>> =
         block_on(client.get(&path))?.context("Error retrieving members")?;
+    if members.as_ref().is_some_and(Vec::is_empty) {
+        report_missing_permission(&client, &["node:read"]);
+    }
     let mut members = members.unwrap_or_default();
     members.retain(|member| status_pattern.is_match(member.status()));
     for member in &mut members {

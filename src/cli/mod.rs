@@ -7,6 +7,7 @@
 //! The program behaves the same under any name (such as `consul`, through a link) and always calls
 //! itself herald.
 
+mod acl;
 mod agent;
 mod catalog;
 mod completion;
@@ -127,7 +128,8 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 31] = commands! {
+const COMMANDS: [Command; 34] = commands! {
+    "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog."]:
         "Shows datacenters, nodes and services",
@@ -149,6 +151,8 @@ const COMMANDS: [Command; 31] = commands! {
     "kv" => [kv::COMMANDS, "Reads, writes and deletes keys."]: "Reads, writes and deletes keys",
     "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
     "lock" => lock::run(lock::Options): "Runs a program while holding a lock",
+    "login" => acl::login(acl::LoginOptions): "Exchanges a JWT for a token",
+    "logout" => acl::logout(acl::LogoutOptions): "Deletes a token that a login has created",
     "maint" => maint::run(maint::Options): "Controls maintenance mode of a node or service",
     "man" => man::run(man::Options): "Writes manual pages",
     "members" => members::run(members::Options): "Lists the members of the cluster",
@@ -278,7 +282,8 @@ fn overview() -> String {
 }
 
 fn list(commands: &[Command]) -> String {
-    let line = |command: &Command| format!("    {:14} {}\n", command.name, command.about);
+    let width = commands.iter().map(|it| it.name.len()).fold(14, usize::max);
+    let line = |command: &Command| format!("    {:width$} {}\n", command.name, command.about);
     commands.iter().map(line).collect()
 }
 

@@ -30,7 +30,8 @@ const MAX_TLS_MISMATCHES: usize = 10;
 /// The exit code is 0 if everything is healthy, 1 if the agent or its servers cannot be queried, 2
 /// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
 /// that there is no leader, or that Raft has stopped on a server. Agents whose TLS settings keep
-/// them from calling a server are listed on standard error, and count as degraded.
+/// them from calling a server are listed on standard error, and count as degraded. With ACLs, the
+/// command needs `operator:read`.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

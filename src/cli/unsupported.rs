@@ -9,7 +9,6 @@ use super::Exit;
 pub(super) fn rejection(name: &str) -> Option<Exit> {
     let reason = match name {
         "snapshot" => "not supported yet: herald cannot save or restore snapshots",
-        "acl" | "login" | "logout" => "not supported: herald has no access control lists",
         "config" => "not supported: configuration entries need a service mesh, and herald has none",
         "connect" => "not supported: herald has no service mesh",
         "debug" => "not supported: use `herald info` and `herald monitor` to inspect an agent",

@@ -236,7 +236,7 @@ impl From<Entry> for HandlerKvEntry {
 }
 
 /// Formats JSON with four-space indentation, as agents do.
-fn to_pretty_json(value: &impl Serialize) -> serde_json::Result<String> {
+pub(crate) fn to_pretty_json(value: &impl Serialize) -> serde_json::Result<String> {
     let mut writer = Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
     value.serialize(&mut writer)?;
     Ok(String::from_utf8_lossy(&writer.into_inner()).into_owned())

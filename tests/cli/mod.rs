@@ -1,5 +1,6 @@
 //! The command line as people and scripts use it: its output and exit codes.
 
+pub(crate) mod acl;
 pub(crate) mod agent;
 mod children;
 mod cluster;

@@ -114,7 +114,6 @@ async fn command_that_is_not_supported_yet_says_what_is_missing() {
 #[tokio::test]
 async fn unsupported_commands_say_why() {
     for (name, reason) in [
-        ("acl", "herald has no access control lists"),
         (
             "config",
             "configuration entries need a service mesh, and herald has none",

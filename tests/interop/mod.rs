@@ -2,6 +2,7 @@
 //!
 //! `.ci/run install` installs both: serf from its package, and Consul in `target/peers`.
 
+mod acl_commands;
 pub(crate) mod agents;
 mod client;
 mod cluster;

@@ -1,0 +1,82 @@
+//! `herald login` and `herald logout`: exchange a JWT for a token, and delete that token.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Map, Value, json};
+
+use herald_base::private_file;
+use herald_client::http::Method;
+
+use super::client::AclFlags;
+use super::fields::load_secret;
+
+/// Exchanges a JWT for a new token, and writes the token's secret to a file that only its owner can
+/// read. Other commands accept that file as -token-file. The login itself needs no token.
+#[derive(clap::Parser)]
+pub(in crate::cli) struct LoginOptions {
+    #[command(flatten)]
+    acl: AclFlags,
+    /// Auth method to log in with; required.
+    #[arg(long, value_name = "name")]
+    method: Option<String>,
+    /// Type of the auth method. Only `jwt` is supported.
+    #[arg(long = "type", value_name = "type", value_parser = ["jwt"])]
+    method_type: Option<String>,
+    /// File that contains the JWT; required.
+    #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    bearer_token_file: Option<String>,
+    /// File to write the secret to, with mode 0600; required. An existing file is replaced.
+    #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
+    token_sink_file: Option<PathBuf>,
+    /// Metadata for the token's description; may be repeated.
+    #[arg(long, value_name = "key=value")]
+    meta: Vec<String>,
+}
+
+pub(in crate::cli) fn login(options: &LoginOptions) -> Result<()> {
+    let missing = |flag| format!("Missing required '-{flag}' flag");
+    let method = options.method.as_ref().context(missing("method"))?;
+    let jwt_file = options.bearer_token_file.as_ref();
+    let jwt_file = jwt_file.context(missing("bearer-token-file"))?;
+    let sink = options.token_sink_file.as_ref();
+    let sink = sink.context(missing("token-sink-file"))?;
+    // The file is replaced by renaming, which would destroy a device or a link such as /dev/stdout.
+    let is_special = sink.symlink_metadata().is_ok_and(|it| !it.is_file());
+    ensure!(!is_special, "{} is not a regular file", sink.display());
+    let pair = |text: &String| {
+        let pair = text.split_once('=');
+        let pair = pair.map(|(key, value)| (key.to_owned(), Value::from(value)));
+        pair.with_context(|| format!("-meta {text:?} is not of the form key=value"))
+    };
+    let meta: Map<_, _> = options.meta.iter().map(pair).collect::<Result<_>>()?;
+    let jwt = load_secret(&format!("@{jwt_file}"))?;
+    let body = json!({"AuthMethod": method, "BearerToken": jwt, "Meta": meta});
+
+    // The token file in the environment is often the sink, which does not exist yet.
+    let client = options.acl.client_with_token(None)?;
+    let token = client.send(Method::POST, "login", &body);
+    let token = token.context("Error logging in")?;
+    let secret = token["SecretID"].as_str();
+    let secret = secret.context("Error logging in: the response has no secret")?;
+    let written = private_file::replace(sink, secret.as_bytes());
+    if written.is_err() {
+        // Nobody else knows the secret, so the token could never be logged out.
+        let client = options.acl.client_with_token(Some(secret.to_owned()))?;
+        drop(client.send(Method::POST, "logout", &Value::Null));
+    }
+    written.with_context(|| format!("Error writing the token to {}", sink.display()))
+}
+
+/// Deletes the token that this command uses, which must have been created by a login.
+#[derive(clap::Parser)]
+pub(in crate::cli) struct LogoutOptions {
+    #[command(flatten)]
+    acl: AclFlags,
+}
+
+pub(in crate::cli) fn logout(options: &LogoutOptions) -> Result<()> {
+    let client = options.acl.client()?;
+    let response = client.send(Method::POST, "logout", &Value::Null);
+    response.map(drop).context("Error destroying token")
+}

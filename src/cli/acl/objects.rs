@@ -1,0 +1,207 @@
+//! `create`, `read`, `update`, `delete` and `list`, for any kind of object.
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+
+use herald_client::http::{Method, encode};
+
+use super::client::{AclFlags, Key};
+use super::format::{OutputFlags, text};
+use super::kind::{BINDING_RULE, Kind};
+use crate::cli::connection::parameter;
+use crate::cli::print;
+
+/// The fields that `update -no-merge` retains, because they identify the object or cannot change.
+const PERMANENT: [&str; 7] = [
+    "ID",
+    "AccessorID",
+    "Name",
+    "Type",
+    "AuthMethod",
+    "Local",
+    "ExpirationTime",
+];
+
+/// The flags that set the fields of one kind of object.
+pub(super) trait Fields: clap::Args {
+    const KIND: Kind;
+    /// The flag that selects an object by ID.
+    type Id: Selector;
+    /// The flag that selects an object by name. An update uses [`Self::name`] instead.
+    type Name: Selector;
+
+    /// Returns the value of `-name`.
+    fn name(&self) -> Option<&str> {
+        None
+    }
+
+    /// Changes the fields of `object` for which a flag is given.
+    fn apply(&self, object: &mut Value) -> Result<()>;
+
+    /// Checks a new object for what the server would accept, but is probably a mistake.
+    fn check_new(_: &Value) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// A flag that selects an object.
+pub(super) trait Selector: clap::Args {
+    /// The flag as it is typed, or `None` if the kind has no such flag.
+    const FLAG: Option<&'static str>;
+
+    fn value(&self) -> Option<&str>;
+}
+
+#[derive(clap::Parser)]
+#[command(about = format!("Creates a new {}, and prints it.", F::KIND.noun))]
+pub(super) struct Create<F: Fields> {
+    #[command(flatten)]
+    acl: AclFlags,
+    #[command(flatten)]
+    output: OutputFlags,
+    #[command(flatten)]
+    fields: F,
+}
+
+pub(super) fn create<F: Fields>(options: &Create<F>) -> Result<()> {
+    let mut object = json!({});
+    options.fields.apply(&mut object)?;
+    F::check_new(&object)?;
+    let created = options.acl.client()?.put(F::KIND.path, object);
+    let created = created.with_context(|| format!("Failed to create new {}", F::KIND.noun))?;
+    options.output.print(&F::KIND, &created)
+}
+
+#[derive(clap::Parser)]
+#[command(about = format!("Prints the selected {}.", F::KIND.noun))]
+pub(super) struct Read<F: Fields> {
+    #[command(flatten)]
+    acl: AclFlags,
+    #[command(flatten)]
+    output: OutputFlags,
+    #[command(flatten)]
+    id: F::Id,
+    #[command(flatten)]
+    name: F::Name,
+}
+
+pub(super) fn read<F: Fields>(options: &Read<F>) -> Result<()> {
+    let key = key::<F>(&options.id, options.name.value())?;
+    let (Key::Id(typed) | Key::Name(typed)) = key;
+    let object = options.acl.client()?.find(&F::KIND, key)?;
+    let object = object.with_context(|| format!("Error {} not found: {typed}", F::KIND.noun))?;
+    options.output.print(&F::KIND, &object)
+}
+
+#[derive(clap::Parser)]
+#[command(about = format!(
+    "Changes the selected {}, and prints it. A field for which no flag is given keeps its value.",
+    F::KIND.noun,
+))]
+pub(super) struct Update<F: Fields> {
+    #[command(flatten)]
+    acl: AclFlags,
+    #[command(flatten)]
+    output: OutputFlags,
+    #[command(flatten)]
+    id: F::Id,
+    #[command(flatten)]
+    fields: F,
+    /// Clear every field for which no flag is given, except the name and what cannot change.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    no_merge: bool,
+}
+
+pub(super) fn update<F: Fields>(options: &Update<F>) -> Result<()> {
+    let (client, noun) = (options.acl.client()?, F::KIND.noun);
+    let key = key::<F>(&options.id, options.fields.name())?;
+    let Some(Value::Object(mut old)) = client.find(&F::KIND, key)? else {
+        bail!("No such {noun} with {key}");
+    };
+    // The server retains the secret, so it need not cross the network again.
+    old.remove("SecretID");
+    old.retain(|name, _| !options.no_merge || PERMANENT.contains(&name.as_str()));
+    let mut object = Value::Object(old);
+    options.fields.apply(&mut object)?;
+    let id = text(&object[F::KIND.id]);
+    let updated = client.put(&path(&F::KIND, &id), object);
+    let updated = updated.with_context(|| format!("Error updating {noun} {id:?}"))?;
+    options.output.print(&F::KIND, &updated)
+}
+
+#[derive(clap::Parser)]
+#[command(about = format!("Deletes the selected {}. Fails if it does not exist.", F::KIND.noun))]
+pub(super) struct Delete<F: Fields> {
+    #[command(flatten)]
+    acl: AclFlags,
+    #[command(flatten)]
+    id: F::Id,
+    #[command(flatten)]
+    name: F::Name,
+}
+
+pub(super) fn delete<F: Fields>(options: &Delete<F>) -> Result<()> {
+    let (client, noun) = (options.acl.client()?, F::KIND.noun);
+    let key = key::<F>(&options.id, options.name.value())?;
+    // The API reports success for an unknown token. Read it first, or a mistyped ID would look like
+    // a revoked token.
+    let Some(object) = client.find(&F::KIND, key)? else {
+        bail!("Cannot find {noun} to delete: No such {noun} with {key}");
+    };
+    let id = text(&object[F::KIND.id]);
+    let deleted = client.send(Method::DELETE, &path(&F::KIND, &id), &Value::Null);
+    deleted.with_context(|| format!("Error deleting {noun} {id:?}"))?;
+    let (initial, rest) = noun.split_at(1);
+    let initial = initial.to_uppercase();
+    print(&format!("{initial}{rest} {id:?} deleted successfully\n"));
+    Ok(())
+}
+
+#[derive(clap::Parser)]
+#[command(about = format!("Prints every {}.", F::KIND.noun))]
+pub(super) struct List<F: Fields> {
+    #[command(flatten)]
+    acl: AclFlags,
+    #[command(flatten)]
+    output: OutputFlags,
+    #[arg(skip)]
+    kind: std::marker::PhantomData<F>,
+}
+
+pub(super) fn list<F: Fields>(options: &List<F>) -> Result<()> {
+    let list = options.acl.client()?.list(&F::KIND)?;
+    options.output.print_list(&F::KIND, &list)
+}
+
+/// Prints every binding rule, or those of one auth method.
+#[derive(clap::Parser)]
+pub(super) struct ListRules {
+    #[command(flatten)]
+    acl: AclFlags,
+    #[command(flatten)]
+    output: OutputFlags,
+    /// Only the rules of this auth method.
+    #[arg(long, value_name = "name")]
+    method: Option<String>,
+}
+
+pub(super) fn list_rules(options: &ListRules) -> Result<()> {
+    let filter = parameter("authmethod", options.method.as_slice());
+    let client = options.acl.client()?.with_parameters(filter);
+    let list = client.list(&BINDING_RULE)?;
+    options.output.print_list(&BINDING_RULE, &list)
+}
+
+/// Returns what selects the object. The ID wins, so that an update can change the name.
+pub(super) fn key<'a, F: Fields>(id: &'a F::Id, name: Option<&'a str>) -> Result<Key<'a>> {
+    let name = name.filter(|name| !name.is_empty());
+    let key = id.value().map(Key::Id).or(name.map(Key::Name));
+    key.with_context(|| {
+        let flags: Vec<_> = [F::Id::FLAG, F::Name::FLAG].into_iter().flatten().collect();
+        format!("Must specify the {} parameter", flags.join(" or "))
+    })
+}
+
+fn path(kind: &Kind, id: &str) -> String {
+    format!("{}/{}", kind.path, encode(id))
+}
