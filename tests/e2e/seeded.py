@@ -34,8 +34,9 @@ KEYS = {
 class Agent:
     """One running agent."""
 
-    def __init__(self, binary, work, name, address, *flags):
-        self.name, self.url = name, f"http://{address}:8500"
+    def __init__(self, binary, work, name, address, *flags, token=""):
+        self.name, self.url, self.token = name, f"http://{address}:8500", token
+        self.headers = {"X-Consul-Token": token} if token else {}
         own = f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={work / name}"
         # An unplanned election would show on every console page, so a debug binary gets longer Raft timeouts.
         quick = f"-hcl=performance {{ raft_multiplier = {1 if TIME_SCALE == 1 else 3} }}", "-retry-interval=1s"
@@ -43,12 +44,12 @@ class Agent:
             self.process = subprocess.Popen([binary, "agent", "-ui", *own, *quick, *flags], stdout=log, stderr=log)
 
     def get(self, path):
-        return json.load(urlopen(f"{self.url}/v1/{path}", timeout=30))
+        return json.load(urlopen(Request(f"{self.url}/v1/{path}", headers=self.headers), timeout=30))
 
     def put(self, path, body=""):
         body = body if isinstance(body, (str, bytes)) else json.dumps(body)
         body = body.encode() if isinstance(body, str) else body
-        return json.loads(urlopen(Request(f"{self.url}/v1/{path}", body, method="PUT"), timeout=30).read() or "null")
+        return json.loads(urlopen(Request(f"{self.url}/v1/{path}", body, self.headers, method="PUT"), timeout=30).read() or "null")
 
     def kill(self):
         self.process.kill()
@@ -61,9 +62,9 @@ def figure(agent, name):
     return float(re.search(rf"^{name} (.*)", text, re.M)[1])
 
 
-def alone(binary, work, name, address, *flags):
+def alone(binary, work, name, address, *flags, token=""):
     """Starts a cluster of one server."""
-    agent = Agent(binary, work, name, address, "-server", "-bootstrap", *flags)
+    agent = Agent(binary, work, name, address, "-server", "-bootstrap", *flags, token=token)
     eventually("the server is in its catalog", lambda: agent.get("health/service/consul"))
     return agent
 

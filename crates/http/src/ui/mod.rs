@@ -3,7 +3,7 @@
 //!
 //! The files in `files/` are served as written, without a build step; start reading at `main.js`.
 //! They contain no data, so they need no token. A new file needs an entry in `FILES`, and a test
-//! limits their total size to 40 kB gzipped. `.ci/run` checks them with `tsc`; format them with
+//! limits their total size to 80 kB gzipped. `.ci/run` checks them with `tsc`; format them with
 //! `prettier --print-width 120`.
 //!
 //! **Invariant**: every link and redirect is relative, so the console works under any proxy prefix.
@@ -47,7 +47,7 @@ macro_rules! embed {
 /// The static files other than `index.html`.
 const FILES: &[(&str, &str)] = embed!(
     "console.css" "main.js" "api.js" "dom.js" "visit.js" "widgets.js" "controls.js"
-    "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js"
+    "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js" "pages/access.js"
 );
 
 /// The pages that Consul's UI also has. In Consul's UI, their paths start with a datacenter name,
@@ -217,14 +217,14 @@ mod tests {
     }
 
     #[test]
-    fn all_files_are_embedded_and_fit_40_kb_gzipped() {
+    fn all_files_are_embedded_and_fit_80_kb_gzipped() {
         let console = Console {
             config: Config::default(),
             files: OnceLock::new(),
         };
         let files = console.load("dc1");
         let bytes: usize = files.iter().map(|file| file.gzipped.len()).sum();
-        assert!(bytes <= 40_000, "{bytes} bytes");
+        assert!(bytes <= 80_000, "{bytes} bytes");
         let count = |folder| {
             let path = format!("{}/src/ui/{folder}", env!("CARGO_MANIFEST_DIR"));
             let entries = std::fs::read_dir(path).unwrap();

@@ -14,6 +14,25 @@ export const token = {
   set: (value) => sessionStorage.setItem("token", value),
 };
 
+/** Whether ACLs are enabled, and the user's token as the servers know it. Each is `undefined` while unknown. */
+export const identity = { hasAcls: undefined, own: undefined };
+
+/** Updates `identity` for the token `secret`. Resolves to the error if the servers refuse that token. */
+export async function identify(secret = token.get()) {
+  try {
+    const response = await send("acl/token/self?stale", { secret });
+    const { AccessorID, Description } = await response.json();
+    // Without a secret, the response describes the agent's default token.
+    Object.assign(identity, { hasAcls: true, own: secret ? { AccessorID, Description } : undefined });
+  } catch (error) {
+    // Any other failure, such as a proxy's 403, says nothing about ACLs.
+    const isUnknown = error.message.includes("ACL not found");
+    if (isUnknown || error.status === 401) identity.hasAcls = isUnknown;
+    if (!isUnknown || secret === token.get()) identity.own = undefined;
+    return isUnknown && error;
+  }
+}
+
 /** A failed call. `status` is 0 if there was no response. */
 export class ApiError extends Error {
   constructor(status, text) {
@@ -36,12 +55,17 @@ export const parse = (text) => JSON.parse(text.replace(/("[Ff]lags":\s*)(\d+)/g,
 export const stringify = (value, indent) =>
   JSON.stringify(value, null, indent).replace(/("[Ff]lags":\s*)"(\d+)"/g, "$1$2");
 
-/** Sends a request for a path below `/v1/`. A 404 with `X-Consul-Index` is not an error. */
-export async function send(path, options = {}) {
+/**
+ * Sends a request for a path below `/v1/`. A 404 with `X-Consul-Index` is not an error.
+ *
+ * @param {string} path
+ * @param {RequestInit & {secret?: string}} options
+ */
+export async function send(path, { secret = token.get(), ...options } = {}) {
   // Browsers and proxies resolve `..` in a path, proxies after decoding it. That could redirect a write.
   const resolved = options.method ? decodeURIComponent(path.split("?")[0]) : path.split("?")[0];
   if (/(^|\/)\.\.?(\/|$)/.test(resolved)) throw new ApiError(400, "A browser cannot send this name in a path.");
-  const headers = token.get() ? { "X-Consul-Token": token.get() } : {};
+  const headers = secret ? { "X-Consul-Token": secret } : {};
   const response = await fetch(new URL(`v1/${path}`, ROOT), { ...options, headers, cache: "no-store" }).catch(() => {
     throw new ApiError(0, "The agent does not answer.");
   });
@@ -71,6 +95,7 @@ function answerOf(path, response, text) {
     value: !response.ok ? null : !isJson ? text : path.startsWith("kv/") ? parse(text) : JSON.parse(text),
     index: Number(header("X-Consul-Index")),
     hasLeader: header("X-Consul-Knownleader") !== "false",
+    isFiltered: header("X-Consul-Results-Filtered-By-ACLs") === "true",
     knownAt: Date.now() - Number(header("X-Consul-Lastcontact")),
   };
 }

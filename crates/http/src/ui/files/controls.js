@@ -2,7 +2,7 @@
 
 import { settings } from "./api.js";
 import { h, render } from "./dom.js";
-import { button, copy, facts, href, notify, route } from "./widgets.js";
+import { button, copy, facts, href, notify, refusal, route } from "./widgets.js";
 
 /** The pages opened by `g` followed by a letter. */
 const JUMPS = { o: "", s: "services", n: "nodes", c: "cluster", d: "dns", k: "kv", l: "sessions", h: "history" };
@@ -20,15 +20,23 @@ function showDialog(title, ...content) {
       dialog.close();
     };
     render(dialog, h("form", { key: Math.random(), onsubmit }, h("h2", { id: "dialog-title" }, title), content));
-    dialog.onclose = () => dialog.open || resolve(null);
+    dialog.onclose = () => {
+      if (dialog.open) return;
+      // The content may be a secret.
+      render(dialog);
+      resolve(null);
+    };
     dialog.showModal();
   });
 }
 
 const closeButton = (text) => button(text, () => dialog.close());
 
+/** Shows a dialog that can only be closed. Resolves when it is. */
+export const inform = (title, ...content) => showDialog(title, content, h("p", closeButton("Close")));
+
 export function showKeys() {
-  showDialog(
+  inform(
     "Keyboard shortcuts",
     facts([
       ["/ or Ctrl-K", "search; Enter opens the first result"],
@@ -39,7 +47,6 @@ export function showKeys() {
       [".", "copy the command of this page"],
       ["?", "this list"],
     ]),
-    h("p", closeButton("Close")),
   );
 }
 
@@ -68,6 +75,8 @@ export function listen() {
     // Going back from the first page would leave the console.
     Escape: () => (history.state === "first" ? (location.hash = href("")) : history.back()),
   };
+  // A link in a dialog leads to a page that the dialog would cover.
+  dialog.addEventListener("click", ({ target }) => target instanceof HTMLAnchorElement && dialog.close());
   let before = "";
   addEventListener("keydown", (event) => {
     const { key, ctrlKey, metaKey, altKey } = event;
@@ -96,7 +105,7 @@ export async function attempt(action) {
     await action();
   } catch (error) {
     const doubt = error.status === 0 && h("p", "The write may have been carried out all the same.");
-    showDialog("That did not work", h("p.problem", error.message), doubt, h("p", closeButton("Close")));
+    inform("That did not work", error.status === 403 ? refusal(error.message) : h("p.problem", error.message), doubt);
   }
 }
 

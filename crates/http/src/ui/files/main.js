@@ -3,11 +3,11 @@
 // A page is a function in `pages/`, such as `nodesPage(visit)`. It starts the page's reads, and returns a
 // function that renders the page: `{title, status, above, below, body, command}`.
 
-import { get, settings, token } from "./api.js";
+import { get, identify, identity, settings, token } from "./api.js";
 import { listen, showKeys } from "./controls.js";
 import { h, render } from "./dom.js";
 import { Visit } from "./visit.js";
-import { age, button, copyable, href, link, route } from "./widgets.js";
+import { age, button, copyable, facts, href, link, loginLink, route } from "./widgets.js";
 
 /** Maps each route to its title and module. */
 const PAGES = new Map([
@@ -19,9 +19,16 @@ const PAGES = new Map([
   ["kv", ["Key/Value", "keys"]],
   ["sessions", ["Sessions", "keys"]],
   ["history", ["History", "overview"]],
+  ["tokens", ["Access", "access"]],
+  ["policies", ["", "access"]],
+  ["roles", ["", "access"]],
   ["search", ["", "overview"]],
 ]);
-const MENU = [...PAGES].map(([page, [title]]) => [page, title]).filter(([, title]) => title);
+const isAccess = (page) => PAGES.get(page)?.[1] === "access";
+const menu = () =>
+  [...PAGES]
+    .map(([page, [title]]) => [page, title])
+    .filter(([page, title]) => title && (identity.hasAcls || !isAccess(page)));
 
 /** Seconds between leader checks. Blocking queries do not detect leader or network loss. */
 const PULSE_SECONDS = 3;
@@ -59,7 +66,7 @@ async function open() {
   const openPage = await load(page);
   // The user may have navigated while the module loaded.
   if (own !== visit) return;
-  view = openPage(visit, MENU);
+  view = openPage(visit, menu);
   visit.restart();
   draw();
   // Keep the focus while the user types in the search field.
@@ -81,9 +88,6 @@ function draw() {
   // The path of one read may depend on the result of another.
   visit.update();
   const { followed } = visit;
-  if (followed?.error?.status === 403 && followed.value === undefined && !token.get()) {
-    return location.replace(`#/login?next=${encodeURIComponent(location.hash)}`);
-  }
   const { title, status = "", above, below, body, command } = describe();
   const [warning, detail] = trouble(followed);
   document.title = `${title} · ${visit.datacenter} · herald`;
@@ -99,6 +103,7 @@ function draw() {
       above && h("p.dim", { key: "above" }, above),
       h(`h1.${status}`, { tabindex: -1 }, title),
       below && h("p.dim", { key: "below" }, below),
+      limitation(),
       h("div", body),
     ),
     h(
@@ -109,11 +114,20 @@ function draw() {
         "p",
         button("Keyboard shortcuts", showKeys),
         " ",
-        link("login", "", "Token"),
+        loginLink("Token"),
         settings.readOnly && " · This console only reads.",
       ),
     ),
   );
+}
+
+/** Says that the page may be incomplete. The servers never tell an anonymous caller what they have left out. */
+function limitation() {
+  const isAnonymous = identity.hasAcls && !token.get() && visit.followed && !visit.isRefused;
+  const text = isAnonymous
+    ? "Without a token, this page may be incomplete. "
+    : visit.isFiltered && "This page leaves out what your token may not read. ";
+  return text && h("p.dim", { key: "limitation" }, text, loginLink());
 }
 
 /** Renders the page, or its error: old content would look live. */
@@ -142,6 +156,7 @@ function trouble(followed) {
 function header(warning) {
   const { page } = route();
   const isLive = !warning && !visit.followed?.error;
+  const current = isAccess(page) ? "tokens" : page;
   const search = ({ target: { value } }) => {
     if (route().page === "search") visit.set({ q: value });
     else location.hash = href("search", "", { q: value });
@@ -163,7 +178,7 @@ function header(warning) {
     h(
       "nav",
       { "aria-label": "Pages" },
-      MENU.map(([name, title]) => h("a", { href: href(name), "aria-current": name === page && "page" }, title)),
+      menu().map(([name, title]) => h("a", { href: href(name), "aria-current": name === current && "page" }, title)),
     ),
     h("input", {
       id: "search",
@@ -178,33 +193,50 @@ function header(warning) {
       },
     }),
     h(`span.live.${isLive ? "passing" : "warning"}`, isLive ? "● live" : "○ not live"),
+    token.get() ? button("Log out", logOut) : identity.hasAcls && loginLink(),
   );
 }
 
+/** Forgets the token. Reloading also drops all that was read with it. */
+function logOut() {
+  token.set("");
+  location.reload();
+}
+
 /** Opens the page that asks for the token. */
-function loginPage() {
-  const onsubmit = (event) => {
+function loginPage(own) {
+  let error = null;
+  const onsubmit = async (event) => {
     event.preventDefault();
-    token.set(`${new FormData(event.target).get("token")}`.trim());
+    const secret = `${new FormData(event.target).get("token")}`.trim();
+    error = await identify(secret);
+    if (error) return redraw();
+    token.set(secret);
     // Redirect only within this console.
-    location.replace(visit.query.next?.startsWith("#/") ? visit.query.next : "#/");
+    if (!own.ended.aborted) location.replace(own.query.next?.startsWith("#/") ? own.query.next : "#/");
   };
+  const input = { name: "token", type: "password", autocomplete: "off", pattern: " *[!-~][ -~]*", required: true };
   return () => ({
-    title: "Token",
-    below: token.get() ? "This tab has a token. An empty field forgets it." : "This tab has no token.",
-    body: h(
-      "form",
-      { onsubmit },
+    title: "Log in",
+    below: token.get() ? "This tab has a token." : "This tab has no token.",
+    body: [
+      identity.own &&
+        facts([
+          ["Description", identity.own.Description],
+          ["Accessor ID", link("tokens", identity.own.AccessorID)],
+        ]),
       h(
-        "p",
-        "herald itself asks for no token; a proxy or servers of Consul may. It is kept until this tab is closed, and sent as X-Consul-Token.",
+        "form",
+        { onsubmit },
+        h(
+          "p",
+          identity.hasAcls === false ? "This agent asks for no token, but a proxy may. " : "Paste a token's secret. ",
+          "It is kept until you log out or close this tab, and sent as X-Consul-Token.",
+        ),
+        h("div.filters", h("label", "Token", h("input", input)), h("button.primary", "Use this token")),
+        error && h("p.problem", { role: "alert" }, `The servers do not accept this token: ${error.message}`),
       ),
-      h(
-        "div.filters",
-        h("label", "Token", h("input", { name: "token", type: "password", autocomplete: "off", pattern: "[ -~]*" })),
-        h("button.primary", "Use this token"),
-      ),
-    ),
+    ],
   });
 }
 
@@ -221,6 +253,8 @@ async function beat() {
     if (!pulse.error && !visit.followed?.error) pulse.answeredAt = Date.now();
     const isNew = before.error || pulse.leader !== (before.leader ?? pulse.leader);
     if (!pulse.error && isNew) visit.restart();
+    // The first attempt fails if the agent has no server, and a restarted agent may have other settings.
+    if (!pulse.error && isNew) identify().then(redraw);
     if (pulse.error || isNew) redraw();
   }
   setTimeout(beat, PULSE_SECONDS * 1000);
@@ -236,6 +270,7 @@ document.addEventListener("visibilitychange", () => visit.restart());
 setInterval(redraw, AGE_SECONDS * 1000);
 listen();
 open().then(beat);
+identify().then(redraw);
 get("catalog/datacenters")
   .then(({ value }) => (datacenters = value))
   .then(redraw, redraw);

@@ -11,7 +11,7 @@ export const SAMPLE_SECONDS = 5;
 const BURST = 3;
 const RETRY_SECONDS_MAX = 30;
 
-/** The latest response to one API call. A failure keeps the previous `value`. */
+/** The latest response to one API call. A failure other than a refusal keeps the previous `value`. */
 class Read {
   value = undefined;
   error = null;
@@ -20,6 +20,8 @@ class Read {
   /** The times of the last two responses. */
   times = [0, 0];
   hasLeader = true;
+  /** Whether the token may read only a part of the result. */
+  isFiltered = false;
   /** When the responding server last heard from a leader. */
   knownAt = 0;
   path = "";
@@ -150,6 +152,16 @@ export class Visit {
     return this.#reads.every((read) => !read.path || read.value !== undefined || read.error);
   }
 
+  /** Whether a read was refused. */
+  get isRefused() {
+    return this.#reads.some((read) => read.error?.status === 403);
+  }
+
+  /** Whether the servers have left out of a response what the token may not read. */
+  get isFiltered() {
+    return this.#reads.some((read) => read.value !== undefined && read.isFiltered);
+  }
+
   #add(path, loop) {
     const read = new Read(path, loop);
     this.#reads.push(read);
@@ -169,7 +181,7 @@ export class Visit {
     return answer;
   }
 
-  /** Repeats `step` until `signal` aborts. Failures back off for 1, 2, 4 … 30 seconds. */
+  /** Repeats `step` until `signal` aborts. Failures back off for 1, 2, 4 … 30 seconds, refusals for 30. */
   async #repeat(read, signal, step) {
     for (let failures = 0; !signal.aborted;) {
       try {
@@ -178,6 +190,8 @@ export class Visit {
       } catch (error) {
         if (signal.aborted) return;
         read.error = error;
+        // What a token may no longer read must not stay on the screen, and an early retry would not help.
+        if (error.status === 403) [read.value, failures] = [undefined, Infinity];
         // Wake the other reads: some, such as the member list, need no server.
         if (read === this.followed) this.#tell();
         this.redraw();

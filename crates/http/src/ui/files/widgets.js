@@ -1,11 +1,13 @@
 // Shared widgets: links, statuses, times, lists and notices.
 
-import { segment, settings, withQuery } from "./api.js";
+import { segment, settings, token, withQuery } from "./api.js";
 import { h, render } from "./dom.js";
 
 const SIGNS = { passing: "✓", warning: "!", critical: "✕" };
 /** Rows drawn above and below the viewport, so that scrolling shows no gap. */
 const SPARE_ROWS = 20;
+/** The accessor ID of requests without a token. */
+const ANONYMOUS = "00000000-0000-0000-0000-000000000002";
 
 /** Parses the URL: `#/DATACENTER/PAGE/NAME?QUERY`. */
 export function route() {
@@ -30,6 +32,13 @@ export function href(page, name = "", query = {}) {
 }
 
 export const link = (page, name, text = name) => h("a", { href: href(page, name) }, text);
+
+/** Links to the login page, which then returns to the current one. */
+export const loginLink = (text = token.get() ? "Use another token" : "Log in") =>
+  h("a", { href: href("login", "", { next: route().page !== "login" && location.hash }) }, text);
+
+/** Shows why a request was refused, and offers the login. */
+export const refusal = (message) => h("p.problem", message.replace(/\.?$/, ". "), loginLink());
 
 const twoDigits = (number) => `${number}`.padStart(2, "0");
 
@@ -116,8 +125,7 @@ export function shown(read, view) {
   if (read.value !== undefined) return isOld ? [isOld, view(read.value)] : view(read.value);
   if (!read.error) return h("p.dim", "Loading…");
   const { status, message } = read.error;
-  if (status === 403)
-    return h("p.problem", `Your token may not read this: ${message}. `, link("login", "", "Use another token"));
+  if (status === 403) return refusal(message);
   // Consul servers and older herald servers lack some RPC methods.
   return h(
     "p.problem",
@@ -242,15 +250,18 @@ export function nodeRow({ Name, Address, Status, HasAgent, Up, All, Since, Outpu
   );
 }
 
+/** Links to the token that made a change. The start of an accessor ID is enough for the command line. */
+const authorOf = (id) => h("span.dim", " by ", link("tokens", id, id === ANONYMOUS ? "anonymous" : id.slice(0, 8)));
+
 /** Draws a history entry, linked to its service, or else to its node. */
-export function changeRow({ ID, Time, Kind, Text, Service, Node, From, To, Output }) {
+export function changeRow({ ID, Time, Kind, Text, Service, Node, From, To, Output, Author }) {
   const status = { failed: "critical", doubted: "warning", maintenance: "warning", alive: "passing" }[To] ?? To;
   const isMove = Kind !== "leadership" || From;
   return h(
     "li",
     { key: ID },
     clock(Time),
-    h("span.text", Service ? link("services", Service, Text) : link("nodes", Node, Text)),
+    h("span.text", Service ? link("services", Service, Text) : link("nodes", Node, Text), Author && authorOf(Author)),
     h("span.dim", isMove && joined([From, Object.hasOwn(SIGNS, status) ? mark(status, To) : To], " → ")),
     h("span.why", h("code", { title: Output }, firstLine(Output))),
   );

@@ -1,6 +1,19 @@
 // The KV and session pages. Every KV write is a transaction.
 
-import { curl, get, herald, operand, bytesOf, parse, put, segment, stringify, textOf, valueOf } from "../api.js";
+import {
+  ApiError,
+  curl,
+  get,
+  herald,
+  operand,
+  bytesOf,
+  parse,
+  put,
+  segment,
+  stringify,
+  textOf,
+  valueOf,
+} from "../api.js";
 import { ask, attempt, done, writeButton } from "../controls.js";
 import { h } from "../dom.js";
 import { SAMPLE_SECONDS } from "../visit.js";
@@ -131,8 +144,7 @@ function keyView(visit, key, entry) {
 
 function valueView({ Value }) {
   const bytes = bytesOf(Value);
-  const hex = () =>
-    Array.from(bytes.slice(0, MAX_HEX_BYTES), (byte) => byte.toString(16).padStart(2, "0")).join(" ");
+  const hex = () => Array.from(bytes.slice(0, MAX_HEX_BYTES), (byte) => byte.toString(16).padStart(2, "0")).join(" ");
   const text = textOf(Value);
   const [kind, content] =
     text === null ? ["Binary", hex() + (bytes.length > MAX_HEX_BYTES ? " …" : "")] : formatted(text);
@@ -207,6 +219,9 @@ async function transact(visit, operations) {
     const response = await put(visit.here("txn"), stringify(operations.map((KV) => ({ KV }))));
     return parse(await response.text()).Results?.map(({ KV }) => KV);
   } catch (error) {
+    // A transaction reports a missing permission as a conflict.
+    const reason = error.status === 409 && error.message.match(/"What":\s*("Permission denied(\\.|[^"\\])*")/)?.[1];
+    if (reason) throw new ApiError(403, JSON.parse(reason));
     const key = error.status === 409 && operations[Number(error.message.match(/"OpIndex":\s*(\d+)/)?.[1])]?.Key;
     if (key) error.message = `${key} was written by somebody else. This write changed nothing.`;
     throw error;

@@ -226,7 +226,7 @@ export function searchPage(visit, menu) {
       h("span.why", h("code", firstLine(Output))),
     );
   return () => {
-    const pages = { path: "menu", value: menu };
+    const pages = { path: "menu", value: menu() };
     const body = wanted() && [
       results("Services", "services", services, findServices, serviceRow),
       results(
