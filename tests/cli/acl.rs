@@ -405,6 +405,7 @@ async fn mistakes_are_named_and_change_nothing() {
         ),
         ("set-agent-token master x", "Unknown token type"),
         ("set-agent-token default", "Expected a type and a token"),
+        ("explain key:read", "needs a name, or -prefix"),
         ("explain", "Expected a permission and a name"),
         ("explain servce:read web", "Unexpected response code: 400"),
     ] {

@@ -1,9 +1,10 @@
 //! `herald acl explain` and `herald acl suggest`: why a token is refused, and what it would need.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use itertools::Itertools as _;
 use serde_json::Value;
 
+use herald_acl::Resource;
 use herald_client::http::{HttpClient, Method, encode};
 
 use super::client::AclFlags;
@@ -34,6 +35,11 @@ pub(super) fn explain(options: &ExplainOptions) -> Result<(), Exit> {
     let (permission, name) = arguments.filter(|(_, name)| name.len() <= 1).context(
         "Expected a permission and a name, for example: herald acl explain service:read web",
     )?;
+    // The server would decide about the empty name, which is hardly what was meant.
+    let resource = permission.split(':').next().unwrap_or_default();
+    if resource.parse().is_ok_and(Resource::is_named) && name.is_empty() && !options.prefix {
+        return Err(anyhow!("{permission} needs a name, or -prefix for all names").into());
+    }
     let mut parameters = parameter("name", name);
     parameters.push(format!("permission={}", encode(permission)));
     parameters.extend(options.prefix.then(|| "prefix".to_owned()));
