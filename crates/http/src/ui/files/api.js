@@ -22,8 +22,7 @@ export async function identify(secret = token.get()) {
   try {
     const response = await send("acl/token/self?stale", { secret });
     const { AccessorID, Description } = await response.json();
-    // Without a secret, the response describes the agent's default token.
-    Object.assign(identity, { hasAcls: true, own: secret ? { AccessorID, Description } : undefined });
+    Object.assign(identity, { hasAcls: true, own: { AccessorID, Description } });
   } catch (error) {
     // Any other failure, such as a proxy's 403, says nothing about ACLs.
     const isUnknown = error.message.includes("ACL not found");
