@@ -13,9 +13,10 @@ use herald_rpc::{BoxFuture, Call, CallResult, RATE_LIMIT_EXCEEDED, Service, Serv
 use herald_types::MemberStatus;
 
 /// The endings of the names of Consul's methods that write, as in `KVS.Apply` or `ACL.TokenSet`.
-const WRITE_VERBS: [&str; 13] = [
+const WRITE_VERBS: [&str; 16] = [
     "Apply",
     "Bootstrap",
+    "BootstrapTokens",
     "Clone",
     "Delete",
     "Deregister",
@@ -25,6 +26,8 @@ const WRITE_VERBS: [&str; 13] = [
     "Logout",
     "Register",
     "Renew",
+    "Report",
+    "Reset",
     "Set",
     "Update",
 ];

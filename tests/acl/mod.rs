@@ -23,7 +23,7 @@ const UNKNOWN: &str = "00000000-1111-4222-8333-444444444444";
 
 /// Returns the flag that enables ACLs, with the agent token [`ROOT`]. `settings` are added to the
 /// `acl` block, and may replace the default policy of `deny`.
-fn acl_flag(settings: &str) -> String {
+pub(crate) fn acl_flag(settings: &str) -> String {
     let policy = match settings.contains("default_policy") {
         true => "",
         false => r#"default_policy = "deny""#,
@@ -79,8 +79,8 @@ async fn manage(agent: &Server, line: &str, body: Value) -> Value {
 }
 
 /// A token with one policy of its own.
-struct Granted {
-    secret: String,
+pub(crate) struct Granted {
+    pub(crate) secret: String,
     accessor: String,
     policy: String,
 }
@@ -138,7 +138,7 @@ fn rules(permissions: &str) -> String {
 }
 
 /// Creates a token with `permissions`, written as for [`rules`].
-async fn grant(agent: &Server, permissions: &str) -> Granted {
+pub(crate) async fn grant(agent: &Server, permissions: &str) -> Granted {
     Granted::new(agent, &rules(permissions)).await
 }
 

@@ -2,6 +2,7 @@
 
 use super::closed::{create, join_secret};
 use super::*;
+use crate::acl;
 
 fn client_flag(pki: &Pki, ca_file: &std::path::Path) -> String {
     pki.config_flag(
@@ -81,4 +82,23 @@ async fn both_logs_explain_why_no_certificate_is_issued() {
         "s1: certificate is signed by an authority that is not trusted here",
     )
     .await;
+}
+
+#[tokio::test]
+async fn certificate_needs_a_token_that_may_write_the_node() {
+    let pki = Pki::new().await;
+    let mut settings = mutual();
+    settings["auto_encrypt"] = json!({"allow_tls": true});
+    let flag = pki.config_flag(SERVER, &pki.settings(SERVER, settings));
+    let cluster = TestCluster::start_with(1, &[&flag, &acl::acl_flag("")]).await;
+    let token = acl::grant(&cluster.servers[0], "node:write:c").await;
+    let flags = [
+        client_flag(&pki, &pki.pem(CA)),
+        format!(r#"-hcl=acl {{ tokens {{ agent = "{}" }} }}"#, token.secret),
+    ];
+    let start = |name, number| cluster.client_with(name, number, &[&flags[0], &flags[1]]);
+    let (own, other) = (start("c", 9), start("other", 8));
+    wait_for_log(&own, "received this agent's certificate").await;
+    wait_for_log(&other, "lacks permission 'node:write' on \"other\"").await;
+    assert!(!other.log().contains("received this agent's certificate"));
 }

@@ -350,14 +350,14 @@ async fn handle_request(
     // Take a second handle to the body now, because the router consumes the request.
     let (unread_body, is_read) = (request.body().share(), request.method().is_safe());
     let version = request.version();
-    let mut checked = server.host_policy.check(&request, local, false);
-    // A web page that rebinds its name has no token, so a request with one may use any name.
-    if checked.is_err() && has_valid_token(&server.api, request.uri(), request.headers()).await {
-        checked = server.host_policy.check(&request, local, true);
+    // Limit the rate first, because the Host check may have to resolve a token.
+    let mut checked = server.check_rate(client.ip(), is_read);
+    if checked.is_ok() && server.host_policy.check(&request, local, false).is_err() {
+        // A web page that rebinds its name has no token, so a request with one may use any name.
+        let has_token = has_valid_token(&server.api, request.uri(), request.headers()).await;
+        checked = server.host_policy.check(&request, local, has_token);
     }
     let mut response = if let Err(error) = checked {
-        error.into_response()
-    } else if let Err(error) = server.check_rate(client.ip(), is_read) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
         response
