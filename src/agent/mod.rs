@@ -337,7 +337,6 @@ async fn start_components(
     // descriptors allow, and the RPC port that was bound.
     let (mut config, listener) = prepare(config)?;
     config.api.access = access::start(&config, &metrics, &layers.back)?;
-    let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process_metrics::register(&metrics);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may

@@ -5,6 +5,7 @@ mod datacenters;
 mod logins;
 mod objects;
 mod records;
+mod rollout;
 mod table;
 
 use std::net::SocketAddr;
@@ -24,9 +25,10 @@ const UNKNOWN: &str = "00000000-1111-4222-8333-444444444444";
 /// Returns the flag that enables ACLs, with the agent token [`ROOT`]. `settings` are added to the
 /// `acl` block, and may replace the default policy of `deny`.
 pub(crate) fn acl_flag(settings: &str) -> String {
-    let policy = match settings.contains("default_policy") {
-        true => "",
-        false => r#"default_policy = "deny""#,
+    let policy = if settings.contains("default_policy") {
+        ""
+    } else {
+        r#"default_policy = "deny""#
     };
     let tokens = format!(r#"tokens {{ initial_management = "{ROOT}" agent = "{ROOT}" }}"#);
     format!("-hcl=acl {{ enabled = true {policy} {tokens} {settings} }}")

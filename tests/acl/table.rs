@@ -23,9 +23,10 @@ fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
 
 /// Returns [`EVERYTHING`], with the access to the resource of `permission` one level below it.
 fn everything_but(permission: &str) -> String {
-    let lower = match permission.contains(":write") {
-        true => permission.replace(":write", ":read"),
-        false => permission.replace(":read", ":deny"),
+    let lower = if permission.contains(":write") {
+        permission.replace(":write", ":read")
+    } else {
+        permission.replace(":read", ":deny")
     };
     let others = EVERYTHING
         .split_whitespace()
@@ -57,6 +58,20 @@ impl Scene<'_> {
         let vm = json!({"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": "db", "Port": 1},
             "Check": {"Name": "db-check", "ServiceID": "db", "Status": "passing"}});
         manage(agent, "PUT /v1/catalog/register", vm).await;
+        self.restore_objects().await;
+        call(agent, ROOT, "PUT /v1/kv/app/a", "value").await;
+        call(
+            agent,
+            ROOT,
+            &self.expand("PUT /v1/kv/app/lock?acquire=$session"),
+            "",
+        )
+        .await;
+    }
+
+    /// Creates the objects that have a generated ID, unless they still exist under their name.
+    async fn restore_objects(&mut self) {
+        let agent = self.agent;
         let key = Issuer::new().public_key();
         for (placeholder, get, create, body) in [
             (
@@ -108,14 +123,6 @@ impl Scene<'_> {
                 self.values.insert(placeholder, text(id.unwrap()));
             }
         }
-        call(agent, ROOT, "PUT /v1/kv/app/a", "value").await;
-        call(
-            agent,
-            ROOT,
-            &self.expand("PUT /v1/kv/app/lock?acquire=$session"),
-            "",
-        )
-        .await;
     }
 
     fn expand(&self, text: &str) -> String {

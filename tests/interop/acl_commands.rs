@@ -12,35 +12,38 @@ async fn run_consul(site: &Site, line: &str) -> String {
     finished.out
 }
 
+/// Each kind of object, the flags that create one, and the label of its ID in the output.
+const OBJECTS: [(&str, &str, &str); 5] = [
+    (
+        "policy",
+        "-name p -valid-datacenter dc1 -rules 'operator = \"read\"'",
+        "ID",
+    ),
+    ("role", "-name r -policy-name p -node-identity n1:dc1", "ID"),
+    (
+        "token",
+        "-policy-name p -role-name r -service-identity web:dc1 -expires-ttl 5m",
+        "AccessorID",
+    ),
+    (
+        "auth-method",
+        "-name m -type jwt -max-token-ttl 5m -config @config.json",
+        "Name",
+    ),
+    (
+        "binding-rule",
+        "-method m -selector 'value.team == web' -bind-name web",
+        "ID",
+    ),
+];
+
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn consul_commands_manage_objects_that_both_programs_print_alike() {
     let site = Site::start_with(&consul(), "deny").await;
     site.write_login_files();
     let mut selectors = Vec::new();
-    for (kind, flags, label) in [
-        (
-            "policy",
-            "-name p -valid-datacenter dc1 -rules 'operator = \"read\"'",
-            "ID",
-        ),
-        ("role", "-name r -policy-name p -node-identity n1:dc1", "ID"),
-        (
-            "token",
-            "-policy-name p -role-name r -service-identity web:dc1 -expires-ttl 5m",
-            "AccessorID",
-        ),
-        (
-            "auth-method",
-            "-name m -type jwt -max-token-ttl 5m -config @config.json",
-            "Name",
-        ),
-        (
-            "binding-rule",
-            "-method m -selector 'value.team == web' -bind-name web",
-            "ID",
-        ),
-    ] {
+    for (kind, flags, label) in OBJECTS {
         let created = run_consul(&site, &format!("acl {kind} create -meta {flags}")).await;
         let flag = if label == "Name" { "-name" } else { "-id" };
         let selector = format!("{flag} {}", field(&created, label));

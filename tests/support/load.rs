@@ -171,6 +171,18 @@ impl Load {
         self.validate();
     }
 
+    /// Restarts one agent after the other, as in a rolling upgrade.
+    pub(crate) async fn roll(&self, cluster: &mut TestCluster) {
+        let all: Vec<_> = (0..cluster.servers.len()).collect();
+        for &index in &all {
+            cluster.servers[index].signal(herald_testkit::Signal::SIGUSR2);
+            cluster.servers[index].wait_for_exit().await;
+            cluster.servers[index].start();
+            cluster.wait_for_leader().await;
+            self.wait_for_progress(&all).await;
+        }
+    }
+
     /// Panics if an invariant has already been violated.
     #[track_caller]
     pub(crate) fn validate(&self) {

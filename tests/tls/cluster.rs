@@ -3,18 +3,6 @@
 use super::*;
 use crate::support::load::Load;
 
-/// Restarts one agent after the other, as in a rolling upgrade.
-async fn roll(cluster: &mut TestCluster, load: &Load) {
-    let all: Vec<_> = (0..cluster.servers.len()).collect();
-    for &index in &all {
-        cluster.servers[index].signal(herald_testkit::Signal::SIGUSR2);
-        cluster.servers[index].wait_for_exit().await;
-        cluster.servers[index].start();
-        cluster.wait_for_leader().await;
-        load.wait_for_progress(&all).await;
-    }
-}
-
 /// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`. No lookup and no
 /// write may fail. A client may retry a write at another agent only while its own is restarting.
 #[tokio::test(flavor = "multi_thread")]
@@ -25,7 +13,7 @@ async fn three_rolling_restarts_enable_tls_under_load() {
     let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
     for step in [json!({}), outgoing, mutual()] {
         pki.config_flag("tls", &pki.settings(SERVER, step));
-        roll(&mut cluster, &load).await;
+        load.roll(&mut cluster).await;
     }
     load.finish(&cluster).await;
     for server in &cluster.servers {
@@ -64,7 +52,7 @@ async fn open_cluster_is_closed_under_load() {
         for role in [SERVER, CLIENT] {
             pki.config_flag(role, &pki.settings(role, step.clone()));
         }
-        roll(&mut cluster, &load).await;
+        load.roll(&mut cluster).await;
     }
     let client = cluster.servers.pop().unwrap();
     load.finish(&cluster).await;

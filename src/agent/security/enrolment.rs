@@ -144,7 +144,8 @@ impl Applicant {
             // Read the token for each attempt, because it may be set after the agent has started.
             let token = || self.config.api.access.tokens.get(TokenKind::Agent);
             loop {
-                self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
+                self.obtain(|| Credential::Token(token().as_deref().map(Into::into)))
+                    .await?;
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
             }
         }

@@ -24,7 +24,8 @@ pub(super) fn is_open(config: &Config) -> bool {
     let gossip_is_closed = has_key && gossip.verify_incoming && gossip.verify_outgoing;
     // Unless ACLs deny by default, `auto_encrypt.allow_tls` gives a certificate to every caller.
     let denies = config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
-    let port_is_closed = !config.identity.server || (tls.verify_incoming && (denies || !tls.accepts_delegated));
+    let port_is_closed =
+        !config.identity.server || (tls.verify_incoming && (denies || !tls.accepts_delegated));
     !(gossip_is_closed && tls.verify_server_hostname && port_is_closed)
 }
 

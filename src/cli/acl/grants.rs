@@ -72,7 +72,7 @@ pub(super) fn links(list: &'static str, ids: &[String], names: &[String]) -> Gra
 pub(super) fn services(flags: &[String]) -> GrantList {
     let parse = |flag: &String| match flag.split_once(':') {
         Some((name, datacenters)) => {
-            json!({"ServiceName": name, "Datacenters": Vec::from_iter(datacenters.split(','))})
+            json!({"ServiceName": name, "Datacenters": datacenters.split(',').collect::<Vec<_>>()})
         }
         None => json!({"ServiceName": flag}),
     };

@@ -245,6 +245,7 @@ mod tests {
             max_query_time: Duration::from_secs(600),
             translate_wan_addrs: false,
             limits: crate::Limits::default(),
+            access: std::sync::Arc::default(),
         }
     }
 

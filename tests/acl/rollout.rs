@@ -1,0 +1,77 @@
+//! Follows the steps of "A running cluster" in `docs/acl.md`.
+
+use herald_testkit::Directory;
+
+use super::*;
+use crate::support::load::Load;
+
+/// No lookup and no write may fail. A client may retry a write at another agent only while its own
+/// is restarting.
+#[tokio::test(flavor = "multi_thread")]
+async fn dry_run_leads_to_default_deny_under_load() {
+    let directory = Directory::new();
+    let configure = |acl: Value| directory.write("acl.json", &json!({"acl": acl}).to_string());
+    let acl = |policy| json!({"enabled": true, "default_policy": policy, "enable_token_persistence": true});
+    let flag = format!("-config-file={}", configure(json!({})).display());
+    let mut cluster = TestCluster::start_with(3, &[&flag]).await;
+    let client = cluster.client_with("c1", 9, &[&flag]);
+    wait_until_ready(&client).await;
+    cluster.servers.push(client);
+    let load = Load::start_for_restarts(&cluster).await;
+
+    configure(acl("allow"));
+    load.roll(&mut cluster).await;
+    let first = &cluster.servers[0];
+    let bootstrap = json!({"BootstrapSecret": ROOT}).to_string();
+    assert_eq!(
+        call(first, "", "PUT /v1/acl/bootstrap", &bootstrap)
+            .await
+            .status,
+        200
+    );
+    // The load sends no token, so the agents' default token stands for that of an application.
+    let application = grant(first, "").await;
+    for agent in &cluster.servers {
+        for (kind, body) in [
+            (
+                "agent",
+                json!({"NodeIdentities": [{"NodeName": agent.name, "Datacenter": "dc1"}]}),
+            ),
+            (
+                "dns",
+                json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}),
+            ),
+        ] {
+            let token = manage(agent, "PUT /v1/acl/token", body).await;
+            set_agent_token(agent, kind, &text(&token["SecretID"])).await;
+        }
+        set_agent_token(agent, "default", &application.secret).await;
+    }
+    let suggested = async || {
+        let all = manage(first, "GET /v1/acl/dry-run", Value::Null).await;
+        let own = all
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|it| it["AccessorID"] == *application.accessor);
+        own.map(|it| text(&it["Rules"])).unwrap_or_default()
+    };
+    // The review: the load keeps inventing names, which only a prefix can cover. `Load::finish`
+    // compares the servers' catalogs.
+    wait_until(async || suggested().await.contains("service \"at-c1-")).await;
+    let mut reviewed = rules("service:write:at-* node:write:node-at-* operator:read");
+    wait_until(async || {
+        application.set_rules(first, &reviewed).await;
+        load.wait_for_progress(&[0, 1, 2, 3]).await;
+        let missing = suggested().await;
+        reviewed += &missing;
+        missing.is_empty()
+    })
+    .await;
+
+    configure(acl("deny"));
+    load.roll(&mut cluster).await;
+    let client = cluster.servers.pop().unwrap();
+    load.finish(&cluster).await;
+    assert_eq!(status(&client, "", "PUT /v1/kv/a").await, 403);
+}
