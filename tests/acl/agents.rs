@@ -52,7 +52,9 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
             status(&client, ROOT, "PUT /v1/agent/reload").await == 200 && *has_started.borrow()
         })
         .await;
-        assert!(!waiting.iter_mut().any(|(it, _)| it.has_response()));
+        for (connection, path) in &mut waiting {
+            assert!(!connection.has_response(), "{path}");
+        }
         token.delete(&client).await;
     };
     drop(tokio::join!(stream, delete));

@@ -32,7 +32,7 @@ impl Issuer {
 
     /// Signs valid claims for the service `web`, with `changes` applied.
     fn sign(&self, changes: &Value) -> String {
-        let mut claims = json!({"aud": "consul.io", "iss": "nomad", "exp": now() + 600, "service": "web", "team": "a"});
+        let mut claims = json!({"aud": "consul.io", "iss": "nomad", "iat": now(), "exp": now() + 600, "service": "web", "team": "a"});
         for (name, value) in changes.as_object().unwrap() {
             claims[name] = value.clone();
         }
@@ -128,7 +128,7 @@ async fn bad_jwt_is_refused_with_its_reason_and_creates_nothing() {
             "no binding rule matches",
         ),
         (issuer.sign(&json!({"service": "Web Shop"})), "binding rule"),
-        (Issuer::new().sign(&json!({})), "signature"),
+        (Issuer::new().sign(&json!({})), "no known key"),
         ("not-a-jwt".to_owned(), "JWT"),
     ] {
         for agent in [&cluster.servers[0], &client] {

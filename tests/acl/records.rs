@@ -23,7 +23,7 @@ async fn suggested_rules_are_what_a_token_has_used() {
             .find(|it| it["AccessorID"] == *token.accessor);
         own.map(|it| text(&it["Rules"])).unwrap_or_default()
     };
-    let expected = rules("agent:read:c1 key:write:app/a");
+    let expected = rules("agent:read:c1 key:write:app/*");
     wait_until(async || suggested().await == expected).await;
     token.set_rules(&client, &expected).await;
     assert_eq!(suggested().await, "");

@@ -47,12 +47,18 @@ impl Scene<'_> {
     /// Creates whatever the previous row has changed or deleted.
     async fn restore(&mut self) {
         let agent = self.agent;
-        let check = |name| json!({"CheckID": name, "Name": name, "TTL": "1h", "Status": "passing"});
-        manage(agent, "PUT /v1/agent/check/register", check("node-check")).await;
+        let check =
+            |id: &str, name| json!({id: name, "Name": name, "TTL": "1h", "Status": "passing"});
+        manage(
+            agent,
+            "PUT /v1/agent/check/register",
+            check("ID", "node-check"),
+        )
+        .await;
         manage(
             agent,
             "PUT /v1/agent/service/register",
-            json!({"Name": "web", "Check": check("web-check")}),
+            json!({"Name": "web", "Check": check("CheckID", "web-check")}),
         )
         .await;
         let vm = json!({"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": "db", "Port": 1},

@@ -1,10 +1,10 @@
 //! Limits of the HTTP server: how it responds to floods, slow clients and malformed requests, and
 //! that it still serves the next valid request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 use herald_http::Config;
 
@@ -265,7 +265,7 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
-    let (entered, release) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
+    let (entered, (release, released)) = (Arc::new(Notify::new()), mpsc::channel::<()>());
     let limited = Config {
         max_total_body_bytes: 100,
         ..config()
@@ -274,16 +274,15 @@ async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
     let body = "x".repeat(60);
     // Raft evaluates this rule for each write. So it blocks the first request while its body is
     // still in memory.
-    let gate = (Arc::clone(&entered), Arc::clone(&release));
+    let gate = (Arc::clone(&entered), Mutex::new(released));
     api.raft.set_timestamp_rule(move |_| {
         gate.0.notify_one();
-        let runtime = tokio::runtime::Handle::current();
-        tokio::task::block_in_place(|| runtime.block_on(gate.1.acquire()).is_ok())
+        gate.1.lock().unwrap().recv().is_ok()
     });
     let (first, second) = tokio::join!(put(api.address, "/v1/kv/a", &body), async {
         entered.notified().await;
         let reply = put(api.address, "/v1/kv/b", &body).await;
-        release.close();
+        drop(release);
         reply
     });
     assert_eq!((first.status, second.status), (200, 503));

@@ -183,7 +183,7 @@ impl AccessControl {
         let hashes = chain([&token.hash], links.clone().map(|(_, hash)| hash));
         permissions.fingerprint = hashes.flat_map(|it| it.0.iter().copied()).collect();
         permissions.links = links.map(|(id, _)| id.clone()).collect();
-        permissions.expires = token.expires.unwrap_or_default().0;
+        permissions.expires = token.expires.unwrap_or_default().timestamp();
         permissions.is_local = token.is_local;
         permissions.checks_key_lists = self.config.enable_key_list_policy;
         permissions.allows_by_default = self.config.default_policy == DefaultPolicy::Allow;

@@ -54,10 +54,16 @@ impl Utc {
             .map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))
     }
 
-    /// Parses an RFC 3339 time. A time before 1970 becomes 0, the unknown time.
-    pub fn parse(text: &str) -> Option<Timestamp> {
-        let milliseconds = DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis();
-        Some(Timestamp(milliseconds.try_into().unwrap_or(0)))
+    /// Parses an RFC 3339 time into a duration since the Unix epoch. An earlier time becomes zero.
+    pub fn parse(text: &str) -> Option<Duration> {
+        let time = DateTime::parse_from_rfc3339(text).ok()?;
+        let since_epoch = time.signed_duration_since(DateTime::UNIX_EPOCH);
+        Some(since_epoch.to_std().unwrap_or_default())
+    }
+
+    /// Formats as RFC 3339, with as many decimals as the time has.
+    pub fn to_exact_string(self) -> String {
+        self.0.to_rfc3339_opts(SecondsFormat::AutoSi, true)
     }
 
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.

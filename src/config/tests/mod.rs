@@ -453,7 +453,9 @@ fn unsupported_settings_are_rejected_unless_off() {
     assert!(load_error(r#"{"ports": {"grpc": 8502}}"#).contains("ports.grpc: is not supported"));
     assert!(load_error(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
     assert!(load_error(r#"{"disable_update_check": false}"#).contains("not supported yet"));
-    assert!(load_error(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
+    assert!(
+        load_error(r#"{"connect": {"enabled": true}}"#).contains("connect: is not supported yet")
+    );
     // Each value here is off or the default. That is accepted for any setting, supported or not.
     let all_disabled = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
         "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
@@ -471,7 +473,7 @@ fn unknown_check_user_is_rejected() {
 #[test]
 fn disabled_features_and_no_op_settings_are_accepted() {
     for text in [
-        r#""acl": {"enabled": false, "default_policy": "deny", "tokens": {"agent": "x"}}"#,
+        r#""acl": {"enabled": false}"#,
         r#""audit": {"enabled": false}"#,
         r#""auto_config": {"enabled": false}"#,
         r#""auto_encrypt": {"tls": false, "allow_tls": false}"#,

@@ -204,6 +204,11 @@ impl JwtConfig {
         let now = clock::since_epoch().as_secs_f64();
         if now - self.clock_skew_leeway > expiry {
             Err("it has expired (exp)".to_owned())
+        } else if now + self.clock_skew_leeway < start && last_start.is_none() {
+            Err(
+                "it has neither nbf nor iat, and exp is further away than NotBeforeLeeway"
+                    .to_owned(),
+            )
         } else if now + self.clock_skew_leeway < start {
             Err("it is not valid yet (nbf, iat)".to_owned())
         } else {

@@ -73,7 +73,7 @@ impl Token {
             accessor: new_id(),
             secret: new_id(),
             description: description.to_owned(),
-            created: Time(clock::timestamp()),
+            created: Time::from(clock::timestamp()),
             ..Self::default()
         }
     }
@@ -142,10 +142,14 @@ impl Token {
 
     /// Makes the token expire `ttl` nanoseconds after its creation, unless that is zero.
     pub(crate) fn expire_after(&mut self, ttl: i64) {
-        let expiry = self.created.0.0.saturating_add_signed(ttl / 1_000_000);
+        let expiry = self
+            .created
+            .timestamp()
+            .0
+            .saturating_add_signed(ttl / 1_000_000);
         self.expires = self
             .expires
-            .or((ttl != 0).then_some(Time(Timestamp(expiry.max(1)))));
+            .or((ttl != 0).then_some(Time::from(Timestamp(expiry.max(1)))));
     }
 
     fn prepare_new(&mut self, acl: &Acl) -> Result<(), String> {
@@ -169,11 +173,11 @@ impl Token {
         } else if self.ttl != 0 && self.expires.is_some() {
             return Err("Token Expiration TTL and Expiration Time cannot both be set".to_owned());
         }
-        self.created = Time(clock::timestamp());
+        self.created = Time::from(clock::timestamp());
         self.expire_after(self.ttl);
         let lifetime = self
             .expires
-            .map(|it| it.0.0.saturating_sub(self.created.0.0));
+            .map(|it| it.timestamp().0.saturating_sub(self.created.timestamp().0));
         match lifetime.map(Duration::from_millis) {
             Some(lifetime) if lifetime < MIN_TTL => {
                 let [min, lifetime] = [MIN_TTL, lifetime].map(duration::format);
@@ -262,7 +266,7 @@ impl Object for Token {
         store::Object {
             name: Digest::of(&self.secret).to_string().into(),
             auth_method: self.auth_method.to_ascii_lowercase().into(),
-            expires: self.expires.unwrap_or_default().0,
+            expires: self.expires.unwrap_or_default().timestamp(),
             is_local: self.is_local,
             ..store::Object::default()
         }

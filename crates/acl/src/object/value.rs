@@ -1,6 +1,7 @@
 //! Field types of the objects that need an encoding of their own.
 
 use std::fmt;
+use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
@@ -16,9 +17,23 @@ use herald_wire::{Decode, DecodeError, Encode, json};
 const GO_EPOCH_OFFSET: u64 = 62_135_596_800;
 
 /// A time: RFC 3339 in JSON, and the binary form of Go's `time.Time` in the agent RPC. Zero is
-/// Go's zero time.
+/// Go's zero time. It retains nanoseconds, because Consul's servers require an update to repeat a
+/// token's expiry exactly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Time(pub Timestamp);
+pub struct Time(Duration);
+
+impl Time {
+    /// Returns the time in whole milliseconds.
+    pub fn timestamp(self) -> Timestamp {
+        Timestamp(self.0.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+}
+
+impl From<Timestamp> for Time {
+    fn from(time: Timestamp) -> Self {
+        Self(Duration::from_millis(time.0))
+    }
+}
 
 /// An opaque hash of an object's content, base64 in JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,18 +72,17 @@ impl ContentHash {
 /// minutes (2), all big endian.
 impl Encode for Time {
     fn write(&self, writer: &mut Writer<'_>) {
-        let Timestamp(milliseconds) = self.0;
-        let seconds = self
-            .0
-            .known()
-            .map_or(0, |_| milliseconds / 1_000 + GO_EPOCH_OFFSET);
-        let nanoseconds = (milliseconds % 1_000 * 1_000_000).to_be_bytes();
+        let seconds = if self.0.is_zero() {
+            0
+        } else {
+            self.0.as_secs() + GO_EPOCH_OFFSET
+        };
         // An offset of -1 stands for UTC.
         writer.bytes(
             &[
                 &[1][..],
                 &seconds.to_be_bytes(),
-                &nanoseconds[4..],
+                &self.0.subsec_nanos().to_be_bytes(),
                 &[0xff; 2],
             ]
             .concat(),
@@ -86,19 +100,18 @@ impl Decode<'_> for Time {
                 .fold(0, |number, byte| number << 8 | u64::from(*byte))
         };
         let seconds = number(1..9).checked_sub(GO_EPOCH_OFFSET);
-        let to_milliseconds = |it: u64| {
-            it.saturating_mul(1_000)
-                .saturating_add(number(9..13) / 1_000_000)
-        };
-        Ok(Self(Timestamp(seconds.map_or(0, to_milliseconds))))
+        let fraction = Duration::from_nanos(number(9..13) % 1_000_000_000);
+        Ok(Self(seconds.map_or(Duration::ZERO, |it| {
+            Duration::from_secs(it) + fraction
+        })))
     }
 }
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        match Utc::from_timestamp(self.0) {
-            Some(time) => out.collect_str(&time),
-            None => out.serialize_str("0001-01-01T00:00:00Z"),
+        match self.0 {
+            Duration::ZERO => out.serialize_str("0001-01-01T00:00:00Z"),
+            time => out.serialize_str(&Utc::new(time).to_exact_string()),
         }
     }
 }
@@ -138,7 +151,7 @@ from_field! {
     // Go's zero time counts as absent.
     Time => |field| field.non_empty()?.parse("a string", |text| {
         Utc::parse(text).ok_or("expected a time such as 2030-01-01T00:00:00Z")
-    })?.known().map(Self),
+    }).filter(|it| !it.is_zero()).map(Self),
     AnyValue => |field| field.deserialize().map(Self),
 }
 
@@ -183,7 +196,7 @@ mod tests {
         let time: Time = decode(&recorded("010000000ee294c033130c64bb0000")).unwrap();
         assert_eq!(
             time,
-            Time(Timestamp((0xe_e294_c033 - GO_EPOCH_OFFSET) * 1_000 + 319))
+            Time(Duration::new(0xe_e294_c033 - GO_EPOCH_OFFSET, 0x130c_64bb))
         );
         assert_eq!(decode(&encode(&time)), Ok(time));
     }

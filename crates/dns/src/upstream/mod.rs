@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::query::{ExecuteRequest, QueryInstances};
-use herald_api::{Api, MethodError, Presence, ViewError, ViewKey, Views};
+use herald_api::{Api, MethodError, Presence, TokenKind, ViewError, ViewKey, Views};
 use herald_base::clock;
 use herald_types::{Consistency, Datacenter, RequestContext};
 
@@ -363,7 +363,7 @@ impl Upstream {
             } else {
                 Consistency::Stale
             },
-            ..RequestContext::default()
+            ..api.own_context(TokenKind::Dns)
         };
         let mut request = ExecuteRequest {
             name: call.name.as_str().into(),

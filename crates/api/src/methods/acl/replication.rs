@@ -119,7 +119,7 @@ pub(super) async fn run(api: &Api, server: &Server) {
         };
         let (result, now) = (
             replicate(api, server, &context).await,
-            Time(clock::timestamp()),
+            Time::from(clock::timestamp()),
         );
         let failure = result.as_ref().err().map(ToString::to_string);
         match &failure {

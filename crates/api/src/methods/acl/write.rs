@@ -240,8 +240,11 @@ impl<T: Methods> Write for Delete<T> {
                 server
                     .commit(context, vec![Operation::Delete(kind, id.into())])
                     .await?;
-                // Consul agents expect a string or a boolean, depending on the type. Nil is both.
-                return Ok(Encoded(encode(&None::<bool>)));
+                // Consul agents expect a boolean or a string, depending on the type.
+                return Ok(Encoded(match kind {
+                    Kind::AuthMethod | Kind::BindingRule => encode(&true),
+                    _ => encode(&""),
+                }));
             }
         };
         Err(invalid(kind, reason))

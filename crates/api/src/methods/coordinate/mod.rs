@@ -76,6 +76,10 @@ impl Read for GetNode {
         Ok(Self(request.node.parse().ok()))
     }
 
+    fn required_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Node.read(self.0.as_ref().map_or("", |it| it.as_str()))]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let scope = self.0.as_ref().map(Coordinates::scope_of);
         vec![scope.unwrap_or_else(|| Coordinates::prefix_scope(""))]

@@ -16,10 +16,19 @@ use crate::wire;
 
 /// The methods that do not look at the token.
 const OPEN: &str = "Catalog.ListDatacenters Coordinate.ListDatacenters Status.Ping Status.Leader \
-    Status.Peers Status.RaftStats ACL.ReplicationStatus";
+    Status.Peers Status.RaftStats Status.Voters Status.Heartbeat \
+    ACL.ReplicationStatus ACL.BootstrapTokens";
 
 /// The methods that any valid token may call. Their results are filtered.
-const FILTERED: &str = "";
+const FILTERED: &str = "Catalog.ListNodes Catalog.ListServices Catalog.ServiceList \
+    Catalog.ServiceNodes Catalog.NodeServices Catalog.NodeServiceList Catalog.GatewayServices \
+    Health.ServiceNodes Health.NodeChecks Health.ServiceChecks Health.ChecksInState \
+    Coordinate.ListNodes KVS.List KVS.ListKeys Txn.Apply Txn.Read \
+    Session.Get Session.List Session.NodeSessions Session.Renew Session.TimeLeft \
+    Internal.Failovers Internal.NodeInfo Internal.NodeDump Internal.ServiceDump \
+    Internal.ServiceHealth Internal.NodeHealth Internal.Locks Internal.History \
+    PreparedQuery.List PreparedQuery.Get PreparedQuery.Explain PreparedQuery.Execute \
+    PreparedQuery.ExecuteRemote ACL.PolicyResolve ACL.RoleResolve ACL.DryRunReport ACL.Login";
 
 /// Calls `method` with a request that is valid for every method. The request refers to the service
 /// `vault` on the node `safe`. The fields of `overrides` replace those of the request.
@@ -71,6 +80,12 @@ async fn fixture_with_acl() -> Fixture {
     fixture.write(Operation::Coordinate(vec![location])).await;
     let fixture = fixture.with_acls();
     fixture.grant("none", "").await;
+    fixture
+        .grant(
+            "both",
+            r#"node "safe" { policy = "read" } service "vault" { policy = "read" }"#,
+        )
+        .await;
     for name in ["safe", "vault", "other"] {
         let rules = ["event", "key", "node", "query", "service", "session"].map(|resource| {
             format!(r#"{resource}_prefix "" {{ policy = "write" }} {resource} "{name}" {{ policy = "deny" }}"#)
@@ -145,7 +160,8 @@ async fn no_read_reveals_a_forbidden_name() {
 async fn no_write_changes_a_forbidden_entry() {
     let fixture = fixture_with_acl().await;
     let applied = fixture.service.api.reader().applied();
-    // Each token is the one name that its holder may not write.
+    // Each token is the one name that its holder may not write. Either of the two names suffices
+    // for removing an instance.
     for (method, token, overrides) in [
         ("Catalog.Register", "safe", json!({"Address": "10.0.0.2"})),
         ("Catalog.Register", "vault", Value::Null),
@@ -168,8 +184,8 @@ async fn no_write_changes_a_forbidden_entry() {
             json!({"Node": "renamed", "Service": {"ID": "v", "Service": "web"}}),
         ),
         ("Catalog.Deregister", "safe", Value::Null),
-        ("Catalog.Deregister", "vault", json!({"ServiceID": "v"})),
-        ("Catalog.Deregister", "vault", json!({"CheckID": "c"})),
+        ("Catalog.Deregister", "both", json!({"ServiceID": "v"})),
+        ("Catalog.Deregister", "both", json!({"CheckID": "c"})),
         ("Coordinate.Update", "safe", Value::Null),
         ("Internal.EventFire", "safe", Value::Null),
         ("KVS.Apply", "safe", Value::Null),

@@ -136,9 +136,11 @@ async fn bootstrap(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
 /// # Errors
 /// 403: the auth method does not exist, the JWT is refused, or no binding rule grants anything.
 async fn login(
-    call: Call,
+    mut call: Call,
     ApiJson(body): ApiJson<LoginRequest<'static>>,
 ) -> ApiResult<Json<Token>> {
+    // Consul's servers refuse a login that has a token, such as this agent's default token.
+    call.context.token = None;
     write(&call, Login::from_request(body)?).await.map(Json)
 }
 
