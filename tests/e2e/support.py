@@ -53,6 +53,16 @@ def eventually(what, probe, seconds=60):
         time.sleep(0.1)
 
 
+def becomes(expected, probe, seconds=60):
+    """Calls `probe` until it returns `expected`. Fails after `seconds`."""
+
+    def compare():
+        assert (found := probe()) == expected, found
+        return True
+
+    eventually(repr(expected), compare, seconds)
+
+
 def isolate(before=lambda: None):
     """Runs this program again in network, mount and process namespaces of its own, with loopback up.
 
