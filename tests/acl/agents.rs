@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
+use crate::cli::herald;
 use crate::support::http::Connection;
 
 #[tokio::test]
@@ -241,4 +242,47 @@ async fn host_guard_lapses_only_for_a_valid_token_of_the_request() {
             "{token}"
         );
     }
+}
+
+#[tokio::test]
+async fn watch_and_exec_use_their_own_tokens() {
+    let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let server = &cluster.servers[0];
+    for key in ["app/open", "app/closed"] {
+        manage(server, &format!("PUT /v1/kv/{key}"), json!(1)).await;
+    }
+    let token = grant(server, "key:read:app/open").await.secret;
+    let watch = format!(
+        r#"-hcl=watches = [{{ type = "keyprefix" prefix = "app/" token = "{token}" handler = "cat >>seen" }}]"#
+    );
+    let client = cluster.client_with(
+        "c1",
+        9,
+        &[&acl_flag(""), &watch, "-hcl=disable_remote_exec = false"],
+    );
+    wait_until(async || !client.directory.lines("seen").is_empty()).await;
+    let seen = client.directory.lines("seen").concat();
+    assert!(
+        seen.contains("app/open") && !seen.contains("app/closed"),
+        "{seen}"
+    );
+
+    wait_until_ready(&client).await;
+    let address = format!("-http-addr={}:8500", server.ip);
+    let exec = async |permissions| {
+        let token = format!("-token={}", grant(server, permissions).await.secret);
+        herald(&[
+            "exec",
+            &address,
+            &token,
+            "-node=c1",
+            "-wait=1s",
+            "echo ran | tee -a runs",
+        ])
+        .await
+    };
+    let refused = exec("agent:read:* session:write:* event:write:*").await;
+    assert!(refused.err.contains("'key:write'"), "{refused:?}");
+    let allowed = exec("agent:read:* session:write:* event:write:* key:write:_rexec/*").await;
+    assert_eq!(client.directory.lines("runs"), ["ran"], "{allowed:?}");
 }

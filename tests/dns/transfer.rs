@@ -160,3 +160,52 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
     );
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn zone_has_only_what_the_dns_token_may_read() {
+    let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": "root", "default": "root"}});
+    let config = json!({"acl": acl, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}});
+    let agent = TestAgent::with_config(&config.to_string()).await;
+    for (node, address, service) in [
+        ("a", "10.0.0.1", "web"),
+        ("b", "10.0.0.2", "web"),
+        ("a", "10.0.0.1", "vault"),
+    ] {
+        agent
+            .register_in_catalog(
+                json!({"Node": node, "Address": address, "Service": {"Service": service}}),
+            )
+            .await;
+    }
+    let names = [
+        "web.service",
+        "10.0.0.1",
+        "vault.service",
+        "b.node",
+        "10.0.0.2",
+    ];
+    let shown = async || {
+        let zone = transfer(&agent).await.to_string();
+        names.map(|name| zone.contains(name))
+    };
+    eventually(async || shown().await == [true; 5]).await;
+    let before = serial(&agent).await;
+    let rules = r#"service "web" { policy = "read" } node "a" { policy = "read" }"#;
+    agent
+        .put("/v1/acl/policy", json!({"Name": "dns", "Rules": rules}))
+        .await;
+    let secret = herald_acl::object::new_id();
+    agent
+        .put(
+            "/v1/acl/token",
+            json!({"SecretID": secret, "Policies": [{"Name": "dns"}]}),
+        )
+        .await;
+    agent
+        .put("/v1/agent/token/dns", json!({"Token": secret}))
+        .await;
+    eventually(async || shown().await == [true, true, false, false, false]).await;
+    // Without a new serial, secondaries would keep the hidden names.
+    assert!(serial(&agent).await > before);
+    agent.stop().await;
+}

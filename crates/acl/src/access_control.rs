@@ -153,6 +153,11 @@ impl AccessControl {
         }
     }
 
+    /// Returns whether `token` is a local token of the datacenter whose objects are `acl`.
+    pub fn is_local_token(&self, acl: &Acl, token: Option<&TokenSecret>) -> bool {
+        self.config.enabled && self.resolve(acl, token).is_ok_and(|it| it.is_local)
+    }
+
     /// Merges the rules of `token`, whose linked objects are `roles` and `policies`.
     ///
     /// # Errors

@@ -12,9 +12,9 @@ use tokio::time::timeout;
 use herald_rpc::BoxFuture;
 use herald_types::{Datacenter, Index, RequestContext};
 
-use super::authorize::TokenWatches;
 use super::config::Config;
 use super::error::MethodError;
+use super::remote_tokens::TokenWatches;
 use super::server::{FUTURE_INDEX_WAIT, ReadMeta};
 use super::views::{CachedRead, ViewError, ViewKey, Views};
 use super::wire::{QueryMeta, decode};

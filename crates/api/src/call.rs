@@ -22,11 +22,10 @@ use herald_store::catalog::WatchKey;
 use herald_store::{Reader, Scope, State, Writer};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
-use super::authorize::PRIMARY_TIMEOUT;
 use super::cache::Caches;
 use super::capacity::Capacity;
 use super::config::{Config, Limits};
-use super::datacenters::WanRouter;
+use super::datacenters::{PRIMARY_TIMEOUT, WanRouter};
 use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
 use super::method::{Enforcement, Lookup, Read, Write};

@@ -21,6 +21,8 @@ use super::{Config, MethodError, RemoteError};
 
 /// Datacenters count as equally distant if their distances differ by at most this much plus 20%.
 const DISTANCE_TOLERANCE: Duration = Duration::from_millis(5);
+/// Timeout for asking the primary datacenter about an ACL object that has not been replicated.
+pub(super) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Routes a server's calls to remote datacenters.
 #[derive(Debug)]

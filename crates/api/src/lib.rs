@@ -59,6 +59,7 @@ mod keyring;
 mod method;
 pub mod methods;
 mod multi_error;
+mod remote_tokens;
 mod response;
 mod rpc;
 mod selection;

@@ -23,13 +23,6 @@
 //! request. DNS looks a name up once in the name index (`catalog::index`), and caches the name's
 //! `Slot`, a cell that always holds the latest view.
 //!
-//! # Adding a table
-//!
-//! A table is a module with a `Table`, an operation and `apply`, plus a few lines in this file.
-//! `Table` provides query indexes, wake-ups and a snapshot section. Give the operation the next
-//! free kind and set `LATEST_KIND` to it. Writes to the table are then rejected until every server
-//! advertises that kind. `coordinate` is a small example; `kv` has several tables.
-//!
 //! # Invariants
 //!
 //! - The state changes only through `Command`s, which the single `Writer` applies in log order.

@@ -30,7 +30,6 @@ pub use self::catalog_fetch::CatalogSubset;
 use self::retries::RetryBudget;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
-use super::authorize::is_local_token;
 use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
@@ -168,7 +167,7 @@ impl Forwarder {
         // A local token stays in its datacenter. As in Consul, the caller is anonymous elsewhere.
         let (access, token) = (&self.config.access, context.token.as_ref());
         if (self.home.as_ref())
-            .is_some_and(|it| it.peek(|state| is_local_token(access, &state.acl, token)))
+            .is_some_and(|it| it.peek(|state| access.is_local_token(&state.acl, token)))
         {
             header.token = Cow::default();
         }

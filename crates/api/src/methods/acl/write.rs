@@ -243,7 +243,7 @@ impl<T: Methods> Write for Delete<T> {
                 // Consul agents expect a boolean or a string, depending on the type.
                 return Ok(Encoded(match kind {
                     Kind::AuthMethod | Kind::BindingRule => encode(&true),
-                    _ => encode(&""),
+                    _ => encode(&id.to_owned()),
                 }));
             }
         };

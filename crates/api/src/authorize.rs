@@ -1,12 +1,10 @@
 //! Enforces access control. Every permission check starts at [`Api::authorize`].
 //!
 //! A server resolves tokens from its state. A client agent forwards calls with their tokens, so the
-//! servers decide those. It resolves a token itself (see `remote`) only for what it serves itself:
+//! servers decide those. It resolves a token itself (see `remote_tokens`) only for what it serves itself:
 //! its own endpoints, cached reads and DNS.
 //!
 //! **Invariant**: a server does not refuse a token merely because it lags behind its leader.
-
-mod remote;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -19,17 +17,16 @@ use herald_acl::{AccessControl, AccessDenied, AuditEvent, Permission, Permission
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_store::acl::{Acl, Kind};
-use herald_types::{Consistency, Index, RequestContext, TokenSecret};
+use herald_types::{Consistency, Index, RequestContext};
 
-pub(super) use self::remote::TokenWatches;
 use super::call::Api;
+use super::datacenters::PRIMARY_TIMEOUT;
 use super::error::MethodError;
+use super::remote_tokens;
 use super::server::{Server, any_changed};
 
 /// How long a server tries to catch up with its leader before it refuses a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for asking the primary datacenter about an object that has not been replicated.
-pub(super) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a token is resolved again if no change of it would be reported.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a client agent that knows no server yet tries to resolve its DNS token.
@@ -257,7 +254,7 @@ impl Server {
                 deadline: Some(PRIMARY_TIMEOUT),
                 ..RequestContext::with_token(context.token.clone())
             };
-            if let Ok((permissions, _)) = remote::fetch(&servers, &context).await {
+            if let Ok((permissions, _)) = remote_tokens::fetch(&servers, &context).await {
                 return Ok(Ok(Arc::new(permissions)));
             }
         }
@@ -281,15 +278,6 @@ impl Server {
         };
         until_expiry(permissions, changed).await;
     }
-}
-
-/// Returns whether `token` is a local token of the datacenter whose objects are `acl`.
-pub(super) fn is_local_token(
-    access: &AccessControl,
-    acl: &Acl,
-    token: Option<&TokenSecret>,
-) -> bool {
-    access.config.enabled && access.resolve(acl, token).is_ok_and(|it| it.is_local)
 }
 
 fn require(
