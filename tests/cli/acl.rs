@@ -92,7 +92,8 @@ impl Site {
             "ClaimMappings": {"team": "team"},
         });
         self.directory.write("config.json", &config.to_string());
-        let claims = json!({"team": "web", "exp": clock::since_epoch().as_secs() + 600});
+        let now = clock::since_epoch().as_secs();
+        let claims = json!({"team": "web", "nbf": now, "exp": now + 600});
         let parts = [json!({"alg": "ES256", "typ": "JWT"}), claims];
         let message = (parts.map(|it| BASE64URL_NOPAD.encode(it.to_string().as_bytes()))).join(".");
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
