@@ -459,13 +459,14 @@ async fn the_catalog_is_listed() {
 
 #[tokio::test]
 async fn filters_are_forwarded_verbatim() {
-    let mut script =
-        ScriptedServer::start(vec![status("200 OK", "[]"), status("200 OK", "{}")]).await;
-    let address = format!("-http-addr={}", script.address);
-    for (kind, text) in [("nodes", "nodes"), ("services", "services")] {
+    for (kind, empty) in [("nodes", "[]"), ("services", "{}")] {
+        // After an empty result, the command asks whether ACLs are the reason.
+        let disabled = status("401 Unauthorized", "ACL support disabled");
+        let mut script = ScriptedServer::start(vec![status("200 OK", empty), disabled]).await;
+        let address = format!("-http-addr={}", script.address);
         let filter = "-filter=Meta.rack == \"7\" and a";
         let finished = herald(&["catalog", kind, &address, filter]).await;
-        let text = format!("No {text} match the given query - try expanding your search.\n");
+        let text = format!("No {kind} match the given query - try expanding your search.\n");
         finished.assert_output(0, "", &text);
         let request = script.request().await;
         let expected = format!(
