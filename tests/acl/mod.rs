@@ -2,6 +2,7 @@
 
 mod agents;
 mod datacenters;
+mod guards;
 mod logins;
 mod objects;
 mod records;

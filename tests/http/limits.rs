@@ -265,7 +265,7 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
-    let (entered, (release, released)) = (Arc::new(Notify::new()), mpsc::channel::<()>());
+    let (entered, (release, released)) = (Arc::new(Notify::new()), mpsc::sync_channel::<()>(0));
     let limited = Config {
         max_total_body_bytes: 100,
         ..config()

@@ -131,7 +131,14 @@ impl Permissions {
     pub fn deciding_rule(&self, permission: Permission<'_>) -> Option<&(Rule, Arc<str>)> {
         let rules = &self.rules[permission.resource as usize];
         if !permission.is_tree {
-            return rules.find(permission.name);
+            // The catalog ignores case, so writing `Web` would be a way around a denial of `web`.
+            let is_variant = permission.access == Access::Write
+                && permission.resource != Resource::Key
+                && permission.name.bytes().any(|it| it.is_ascii_uppercase());
+            let folded = is_variant.then(|| permission.name.to_ascii_lowercase());
+            let denial = folded.and_then(|name| rules.find(&name));
+            let denial = denial.filter(|(it, _)| it.access == Access::Deny && !it.name.is_empty());
+            return denial.or_else(|| rules.find(permission.name));
         }
         // Any weaker rule within the tree refuses all of it, whether or not such names exist.
         let mut within = rules.below(permission.name);

@@ -18,7 +18,7 @@ use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
-use crate::error::MethodError;
+use crate::error::{MethodError, RemoteError};
 use crate::forward::Forwarder;
 use crate::methods::acl::{Methods, ObjectRequest, TokenReply};
 use crate::wire::{Decode as _, decode, encode, response_field};
@@ -87,14 +87,16 @@ impl TokenWatches {
             None => match fetch(servers, &context).await {
                 Ok(fetched) => return Ok(self.watch(servers, context, fetched)),
                 Err(MethodError::Denied(denied)) => return Err(denied),
+                // The servers are up, and any caller can exhaust the limit.
+                Err(error @ MethodError::Remote(RemoteError::RateLimited(_))) => {
+                    return Err(unresolved(&error.to_string()));
+                }
                 Err(error) => error.to_string(),
             },
         };
         match access.config.down_policy {
             DownPolicy::Allow => Ok(Arc::clone(&access.unrestricted)),
-            _ => Err(AccessDenied::Refused(format!(
-                "the token cannot be resolved: {failure}"
-            ))),
+            _ => Err(unresolved(&failure)),
         }
     }
 
@@ -182,6 +184,7 @@ async fn follow(
                 }
             }
             Err(MethodError::Denied(_)) => return,
+            Err(MethodError::Remote(RemoteError::RateLimited(_))) => sleep(RETRY_DELAY).await,
             Err(error) => {
                 tracing::debug!("failed to refresh a token: {error}");
                 // The next call does not block, so that it shows at once whether servers are back.
@@ -193,6 +196,10 @@ async fn follow(
             }
         }
     }
+}
+
+fn unresolved(reason: &str) -> AccessDenied {
+    AccessDenied::Refused(format!("the token cannot be resolved: {reason}"))
 }
 
 /// Fetches the caller's token with its roles and policies, and compiles them. With an index in

@@ -147,7 +147,10 @@ impl Get {
         let (mut meta, viewer) = (result.meta, result.viewer.clone());
         let response = result.encode(&self.app.encode_limiter, encoder).await;
         // With a filter, the header would reveal whether a hidden row matches it.
-        meta.is_filtered |= viewer.has_hidden() && self.query.get_non_empty("filter").is_none();
+        let has_filter = ["filter", "node-meta", "tag"]
+            .iter()
+            .any(|it| self.query.has(it));
+        meta.is_filtered = (meta.is_filtered || viewer.has_hidden()) && !has_filter;
         // The outer error comes from the limit on how many large responses are encoded at once, and
         // the inner error from JSON encoding.
         Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))

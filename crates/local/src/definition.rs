@@ -107,25 +107,36 @@ impl CheckDefinition {
     }
 }
 
+impl ServiceDefinition {
+    /// Returns the ID of each check: its own, or else Consul's default, which clients rely on.
+    ///
+    /// # Errors
+    /// A default ID is too long.
+    pub fn check_ids(&self) -> Result<Vec<CheckId>, NameError> {
+        let service = &self.service.id;
+        let ids = (1..)
+            .zip(&self.checks)
+            .map(|(number, check)| match &check.id {
+                Some(id) => Ok(id.clone()),
+                None if self.checks.len() > 1 => format!("service:{service}:{number}").parse(),
+                None => format!("service:{service}").parse(),
+            });
+        ids.collect()
+    }
+}
+
 /// Assigns IDs, names and the service to the checks of `definition`. If IDs repeat, the last check
 /// wins.
 pub(super) fn assign_check_ids(
     definition: ServiceDefinition,
 ) -> Result<(Service, Checks), NameError> {
+    let ids = definition.check_ids()?;
     let ServiceDefinition {
         service, checks, ..
     } = definition;
-    let has_several_checks = checks.len() > 1;
     let mut checks_by_id = BTreeMap::new();
-    for (position, mut check) in checks.into_iter().enumerate() {
-        // These default IDs and names are Consul's, which clients rely on.
-        let id: CheckId = match check.id.take() {
-            Some(id) => id,
-            None if has_several_checks => {
-                format!("service:{}:{}", service.id, position + 1).parse()?
-            }
-            None => format!("service:{}", service.id).parse()?,
-        };
+    for (id, mut check) in ids.into_iter().zip(checks) {
+        check.id = None;
         if check.name.is_empty() {
             check.name = format!("Service '{}' check", service.name).into();
         }

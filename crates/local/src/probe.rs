@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use herald_api::{Api, CatalogSubset};
+use herald_api::{Api, CatalogSubset, Permissions, Resource};
 use herald_health::{AliasResolver, AliasTarget, AliasedCheck, CheckKind};
 use herald_types::{Check, CheckId, Consistency, NodeName, RequestContext, ServiceId};
 
@@ -21,15 +21,30 @@ impl AliasResolver for AliasProbe {
     async fn resolve(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
         let local_node = &self.shared.node_name;
         // This node's checks are read locally, where they are newer than in the catalog.
-        if node.is_empty() || node.eq_ignore_ascii_case(local_node.as_str()) {
-            return Ok(self.look_up_local(&self.shared.published.load(), service));
+        if !node.is_empty() && !node.eq_ignore_ascii_case(local_node.as_str()) {
+            return self.look_up_remote(node, service).await;
         }
-        self.look_up_remote(node, service).await
+        // The status of a local check is available even if no server can resolve the token.
+        let permissions = self.api.authorize(&self.context(), &[]).await.ok();
+        let state = self.shared.published.load();
+        Ok(self.look_up_local(&state, service, permissions.as_deref()))
     }
 }
 
 impl AliasProbe {
-    fn look_up_local(&self, state: &LocalState, service: &str) -> AliasTarget {
+    /// Returns a context with the token of the alias check.
+    fn context(&self) -> RequestContext {
+        let token = self.shared.core().check_token(&self.id);
+        RequestContext::with_token(token.and_then(|it| it.secret(&self.api)))
+    }
+
+    /// Looks up local checks, and omits the output of those that `permissions` may not read.
+    fn look_up_local(
+        &self,
+        state: &LocalState,
+        service: &str,
+        permissions: Option<&Permissions>,
+    ) -> AliasTarget {
         let checks: Vec<_> = if service.is_empty() {
             state.node_checks().collect()
         } else {
@@ -44,7 +59,18 @@ impl AliasProbe {
             let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
             local.check.id != self.id && !(is_alias && local.check.service_id.is_none())
         });
-        known_target(others.map(|local| &local.check))
+        let visible = others.map(|local| {
+            let needed = match &local.service_name {
+                Some(service) => Resource::Service.read(service.as_str()),
+                None => Resource::Node.read(self.shared.node_name.as_str()),
+            };
+            let mut check = aliased(&local.check);
+            if !permissions.is_some_and(|it| it.allows(needed)) {
+                check.output = "".into();
+            }
+            check
+        });
+        AliasTarget::Known(visible.collect())
     }
 
     async fn look_up_remote(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
@@ -52,11 +78,10 @@ impl AliasProbe {
         let Ok(name) = node.parse::<NodeName>() else {
             return unknown(format!("{node:?} is not a valid node name"));
         };
-        let token = self.shared.core().check_token(&self.id);
         // A stale read lets any server answer, so aliases keep working without a leader.
         let context = RequestContext {
             consistency: Consistency::Stale,
-            ..RequestContext::with_token(token.and_then(|it| it.secret(&self.api)))
+            ..self.context()
         };
         let subset = CatalogSubset::Checks(&name);
         let state = self.api.fetch_catalog(&context, subset).await;
@@ -79,12 +104,15 @@ impl AliasProbe {
 }
 
 fn known_target<'a>(checks: impl Iterator<Item = &'a Check>) -> AliasTarget {
-    let checks = checks.map(|check| AliasedCheck {
+    AliasTarget::Known(checks.map(aliased).collect())
+}
+
+fn aliased(check: &Check) -> AliasedCheck {
+    AliasedCheck {
         name: check.name.clone(),
         status: check.status,
         output: check.output.clone(),
-    });
-    AliasTarget::Known(checks.collect())
+    }
 }
 
 fn unknown_service(node: &str, service: &str) -> AliasTarget {

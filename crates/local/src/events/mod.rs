@@ -99,15 +99,15 @@ async fn receive_loop(
 
 /// Decodes a serf user event, and returns it if it is an event for this agent.
 fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
-    if !user_event.name.starts_with(EVENT_PREFIX) {
-        return None;
-    }
+    let name = user_event.name.strip_prefix(EVENT_PREFIX)?;
     let (event, filters) = decode(user_event)
         // This is logged only at debug level, since any member of the pool can send invalid events.
         .inspect_err(
             |error| tracing::debug!(name = %user_event.name, "ignoring an invalid event: {error}"),
         )
-        .ok()?;
+        .ok()
+        // A server authorizes the outer name, so the payload must not claim another.
+        .filter(|(event, _)| *event.name == *name)?;
     let state = local.state();
     let services = state.services().map(AsRef::as_ref);
     if !filters.matches_agent(local.node_name().as_str(), services) {

@@ -87,6 +87,13 @@ impl Step {
 }
 
 impl State {
+    /// Applies `step` to this private copy of the state, to show what later steps would find. A step
+    /// that fails changes nothing.
+    pub fn preview(&mut self, step: Step) {
+        let before = self.clone();
+        drop(apply(self, vec![step], &before, &mut Changes::default()));
+    }
+
     /// Returns the results that `steps` would have now, without changing the state.
     ///
     /// # Errors

@@ -115,9 +115,12 @@ impl<'a> ServiceHealth<'a> {
 
 impl Row for ServiceHealth<'_> {
     fn redact(&mut self, permissions: &Viewer) -> bool {
-        // If the fault is a node's, the output names that node, so hide it from a caller that may
-        // not read the node.
-        if !self.node.is_empty() && !can_read_node(permissions, &self.node) {
+        // The output names a node, or comes from a check on a node that is not known here.
+        let needed = match &*self.node {
+            "" => Resource::Node.read_all(),
+            node => Resource::Node.read(node),
+        };
+        if !permissions.would_allow(needed) {
             (self.output, self.node) = Default::default();
         }
         can_read_service(permissions, &self.name)

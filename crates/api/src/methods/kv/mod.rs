@@ -103,6 +103,12 @@ impl<'a> KeyRecord<'a> {
     }
 }
 
+/// Marks a list as filtered if the rules could hide a key with `prefix`. If the mark depended on the
+/// keys that exist, a caller could find their names one character at a time.
+fn mark_if_restricted(viewer: &Viewer, prefix: &str) {
+    viewer.allows(Resource::Key.read(prefix).for_tree());
+}
+
 impl Row for KeyRecord<'_> {
     fn redact(&mut self, permissions: &Viewer) -> bool {
         permissions.allows(Resource::Key.read(&self.key))
@@ -267,6 +273,11 @@ impl Read for List {
         vec![Resource::Key.access(Access::List, &self.0)]
     }
 
+    fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
+        mark_if_restricted(viewer, &self.0);
+        Ok(())
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![Entries::prefix_scope(&self.0)]
     }
@@ -315,6 +326,7 @@ impl Read for ListKeys {
     }
 
     fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
+        mark_if_restricted(viewer, &self.prefix);
         self.viewer = Some(viewer.clone());
         Ok(())
     }

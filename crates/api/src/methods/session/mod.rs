@@ -69,7 +69,12 @@ impl Write for Apply {
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match &self.operation {
             Some(Operation::Create(session)) => {
-                vec![Resource::Session.write(session.node.as_str())]
+                // Rules distinguish spellings that the catalog takes to be the same name.
+                let stored = state.catalog.node(&session.node).map(|it| &it.node.name);
+                let names = stored.into_iter().chain([&session.node]);
+                names
+                    .map(|it| Resource::Session.write(it.as_str()))
+                    .collect()
             }
             Some(Operation::Invalidate(id)) => Vec::from_iter(write_permission(*id, state)),
             None => Vec::new(),

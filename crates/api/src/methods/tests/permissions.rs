@@ -24,11 +24,12 @@ const FILTERED: &str = "Catalog.ListNodes Catalog.ListServices Catalog.ServiceLi
     Catalog.ServiceNodes Catalog.NodeServices Catalog.NodeServiceList Catalog.GatewayServices \
     Health.ServiceNodes Health.NodeChecks Health.ServiceChecks Health.ChecksInState \
     Coordinate.ListNodes KVS.List KVS.ListKeys Txn.Apply Txn.Read \
-    Session.Get Session.List Session.NodeSessions Session.Renew Session.TimeLeft \
+    Session.Get Session.List Session.NodeSessions Session.Renew \
     Internal.Failovers Internal.NodeInfo Internal.NodeDump Internal.ServiceDump \
     Internal.ServiceHealth Internal.NodeHealth Internal.Locks Internal.History \
     PreparedQuery.List PreparedQuery.Get PreparedQuery.Explain PreparedQuery.Execute \
-    PreparedQuery.ExecuteRemote ACL.PolicyResolve ACL.RoleResolve ACL.DryRunReport ACL.Login";
+    PreparedQuery.ExecuteRemote ACL.PolicyResolve ACL.RoleResolve ACL.DryRunReport ACL.Login \
+    ACL.TokenRead";
 
 /// Calls `method` with a request that is valid for every method. The request refers to the service
 /// `vault` on the node `safe`. The fields of `overrides` replace those of the request.
@@ -122,6 +123,8 @@ async fn every_method_has_a_rule() {
         expected
     );
     expected.extend(FILTERED.split_whitespace());
+    // The cluster has a management token, so nobody may bootstrap it.
+    expected.remove("ACL.BootstrapTokens");
     assert_eq!(
         methods_without("Permission denied", &fixture, "none").await,
         expected
@@ -192,7 +195,7 @@ async fn no_write_changes_a_forbidden_entry() {
         ("Session.Apply", "safe", Value::Null),
         (
             "Txn.Apply",
-            "vault",
+            "both",
             json!({"Ops": [{"Service": {"Verb": "delete", "Node": "safe", "Service": {"ID": "v"}}}]}),
         ),
     ] {

@@ -7,6 +7,8 @@
 
 mod record;
 
+use std::borrow::Cow;
+
 use self::record::{TxnError, TxnResult};
 pub use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
@@ -173,13 +175,17 @@ fn authorize_steps(
     permissions: &Permissions,
     state: &State,
 ) -> Result<Vec<Step>, TxnFailures> {
-    let mut failures = Vec::new();
+    let (mut failures, mut state) = (Vec::new(), Cow::Borrowed(state));
     for (position, step) in steps
         .iter_mut()
         .enumerate()
         .filter(|_| permissions.accessor.is_some())
     {
-        let Err(refusal) = permissions.require(&step_permissions(step, state)) else {
+        let Err(refusal) = permissions.require(&step_permissions(step, &state)) else {
+            // This step may create or move the entry whose owner a later step needs.
+            if matches!(step, Step::Catalog(_)) && step.verb().is_write() {
+                state.to_mut().preview(step.clone());
+            }
             continue;
         };
         match (step.verb(), step) {

@@ -284,7 +284,8 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
             .await?;
         // The registration may replace another service, or take over the ID of another's check.
         call.authorize_owner(Some(&definition.service.id)).await?;
-        for id in definition.checks.iter().filter_map(|it| it.id.as_ref()) {
+        // The registration itself rejects an invalid ID.
+        for id in &definition.check_ids().unwrap_or_default() {
             call.authorize_check(id).await?;
         }
         definition.token = call.own_token.clone();

@@ -1,0 +1,171 @@
+//! Indirect ways to a name that a token may not access.
+
+use super::*;
+
+async fn send(agent: &Server, token: &Granted, line: &str, body: Value) -> u16 {
+    call(agent, &token.secret, line, &body.to_string())
+        .await
+        .status
+}
+
+#[tokio::test]
+async fn other_spelling_does_not_evade_a_deny_rule() {
+    let (_cluster, client) = start(1, "").await;
+    let token = grant(
+        &client,
+        "node:write:* service:write:* service:deny:pay session:write:* session:deny:c1",
+    )
+    .await;
+    for (name, expected) in [("Pay", 403), ("Shop", 200)] {
+        let body = json!({"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": name}});
+        assert_eq!(
+            send(&client, &token, "PUT /v1/catalog/register", body).await,
+            expected
+        );
+    }
+    assert_eq!(
+        send(
+            &client,
+            &token,
+            "PUT /v1/session/create",
+            json!({"Node": "C1"})
+        )
+        .await,
+        403
+    );
+}
+
+#[tokio::test]
+async fn service_neither_takes_nor_reads_the_check_of_another() {
+    const REGISTER: &str = "PUT /v1/agent/service/register";
+    let (_cluster, client) = start(1, "").await;
+    let check = json!({"TTL": "1h"});
+    manage(
+        &client,
+        REGISTER,
+        json!({"Name": "web", "Checks": [check, check]}),
+    )
+    .await;
+    manage(
+        &client,
+        "PUT /v1/agent/check/fail/service:web:1?note=private",
+        Value::Null,
+    )
+    .await;
+    manage(
+        &client,
+        "PUT /v1/agent/check/pass/service:web:2",
+        Value::Null,
+    )
+    .await;
+    let token = grant(&client, "service:write:api").await;
+    // The default ID of this check is that of the first check of `web`.
+    assert_eq!(
+        send(
+            &client,
+            &token,
+            REGISTER,
+            json!({"ID": "web:1", "Name": "api", "Check": check})
+        )
+        .await,
+        403
+    );
+
+    let alias = json!({"Name": "api", "Check": {"AliasService": "web"}});
+    assert_eq!(send(&client, &token, REGISTER, alias).await, 200);
+    let checks = async || {
+        call(&client, &token.secret, "GET /v1/agent/checks", "")
+            .await
+            .text()
+    };
+    wait_until(async || checks().await.contains("Aliased check")).await;
+    assert!(!checks().await.contains("private"));
+}
+
+#[tokio::test]
+async fn each_step_of_a_transaction_is_authorized_after_the_steps_before_it() {
+    let (_cluster, client) = start(1, "").await;
+    let id = new_id();
+    let entry = json!({"ID": id, "Node": "a", "Address": "10.0.0.1", "Service": {"Service": "db"}});
+    manage(&client, "PUT /v1/catalog/register", entry).await;
+    let check = |node, service| json!({"Check": {"Verb": "set", "Check": {"Node": node, "CheckID": "c", "Name": "c", "ServiceID": service}}});
+    let add = json!({"Service": {"Verb": "set", "Node": "a", "Service": {"ID": "web", "Service": "web"}}});
+    let web = grant(&client, "service:write:web").await;
+    assert_eq!(
+        send(
+            &client,
+            &web,
+            "PUT /v1/txn",
+            json!([add, check("a", "web")])
+        )
+        .await,
+        200
+    );
+
+    let rename =
+        json!({"Node": {"Verb": "set", "Node": {"ID": id, "Node": "b", "Address": "10.0.0.1"}}});
+    let nodes = grant(&client, "node:write:* service:write:web").await;
+    let reply = call(
+        &client,
+        &nodes.secret,
+        "PUT /v1/txn",
+        &json!([rename, check("b", "db")]).to_string(),
+    )
+    .await;
+    assert!(
+        reply.status == 409 && reply.text().contains("'service:write'"),
+        "{}",
+        reply.text()
+    );
+}
+
+#[tokio::test]
+async fn nothing_hints_at_hidden_rows() {
+    let (cluster, client) = start(1, "").await;
+    manage(&client, "PUT /v1/kv/hidden/a", json!(1)).await;
+    let entry = json!({"Node": "vm", "Address": "10.0.0.1", "NodeMeta": {"rack": "a"}, "Service": {"Service": "db"},
+        "Check": {"Name": "c", "ServiceID": "db", "Status": "critical", "Output": "private"}});
+    manage(&client, "PUT /v1/catalog/register", entry).await;
+    let token = grant(&client, "service:read:db").await;
+    for agent in [&cluster.servers[0], &client] {
+        let get =
+            async |path: &str| call(agent, &token.secret, &format!("GET /v1/{path}"), "").await;
+        for path in [
+            "kv/hidden/%?keys",
+            "kv/hidden/%?recurse",
+            "catalog/nodes?node-meta=rack:%",
+        ] {
+            let (hit, miss) = (
+                get(&path.replace('%', "a")).await,
+                get(&path.replace('%', "b")).await,
+            );
+            let header = "X-Consul-Results-Filtered-By-ACLs";
+            assert_eq!(
+                (hit.status, hit.header(header)),
+                (miss.status, miss.header(header)),
+                "{path}"
+            );
+        }
+        let overview = get("internal/ui/overview/services").await.text();
+        assert!(
+            overview.contains("db") && !overview.contains("private"),
+            "{overview}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn rate_limit_of_the_servers_is_not_an_outage() {
+    let limit = r#"-hcl=limits { request_limits { mode = "enforcing" read_rate = 5 } }"#;
+    let flag = acl_flag(r#"down_policy = "allow""#);
+    let cluster = TestCluster::start_with(1, &[&flag, limit]).await;
+    let client = cluster.client_with("c1", 9, &[&flag]);
+    wait_until_ready(&client).await;
+    wait_until(async || {
+        let requests = [(); 20].map(|()| call(&client, UNKNOWN, "GET /v1/agent/self", ""));
+        let replies = futures_util::future::join_all(requests).await;
+        assert!(replies.iter().all(|it| it.status == 403));
+        replies.iter().any(|it| it.text().contains("rate limit"))
+    })
+    .await;
+}
