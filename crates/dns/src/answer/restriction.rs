@@ -121,9 +121,13 @@ impl Filter {
     ) -> (Option<View<ServiceView>>, bool) {
         let Visibility { services, nodes } = &self.restriction.visibility;
         let Some(source) = view.as_ref().and_then(|it| it.as_ref()) else {
-            // On a client agent, the servers have hidden the service already.
+            // On a client agent, the servers have hidden the service already, by its name or by the
+            // nodes of its instances.
             let is_readable = services.allows(str::from_utf8(folded).unwrap_or_default());
-            return (None, self.note(!(is_readable && nodes.allows_any())));
+            return (
+                None,
+                self.note(!is_readable || self.restriction.hides_nodes),
+            );
         };
         if !services.allows(source.name.as_str()) {
             return (None, self.note(true));

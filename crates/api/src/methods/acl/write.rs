@@ -17,8 +17,9 @@ use herald_types::RequestContext;
 use super::read::is_live;
 use super::{Methods, ObjectRequest, SetRequest, is_replicated};
 use crate::MethodError;
+use crate::datacenters::PRIMARY_TIMEOUT;
 use crate::method::Write;
-use crate::server::Server;
+use crate::server::{Server, any_changed};
 use crate::wire::{Encoded, encode};
 
 /// Maximum size of one object, in bytes.
@@ -91,7 +92,8 @@ impl<T: Methods> Write for Set<T> {
         if old.is_none() && !is_new && !is_named {
             return Err(invalid(T::KIND, not_found(T::KIND, &id)));
         }
-        let prepared = object.prepare(old.as_ref(), &state.acl);
+        wait_for_links(server, &object, old.as_ref()).await;
+        let prepared = object.prepare(old.as_ref(), &server.reader.state().acl);
         prepared.map_err(|reason| invalid(T::KIND, reason))?;
         if let Some(method) = (&object as &dyn Any).downcast_ref() {
             let checked = check_auth_method(method, server).await;
@@ -104,6 +106,25 @@ impl<T: Methods> Write for Set<T> {
         };
         store(server, context, (object, mode), Vec::new()).await
     }
+}
+
+/// Gives replication time to deliver a policy or role that a local token links to. The caller may
+/// just have created it, through this server, in the primary datacenter.
+async fn wait_for_links<T: Methods>(server: &Server, object: &T, old: Option<&T>) {
+    if server.config.access.remote_primary().is_none() {
+        return;
+    }
+    let mut watchers = [server.reader.watch(&Acl::rules_scope().into())];
+    let lacks_link = || {
+        let prepared = object.clone().prepare(old, &server.reader.state().acl);
+        prepared.is_err_and(|reason| reason.starts_with("No such ACL"))
+    };
+    let replicated = async {
+        while lacks_link() {
+            any_changed(&mut watchers).await;
+        }
+    };
+    drop(tokio::time::timeout(PRIMARY_TIMEOUT, replicated).await);
 }
 
 /// Creates a token with the permissions and the expiry time of another.
