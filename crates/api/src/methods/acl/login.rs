@@ -88,6 +88,11 @@ impl Write for Bootstrap {
             .flatten()
             .and_then(|it| it.trim().parse().ok())
             .map(Index);
+        // Anyone can call this method, so a hopeless attempt must not reach the Raft log.
+        let done = server.reader.peek(|it| it.acl.bootstrap_index());
+        if let Some(index) = done.filter(|it| Some(*it) != reset) {
+            return Err(AccessDenied::Refused(AclError::Bootstrapped(index.0).to_string()).into());
+        }
         let mut operations = server.reader.peek(|it| missing_builtins(&it.acl));
         // A configured management token closes the bootstrap, even if it is not stored yet.
         operations.extend(

@@ -122,6 +122,7 @@ async fn every_method_has_a_rule() {
         methods_without("ACL not found", &fixture, "unknown").await,
         expected
     );
+    assert_eq!(fixture.service.api.reader().applied(), applied);
     expected.extend(FILTERED.split_whitespace());
     // The cluster has a management token, so nobody may bootstrap it.
     expected.remove("ACL.BootstrapTokens");
@@ -129,7 +130,6 @@ async fn every_method_has_a_rule() {
         methods_without("Permission denied", &fixture, "none").await,
         expected
     );
-    assert_eq!(fixture.service.api.reader().applied(), applied);
 }
 
 #[tokio::test]
