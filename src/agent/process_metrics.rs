@@ -39,11 +39,10 @@ pub(super) fn register(metrics: &Metrics) {
         "Total user and system CPU time in seconds",
         cpu_seconds,
     );
-    let start = start_seconds();
     metrics.register_standard_gauge(
         "process_start_time_seconds",
         "Start time of the process in seconds since the Unix epoch",
-        move || start,
+        start_seconds,
     );
 }
 
