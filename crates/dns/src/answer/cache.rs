@@ -7,7 +7,7 @@
 //! **Invariant**: the cache holds at most 65,536 slots. The slot of a name that was removed from
 //! the catalog is dropped when the name is next looked up, or when a new entry needs its place.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::Guard;
 
@@ -31,6 +31,29 @@ struct Entry<V> {
     key: Box<[u8]>,
     slot: Arc<Slot<V>>,
     ttl: u32,
+    decision: Decision<V>,
+}
+
+/// The current view of a name, with its cached TTL and access decision.
+pub(crate) type Found<'a, V> = (View<V>, u32, &'a mut Decision<V>);
+
+/// How much of one view the DNS token may read. The cache is cleared when that token changes.
+#[derive(Debug, smart_default::SmartDefault)]
+pub(crate) struct Decision<V> {
+    /// The view that was evaluated. A weak reference keeps its address unique without keeping its
+    /// records in memory.
+    #[default(Weak::new())]
+    source: Weak<V>,
+    #[default(Visible::Nothing)]
+    visible: Visible<V>,
+}
+
+/// The readable part of a view.
+#[derive(Debug)]
+pub(crate) enum Visible<V> {
+    All,
+    Part(Arc<V>),
+    Nothing,
 }
 
 /// Slots by ASCII-lowercased name. Allocates nothing until the first insert.
@@ -57,42 +80,49 @@ impl<V> SlotCache<V> {
         self.entries = Vec::new();
     }
 
-    /// Returns the view and TTL for `key`. On a cache miss, calls `find` to get the name's slot and
-    /// TTL. Returns `None` if there is no such name.
+    /// Looks up `key`. On a cache miss, calls `find` to get the name's slot and TTL. Returns `None`
+    /// if there is no such name.
     pub(crate) fn view(
         &mut self,
         key: &[u8],
         find: impl FnOnce() -> Option<(Arc<Slot<V>>, u32)>,
-    ) -> Option<(View<V>, u32)> {
+    ) -> Option<Found<'_, V>> {
         let hash = hash(self.seed, key);
+        let (position, view) = self.load(hash, key).or_else(|| {
+            let (slot, ttl) = find()?;
+            // The name may have been removed since `find` returned its slot.
+            let view = Some(slot.load()).filter(|view| view.is_some())?;
+            let entry = Entry {
+                hash,
+                key: key.into(),
+                slot,
+                ttl,
+                decision: Decision::default(),
+            };
+            Some((self.insert(entry), view))
+        })?;
+        let entry = self.entries.get_mut(position)?.as_mut()?;
+        entry.slot.mark_used();
+        Some((view, entry.ttl, &mut entry.decision))
+    }
+
+    /// Returns the position and the current view of a cached name.
+    #[inline]
+    fn load(&mut self, hash: u64, key: &[u8]) -> Option<(usize, View<V>)> {
         let start = self.set_start(hash);
-        let ways = self.entries.get_mut(start..start + WAYS);
-        for way in ways.into_iter().flatten() {
+        for (position, way) in (start..).zip(self.entries.get_mut(start..start + WAYS)?) {
             let Some(entry) = way else { continue };
             if entry.hash == hash && *entry.key == *key {
                 let view = entry.slot.load();
                 if view.is_some() {
-                    entry.slot.mark_used();
-                    return Some((view, entry.ttl));
+                    return Some((position, view));
                 }
                 // The name was removed. It may have been registered again with a new slot.
                 *way = None;
                 break;
             }
         }
-        let (slot, ttl) = find()?;
-        let view = slot.load();
-        // The name may have been removed since `find` returned its slot.
-        if view.is_some() {
-            slot.mark_used();
-            self.insert(Entry {
-                hash,
-                key: key.into(),
-                slot,
-                ttl,
-            });
-        }
-        view.is_some().then_some((view, ttl))
+        None
     }
 
     /// Returns the index of the first entry of the set that `hash` belongs to.
@@ -103,29 +133,26 @@ impl<V> SlotCache<V> {
         usize::try_from(hash & mask).unwrap_or(0) * WAYS
     }
 
-    fn insert(&mut self, entry: Entry<V>) {
+    /// Stores `entry`, and returns its position.
+    fn insert(&mut self, entry: Entry<V>) -> usize {
         // A slot whose name was removed counts as free, so it is reused before the table grows.
-        let is_free = |way: &&mut Option<Entry<V>>| {
-            way.as_ref().is_none_or(|entry| entry.slot.load().is_none())
-        };
-        loop {
+        let is_free =
+            |way: &Option<Entry<V>>| way.as_ref().is_none_or(|entry| entry.slot.load().is_none());
+        let position = loop {
             let start = self.set_start(entry.hash);
-            let ways = self.entries.get_mut(start..start + WAYS);
-            if let Some(way) = ways.into_iter().flatten().find(is_free) {
-                *way = Some(entry);
-                return;
+            let ways = self.entries.get(start..start + WAYS).unwrap_or_default();
+            if let Some(way) = ways.iter().position(is_free) {
+                break start + way;
             }
-            if self.entries.len() < MAX_SLOTS {
-                self.grow();
-                continue;
+            if self.entries.len() == MAX_SLOTS {
+                // The table is at its maximum size and the set is full: evict round-robin.
+                self.victim = (self.victim + 1) % WAYS;
+                break start + self.victim;
             }
-            // The table is at its maximum size and the set is full: evict round-robin.
-            self.victim = (self.victim + 1) % WAYS;
-            if let Some(way) = self.entries.get_mut(start + self.victim) {
-                *way = Some(entry);
-            }
-            return;
-        }
+            self.grow();
+        };
+        self.entries[position] = Some(entry);
+        position
     }
 
     fn grow(&mut self) {
@@ -142,6 +169,30 @@ impl<V> SlotCache<V> {
                 *way = Some(entry);
             }
         }
+    }
+}
+
+impl<V> Decision<V> {
+    /// Returns the visible part of `view`, and sets `is_filtered` unless that is all of it. Calls
+    /// `evaluate` if the view has changed since the last call.
+    #[inline]
+    pub(crate) fn apply(
+        &mut self,
+        view: View<V>,
+        is_filtered: &mut bool,
+        evaluate: impl FnOnce(&V) -> Visible<V>,
+    ) -> Option<View<V>> {
+        let source = view.as_ref()?;
+        if Arc::as_ptr(source) != self.source.as_ptr() {
+            (self.source, self.visible) = (Arc::downgrade(source), evaluate(source));
+        }
+        let part = match &self.visible {
+            Visible::All => return Some(view),
+            Visible::Part(part) => Some(Guard::from_inner(Some(Arc::clone(part)))),
+            Visible::Nothing => None,
+        };
+        *is_filtered = true;
+        part
     }
 }
 

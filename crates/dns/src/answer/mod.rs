@@ -85,7 +85,7 @@ impl Responder {
             sources.partial_answer_log,
         );
         state.datacenters = sources.datacenters;
-        state.filter = settings.access.filter();
+        state.reset(&settings);
         Self {
             latest_settings: arc_swap::Cache::new(sources.settings),
             settings,
@@ -111,10 +111,8 @@ impl Responder {
         results: Option<&UpstreamResults>,
     ) -> Action {
         if !Arc::ptr_eq(self.latest_settings.load(), &self.settings) {
-            // The caches hold TTLs from the old settings, so drop them.
             self.settings = Arc::clone(self.latest_settings.load());
-            self.state.services.clear();
-            self.state.filter = self.settings.access.filter();
+            self.state.reset(&self.settings);
             self.remotes.clear();
         }
         self.remotes.refresh();

@@ -3,21 +3,16 @@
 //! A hidden name is answered like a missing one, plus the extended error Prohibited (RFC 8914
 //! §4.19). A name that is not readable gets that error whether or not it exists.
 //!
-//! None of this runs if the token may read everything.
+//! None of this runs if the token may read everything. Otherwise, a worker evaluates the rules once
+//! for each view, and keeps the decision in its cache of slots.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arc_swap::Guard;
+use herald_store::catalog::index::{NodeView, ServiceView};
+use herald_types::{NodeName, ServiceName, Visibility};
 
-use herald_store::catalog::index::ServiceView;
-use herald_types::{ServiceName, Visibility};
-
-use super::cache::View;
-
-/// The cache of filtered views is emptied at this size.
-const MAX_FILTERED_VIEWS: usize = 4_096;
+use super::cache::{Found, View, Visible};
 
 /// What DNS may reveal.
 #[derive(Clone, Debug, Default)]
@@ -40,14 +35,6 @@ pub struct Restriction {
     has_logged: AtomicBool,
 }
 
-/// One worker's use of a [`Restriction`].
-#[derive(Debug)]
-pub(crate) struct Filter {
-    restriction: Arc<Restriction>,
-    /// Each service's last view, with the result of filtering it.
-    views: HashMap<ServiceName, (Arc<ServiceView>, Option<Arc<ServiceView>>)>,
-}
-
 impl Access {
     /// Reveals only the names in `visibility`, or all for `None`.
     pub fn new(visibility: Option<Visibility>) -> Self {
@@ -60,16 +47,20 @@ impl Access {
         })
     }
 
-    /// Returns the filter for one worker, unless everything is visible.
-    pub(crate) fn filter(&self) -> Option<Filter> {
-        let restriction = match self {
-            Self::All => return None,
-            Self::Only(restriction) => Arc::clone(restriction),
-            Self::Unavailable => Arc::default(),
-        };
-        Some(Filter {
-            restriction,
-            views: HashMap::new(),
+    /// Returns the restriction, unless everything is visible.
+    pub(crate) fn restriction(&self) -> Option<Arc<Restriction>> {
+        match self {
+            Self::All => None,
+            Self::Only(restriction) => Some(Arc::clone(restriction)),
+            Self::Unavailable => Some(Arc::default()),
+        }
+    }
+
+    /// Returns whether an instance of `service` on `node` is hidden.
+    pub(crate) fn hides(&self, service: &ServiceName, node: &NodeName) -> bool {
+        self.restriction().is_some_and(|it| {
+            let Visibility { services, nodes } = &it.visibility;
+            !(services.allows(service.as_str()) && nodes.allows(node.as_str()))
         })
     }
 
@@ -110,71 +101,77 @@ impl Access {
     }
 }
 
-impl Filter {
-    /// Returns the visible part of the service that a query names as `folded`, and whether anything
-    /// is hidden.
-    #[cold]
+impl Restriction {
+    /// Returns the visible part of the service that a query names as `folded`, with its TTL. Sets
+    /// `is_filtered` if anything is hidden.
+    #[inline]
     pub(crate) fn service(
-        &mut self,
+        &self,
         folded: &[u8],
-        view: Option<View<ServiceView>>,
-    ) -> (Option<View<ServiceView>>, bool) {
-        let Visibility { services, nodes } = &self.restriction.visibility;
-        let Some(source) = view.as_ref().and_then(|it| it.as_ref()) else {
+        found: Option<Found<'_, ServiceView>>,
+        is_filtered: &mut bool,
+    ) -> Option<(View<ServiceView>, u32)> {
+        let Some((view, ttl, decision)) = found else {
             // On a client agent, the servers have hidden the service already, by its name or by the
             // nodes of its instances.
-            let is_readable = services.allows(str::from_utf8(folded).unwrap_or_default());
-            return (
-                None,
-                self.note(!is_readable || self.restriction.hides_nodes),
-            );
+            *is_filtered |= self.hides_service(as_text(folded)) || self.note(self.hides_nodes);
+            return None;
         };
-        if !services.allows(source.name.as_str()) {
-            return (None, self.note(true));
-        } else if !self.restriction.hides_nodes {
-            return (view, false);
-        }
-        let cached = self
-            .views
-            .get(&source.name)
-            .filter(|(it, _)| Arc::ptr_eq(it, source));
-        let visible = if let Some((_, visible)) = cached {
-            visible.clone()
-        } else {
-            let visible = source
-                .filtered(|it| nodes.allows(it.node.name.as_str()))
-                .map(Arc::new);
-            if self.views.len() >= MAX_FILTERED_VIEWS {
-                self.views.clear();
+        let visible = decision.apply(view, is_filtered, |it| self.evaluate_service(it))?;
+        Some((visible, ttl))
+    }
+
+    /// Like [`Restriction::service`], for a node.
+    #[inline]
+    pub(crate) fn node(
+        &self,
+        folded: &[u8],
+        found: Option<Found<'_, NodeView>>,
+        is_filtered: &mut bool,
+    ) -> Option<View<NodeView>> {
+        let Some((view, _, decision)) = found else {
+            *is_filtered |= self.hides_node(as_text(folded));
+            return None;
+        };
+        // Rules apply to the name as it was registered.
+        decision.apply(view, is_filtered, |node| {
+            if self.hides_node(node.name.as_str()) {
+                Visible::Nothing
+            } else {
+                Visible::All
             }
-            self.views
-                .insert(source.name.clone(), (Arc::clone(source), visible.clone()));
-            visible
-        };
-        let hides = visible
-            .as_ref()
-            .is_none_or(|it| it.all.registered() < source.all.registered());
-        (
-            visible.map(|it| Guard::from_inner(Some(it))),
-            self.note(hides),
-        )
+        })
+    }
+
+    #[cold]
+    fn evaluate_service(&self, service: &ServiceView) -> Visible<ServiceView> {
+        if self.hides_service(service.name.as_str()) {
+            return Visible::Nothing;
+        } else if !self.hides_nodes {
+            return Visible::All;
+        }
+        match service.filtered(|it| !self.hides_node(it.node.name.as_str())) {
+            Some(part) if part.all.registered() == service.all.registered() => Visible::All,
+            Some(part) => Visible::Part(Arc::new(part)),
+            None => Visible::Nothing,
+        }
     }
 
     /// Returns whether the node `name` is hidden.
     #[cold]
     pub(crate) fn hides_node(&self, name: &str) -> bool {
-        self.note(!self.restriction.visibility.nodes.allows(name))
+        self.note(!self.visibility.nodes.allows(name))
     }
 
     /// Returns whether the service `name` is hidden.
     #[cold]
     pub(crate) fn hides_service(&self, name: &str) -> bool {
-        self.note(!self.restriction.visibility.services.allows(name))
+        self.note(!self.visibility.services.allows(name))
     }
 
     /// Logs the first time that something `is_hidden`, and returns that argument.
     fn note(&self, is_hidden: bool) -> bool {
-        let has_logged = &self.restriction.has_logged;
+        let has_logged = &self.has_logged;
         if is_hidden
             && !has_logged.load(Ordering::Relaxed)
             && !has_logged.swap(true, Ordering::Relaxed)
@@ -186,4 +183,9 @@ impl Filter {
         }
         is_hidden
     }
+}
+
+/// Returns a name from a query as text. One that is not UTF-8 matches only the empty prefix.
+fn as_text(folded: &[u8]) -> &str {
+    str::from_utf8(folded).unwrap_or_default()
 }

@@ -20,12 +20,12 @@ use herald_store::catalog::index::{NodeView, ServiceView};
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Datacenter, Failover};
 
-use super::cache::{SlotCache, View};
+use super::cache::{Found, SlotCache, View};
 use super::instances::random::Random;
 use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
 use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
-use super::restriction::Filter;
+use super::restriction::Restriction;
 use crate::config::settings::Settings;
 use crate::upstream::remote_dc::Datacenters;
 use crate::upstream::{LookupMiss, UpstreamResults};
@@ -39,7 +39,7 @@ use crate::wire::name::{DottedName, Name};
 pub(crate) struct WorkerState {
     pub(crate) query: QueryState,
     pub(crate) catalog: Reader,
-    pub(crate) services: SlotCache<ServiceView>,
+    services: SlotCache<ServiceView>,
     nodes: SlotCache<NodeView>,
     pub(crate) random: Random,
     pub(crate) scratch: Scratch,
@@ -61,7 +61,7 @@ pub(crate) struct WorkerState {
     /// The remote datacenters, and each service's list of datacenters to fail over to.
     pub(crate) datacenters: Datacenters,
     /// Hides what the DNS token may not read. The servers of a remote datacenter do that themselves.
-    pub(crate) filter: Option<Filter>,
+    pub(crate) restriction: Option<Arc<Restriction>>,
 }
 
 /// What a worker has found out about its current query. It is reset as a whole for each query.
@@ -224,7 +224,7 @@ impl WorkerState {
             saved_query: Vec::new(),
             negative_cache: None,
             datacenters: Datacenters::default(),
-            filter: None,
+            restriction: None,
             catalog,
             services: SlotCache::new(random.next_u64()),
             nodes: SlotCache::new(random.next_u64()),
@@ -236,6 +236,13 @@ impl WorkerState {
             log_throttle: LogThrottle::new(partial_answer_log),
             unencodable,
         }
+    }
+
+    /// Switches to `settings`, and drops the TTLs and access decisions of the previous ones.
+    pub(crate) fn reset(&mut self, settings: &Settings) {
+        self.services.clear();
+        self.nodes.clear();
+        self.restriction = settings.access.restriction();
     }
 
     /// Looks up a service and its TTL by lowercased name. A label that contains a dot (`a\.b`)
@@ -259,16 +266,15 @@ impl WorkerState {
         let found = self.services.view(folded, || {
             Some((dns.service(folded)?, settings.service_ttls.get(folded)))
         });
-        if found.is_none() && self.catalog_mode != CatalogMode::Complete {
+        let is_missing = found.is_none();
+        let visible = match &self.restriction {
+            None => found.map(|(view, ttl, _)| (view, ttl)),
+            Some(restriction) => restriction.service(folded, found, &mut self.query.is_filtered),
+        };
+        if is_missing && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Service));
         }
-        let Some(filter) = &mut self.filter else {
-            return found;
-        };
-        let (view, ttl) = found.unzip();
-        let (visible, is_filtered) = filter.service(folded, view);
-        self.query.is_filtered |= is_filtered;
-        visible.zip(ttl)
+        visible
     }
 
     /// Looks up a node by lowercased name.
@@ -282,11 +288,12 @@ impl WorkerState {
         let dns = self.catalog.dns();
         // The cache also stores a TTL, which is used only for services, so nodes store 0.
         let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
-        if found.is_none() && self.catalog_mode != CatalogMode::Complete {
+        let is_missing = found.is_none();
+        let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
+        if is_missing && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Node));
         }
-        let view = found.map(|(view, _)| view);
-        view.filter(|it| !hides_node(self.filter.as_ref(), Some(it), folded, &mut self.query))
+        visible
     }
 
     /// Looks up the node named by the labels in `wire`. If there is no such node, returns the RCODE
@@ -299,17 +306,11 @@ impl WorkerState {
             || was_resolved(&self.resolved_names, |key| is_node(key, folded));
         // An outdated view must not be served, so treat it as a miss.
         let find = || Some((dns.node(folded)?, 0));
-        let view = is_usable
-            .then(|| self.nodes.view(folded, find))
-            .flatten()
-            .map(|(view, _)| view);
-        let is_hidden = hides_node(self.filter.as_ref(), view.as_ref(), folded, &mut self.query);
-        if let Some(view) = view {
-            return if is_hidden {
-                Err(Rcode::NxDomain)
-            } else {
-                Ok(view)
-            };
+        let found = is_usable.then(|| self.nodes.view(folded, find)).flatten();
+        let exists = found.is_some();
+        let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
+        if exists {
+            return visible.ok_or(Rcode::NxDomain);
         }
         let rcode = if dns.is_node_suffix(folded) {
             Rcode::NoError
@@ -336,9 +337,9 @@ impl WorkerState {
         }
         // No extended error here: it would reveal that the address has an owner.
         owner.filter(|owner| {
-            self.filter.as_ref().is_none_or(|filter| match owner {
-                AddressOwner::Node(name) => !filter.hides_node(name.as_str()),
-                AddressOwner::Service(name) => !filter.hides_service(name.as_str()),
+            self.restriction.as_ref().is_none_or(|it| match owner {
+                AddressOwner::Node(name) => !it.hides_node(name.as_str()),
+                AddressOwner::Service(name) => !it.hides_service(name.as_str()),
             })
         })
     }
@@ -414,20 +415,18 @@ impl WorkerState {
     }
 }
 
-/// Returns whether `filter` hides the node that a query names as `folded`, and notes that in `query`.
-/// Rules apply to the name as it was registered, if there is a `view`.
-fn hides_node(
-    filter: Option<&Filter>,
-    view: Option<&View<NodeView>>,
+/// Returns the node that was `found` for the name `folded`, unless `restriction` hides it.
+#[inline]
+fn visible_node(
+    restriction: Option<&Restriction>,
     folded: &[u8],
+    found: Option<Found<'_, NodeView>>,
     query: &mut QueryState,
-) -> bool {
-    let Some(filter) = filter else { return false };
-    let registered = view.and_then(|it| it.as_deref()).map(|it| it.name.as_str());
-    let is_hidden =
-        filter.hides_node(registered.unwrap_or_else(|| str::from_utf8(folded).unwrap_or_default()));
-    query.is_filtered |= is_hidden;
-    is_hidden
+) -> Option<View<NodeView>> {
+    match restriction {
+        None => found.map(|(view, ..)| view),
+        Some(restriction) => restriction.node(folded, found, &mut query.is_filtered),
+    }
 }
 
 fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {

@@ -174,6 +174,15 @@ impl ServiceQuestion<'_> {
         node: &NodeEntry,
         instance: &Instance,
     ) -> Result<Arc<InstanceView>, String> {
+        // The servers of a remote datacenter have applied the token already.
+        if !self.settings.is_remote
+            && self
+                .settings
+                .access
+                .hides(&instance.service.name, &node.node.name)
+        {
+            return Err("hidden: the agent's DNS token may not read it".to_owned());
+        }
         let is_missing = |tag: &&String| !instance.service.has_tag(tag);
         if let Some(missing) = self.service.tags.iter().find(is_missing) {
             let tags = instance.service.tags.join(", ");

@@ -174,10 +174,10 @@ impl Primary {
         }
         let published = origin(&self.0.reader.state(), settings);
         // The zone may still be the one from before ACLs were enabled, or from before the DNS token
-        // was deleted.
-        let is_current = |(_, origin): &(Serial, Origin)| match settings.access {
+        // was changed or deleted.
+        let is_current = |(_, origin): &(Serial, Origin)| match &settings.access {
             Access::All => true,
-            Access::Only(_) => origin.settings.visibility.is_some(),
+            Access::Only(own) => origin.settings.visibility.as_ref() == Some(&own.visibility),
             Access::Unavailable => false,
         };
         let Some((serial, origin)) = published.filter(is_current) else {
