@@ -14,7 +14,7 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
 use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
-use herald_types::{Datacenter, MemberStatus};
+use herald_types::MemberStatus;
 
 use super::leave::RaftMembership;
 use super::pools::set_tag;
@@ -23,6 +23,8 @@ use crate::config::Config;
 /// How often DNS is told the time of the last contact with the leader. This interval is much
 /// shorter than the age at which an answer counts as stale.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the operation kinds of the Raft servers are checked, if no member changes.
+const KIND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long startup waits for a server that bootstraps alone to become the leader.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -81,14 +83,22 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
 /// Restricts writes to the kinds of Raft log operation that every server of the datacenter can
 /// apply. The kinds are numbered, and each server advertises in gossip the newest kind that it
 /// knows.
-pub(super) fn track_supported_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
-    let (lan, api) = (lan.clone(), api.clone());
+pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &Tasks) {
     let mut changed = lan.members_changed();
+    let (lan, raft, api) = (lan.clone(), raft.clone(), api.clone());
+    let update = move || {
+        let kind = leader::newest_kind(api.datacenter(), &raft.status(), &lan.members());
+        api.set_max_operation_kind(kind);
+    };
     // Set the newest allowed kind before returning, so that it applies to the first client write.
-    api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
+    update();
     tasks.spawn(async move {
-        while changed.changed().await.is_ok() {
-            api.set_max_operation_kind(leader::newest_kind(&datacenter, &lan.members()));
+        // The Raft status changes with every write, so its servers are polled instead.
+        while !matches!(
+            tokio::time::timeout(KIND_POLL_INTERVAL, changed.changed()).await,
+            Ok(Err(_))
+        ) {
+            update();
         }
     });
 }

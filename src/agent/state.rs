@@ -116,7 +116,7 @@ pub(super) async fn open(
         leader::start_zone(zone, lan.clone(), reader.clone(), &raft, tasks);
     }
     servers::start(config, lan, &raft, tasks).await;
-    servers::track_supported_kinds(config.identity.datacenter.clone(), lan, &api, tasks);
+    servers::track_supported_kinds(lan, &raft, &api, tasks);
     elections::announce(lan, &raft, tasks);
     streaming::spawn_warnings(lan, tasks);
     Ok(StateHandles {

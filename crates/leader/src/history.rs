@@ -92,6 +92,11 @@ mod tests {
             &status,
             &[upgraded(1), upgraded(2), server(3, 0)]
         ));
+        // Ordinary writes ignore such a server, since its claim is unverified.
+        let newest = |members: &[_]| crate::newest_kind(&"dc1".parse().unwrap(), &status, members);
+        let old = |number| with_tag(server(number, 0), "cmd", "1");
+        assert_eq!(newest(&[upgraded(1), upgraded(2), old(3)]), KIND_LEAD);
+        assert_eq!(newest(&[upgraded(1), old(2)]), 1);
         // There is no cluster yet.
         assert!(!all_can_apply(
             KIND_LEAD,

@@ -70,11 +70,20 @@ impl MemberSource for Arc<[Member]> {
 /// Returns the newest operation kind that every server of a datacenter can apply. A kind is the
 /// number of an operation type in the Raft log; later releases add higher numbers. Failed servers
 /// are included, since they may come back.
-pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
+pub fn newest_kind(datacenter: &Datacenter, status: &Status, members: &[Member]) -> u16 {
+    // Any holder of the gossip key can claim to be an old server. That must not block writes, such
+    // as the deletion of a token.
+    let is_in_cluster = |server: &tags::Server| {
+        let (id, mut servers) = (server.id.map(ServerId::from), status.servers.iter());
+        !status.is_initialized()
+            || servers.any(|it| Some(it.id) == id && it.peer.name == server.name)
+    };
     let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers
         .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
-    let kinds = servers.filter_map(|server| server.max_command_kind);
+    let kinds = servers
+        .filter(is_in_cluster)
+        .filter_map(|server| server.max_command_kind);
     kinds.min().unwrap_or(store::LATEST_KIND)
 }
 

@@ -112,13 +112,6 @@ impl<M: MemberSource> Publisher<M> {
                 return Some(());
             }
         }
-        // A server of an older release would halt at the first zone command in the Raft log. If a
-        // zone has been published before, all servers are known to support the command.
-        if current_version.is_none()
-            && !all_can_apply(zone::KIND, &self.raft.status(), &self.members.members())
-        {
-            return None;
-        }
         // Use the Unix time as the minimum serial. It usually exceeds earlier serials, even that of
         // a secondary that is down.
         let time_serial = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
@@ -127,6 +120,14 @@ impl<M: MemberSource> Publisher<M> {
             serial: next_serials.fold(time_serial, Serial::later),
             settings: Arc::clone(&config.settings),
         };
+        // A server of an older release would halt at a kind of operation that it does not know. All
+        // servers know the kind of the zone that was published before.
+        let (kind, published_kind) = (version.kind(), current_version.map(|it| it.kind()));
+        if published_kind < Some(kind)
+            && !all_can_apply(kind, &self.raft.status(), &self.members.members())
+        {
+            return None;
+        }
         propose(&self.raft, Operation::Zone(version)).await?;
         // Read the serial back, since the store decides the final value.
         let published = self

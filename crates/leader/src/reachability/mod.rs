@@ -213,7 +213,11 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let operations: Vec<_> = marks.iter().cloned().map(operation).collect();
         // Write nothing while any server runs a release that is too old for this operation, because
         // a server halts at a command that it cannot decode. `is_omitted_for` is true in that case.
-        let newest = newest_kind(&self.config.datacenter, &self.pool.members());
+        let newest = newest_kind(
+            &self.config.datacenter,
+            &self.raft.status(),
+            &self.pool.members(),
+        );
         if operations.iter().any(|it| it.is_omitted_for(newest)) {
             return Ok(());
         }

@@ -82,7 +82,8 @@ pub struct Settings {
 }
 
 impl Version {
-    pub(super) fn kind(&self) -> u16 {
+    /// Returns the kind of the operation that publishes this version.
+    pub fn kind(&self) -> u16 {
         let visibility = self.settings.visibility.as_ref();
         visibility.map_or(KIND, |_| KIND_RESTRICTED)
     }
