@@ -263,3 +263,19 @@ fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, String>
     let rules = parsed.rules.into_iter();
     Ok(rules.map(|rule| (rule, Arc::clone(&source))).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn legacy_token_is_refused_rather_than_losing_its_rules() {
+        let mut token = Token::new("");
+        assert!(AccessControl::default().compile(&token, &[], &[]).is_ok());
+        token.legacy_rules = r#"key "" { policy = "deny" }"#.to_owned();
+        let refusal = AccessControl::default()
+            .compile(&token, &[], &[])
+            .unwrap_err();
+        assert!(refusal.to_string().contains("legacy Rules"), "{refusal}");
+    }
+}

@@ -215,7 +215,8 @@ impl Api {
     ) -> Result<((RowSource, ReadMeta), Arc<Permissions>), MethodError> {
         // Authorize before blocking, so that a denied caller fails immediately.
         let needed = method.required_permissions();
-        let permissions = server.authorize(context, &needed).await?;
+        let authorized_at = server.reader.peek(|state| state.acl.last_change());
+        let mut permissions = server.authorize(context, &needed).await?;
         let scopes = scopes_of(method, &server.reader.state());
         let blocks = context.index.is_some_and(|index| index > Index::ZERO);
         let (state, meta) = if blocks && permissions.accessor.is_some() {
@@ -234,8 +235,10 @@ impl Api {
         } else {
             server.blocking_query(context, &scopes).await?
         };
-        // Authorize again: the token may have been revoked during the wait.
-        let permissions = server.authorize(context, &needed).await?;
+        // The token may have expired during the wait, or this server may have learned of a change.
+        if blocks || state.acl.last_change() != authorized_at {
+            permissions = server.authorize(context, &needed).await?;
+        }
         Ok(((RowSource::State(state), meta), permissions))
     }
 
@@ -338,7 +341,7 @@ impl Api {
         }
         let needed = method.required_permissions(&state);
         let audit = self.access().audit.as_ref().filter(|_| M::CHANGES_STATE);
-        let described = audit.map(|_| (method.subject(), describe(&needed)));
+        let described = audit.map(|_| (method.subject(&state), describe(&needed)));
         let authorized = match M::ENFORCEMENT {
             Enforcement::Call => server.authorize(context, &needed).await,
             Enforcement::Reply => server.authorize(context, &[]).await,

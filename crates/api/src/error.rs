@@ -11,6 +11,9 @@ use super::capacity::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
 
+/// Consul's error for an ACL method while ACLs are disabled.
+pub(crate) const ACL_DISABLED: &str = "ACL support disabled";
+
 /// Prefix that each hop adds to an error that it relays from the next hop.
 pub(super) const HOP_PREFIX: &str = "rpc error making call: ";
 
@@ -167,6 +170,11 @@ impl MethodError {
     /// Returns whether the caller's token does not allow the call.
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
+    }
+
+    /// Returns whether a server has answered that it runs without ACLs.
+    pub(crate) fn is_acl_disabled(&self) -> bool {
+        matches!(self, Self::Remote(RemoteError::Failed(it)) if strip_hop_prefixes(it) == ACL_DISABLED)
     }
 
     /// Returns whether the caller's token does not exist.

@@ -140,7 +140,7 @@ pub trait Write: Sized + Send + Sync + 'static {
     }
 
     /// Describes the write for the audit log, where its permissions leave that open.
-    fn subject(&self) -> String {
+    fn subject(&self, _: &State) -> String {
         String::new()
     }
 

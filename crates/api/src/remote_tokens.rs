@@ -87,6 +87,10 @@ impl TokenWatches {
             None => match fetch(servers, &context).await {
                 Ok(fetched) => return Ok(self.watch(servers, context, fetched)),
                 Err(MethodError::Denied(denied)) => return Err(denied),
+                // No token exists yet, so every caller is anonymous, and the default policy decides.
+                Err(error) if error.is_acl_disabled() => {
+                    return access.compile(&Token::anonymous(), &[], &[]).map(Arc::new);
+                }
                 // The servers are up, and any caller can exhaust the limit.
                 Err(error @ MethodError::Remote(RemoteError::RateLimited(_))) => {
                     return Err(unresolved(&error.to_string()));

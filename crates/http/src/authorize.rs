@@ -12,6 +12,7 @@ use herald_local::LocalCheck;
 use herald_types::{CheckId, RequestContext, ServiceId};
 
 use crate::app::App;
+use crate::endpoints::acl::is_acl_path;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, ClientAddr, own_token, token_context};
 use crate::query::Query;
@@ -109,7 +110,7 @@ impl AuditedRequest {
         let context = token_context(&app.api, request.headers(), &query);
         let (method, path) = (
             request.method().to_string(),
-            request.uri().path().to_owned(),
+            without_token_id(request.uri().path()),
         );
         let client = request.extensions().get().copied();
         Some(async move {
@@ -140,4 +141,14 @@ impl AuditedRequest {
         })
         .await;
     }
+}
+
+/// Hides the ID in a path such as `/v1/acl/token/ID/clone`, because it could be a secret that was
+/// given by mistake. The server that executes the write records the accessor ID.
+fn without_token_id(path: &str) -> String {
+    let mut segments: Vec<_> = path.split('/').collect();
+    if let Some(id) = segments.get_mut(4).filter(|_| is_acl_path(path)) {
+        *id = "{id}";
+    }
+    segments.join("/")
 }

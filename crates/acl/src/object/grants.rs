@@ -156,21 +156,7 @@ pub(super) fn applies_in(datacenters: &[String], datacenter: &str) -> bool {
 
 /// Replaces links by name with links by ID, and removes duplicates.
 pub(super) fn prepare_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) -> Result<(), String> {
-    let resolve = |link: &Link| {
-        let (row, what, key) = match &*link.id {
-            "" => (
-                acl.find_by_name(kind, &link.name.to_ascii_lowercase()),
-                "name",
-                &link.name,
-            ),
-            id => (acl.find(kind, &id.to_ascii_lowercase()), "ID", &link.id),
-        };
-        let noun = <&str>::from(kind).to_lowercase();
-        let row =
-            row.ok_or_else(|| format!("No such ACL {noun} with {what} {}", quote_truncated(key)))?;
-        Ok::<_, String>(row.value.0.id.to_string())
-    };
-    let ids: Vec<_> = links.iter().map(resolve).try_collect()?;
+    let ids: Vec<_> = links.iter().map(|it| it.resolve(kind, acl)).try_collect()?;
     *links = ids.into_iter().unique().map(Link::to).collect();
     Ok(())
 }
@@ -189,5 +175,20 @@ impl Link {
             id,
             name: String::new(),
         }
+    }
+
+    /// Returns the ID of the object of `kind` that this link leads to.
+    pub(super) fn resolve(&self, kind: Kind, acl: &Acl) -> Result<String, String> {
+        let (row, what, key) = match &*self.id {
+            "" => (
+                acl.find_by_name(kind, &self.name.to_ascii_lowercase()),
+                "name",
+                &self.name,
+            ),
+            id => (acl.find(kind, &id.to_ascii_lowercase()), "ID", &self.id),
+        };
+        let noun = <&str>::from(kind).to_lowercase();
+        let missing = || format!("No such ACL {noun} with {what} {}", quote_truncated(key));
+        Ok(row.ok_or_else(missing)?.value.0.id.to_string())
     }
 }

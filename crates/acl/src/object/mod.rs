@@ -59,6 +59,11 @@ pub trait Object:
     /// Adds the current names to the object's links, and drops those that lead nowhere.
     fn name_links(&mut self, _: &Acl) {}
 
+    /// Returns whether a token links to a policy or role that `acl` lacks.
+    fn has_broken_link(&self, _: &Acl) -> bool {
+        false
+    }
+
     /// Removes the large fields that lists do not show.
     fn summarize(&mut self) {}
 

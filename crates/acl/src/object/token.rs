@@ -93,13 +93,19 @@ impl Token {
     /// for each identity and templated policy of the token and its `roles`.
     ///
     /// # Errors
-    /// An identity has an invalid name.
+    /// An identity has an invalid name, or this is one of Consul's legacy tokens.
     pub fn effective_policies(
         &self,
         roles: &[Role],
         policies: &[Policy],
         datacenter: &str,
     ) -> Result<Vec<Policy>, String> {
+        // Ignoring the rules could drop a `deny`.
+        if !self.legacy_rules.is_empty() {
+            return Err(
+                "it has legacy Rules: link it to a policy in the primary datacenter".to_owned(),
+            );
+        }
         let of_roles = roles
             .iter()
             .flat_map(|it| grants::instances(&it.services, &it.nodes, &it.templated));
@@ -270,6 +276,12 @@ impl Object for Token {
             is_local: self.is_local,
             ..store::Object::default()
         }
+    }
+
+    fn has_broken_link(&self, acl: &Acl) -> bool {
+        let is_broken =
+            |links: &[Link], kind| links.iter().any(|it| it.resolve(kind, acl).is_err());
+        is_broken(&self.policies, Kind::Policy) || is_broken(&self.roles, Kind::Role)
     }
 
     fn name_links(&mut self, acl: &Acl) {

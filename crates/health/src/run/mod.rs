@@ -152,7 +152,7 @@ impl RunContext<'_> {
     }
 
     /// Returns whether the check's output may quote what `target` sends on `stream`. Otherwise,
-    /// whoever can register a check could read any web page that this machine can reach.
+    /// anyone who can register a check could read any web page that this machine can reach.
     fn may_quote(self, target: &Target, stream: &TcpStream) -> bool {
         let CheckOrigin::Api { service_address } = self.origin else {
             return true;

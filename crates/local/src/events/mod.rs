@@ -99,15 +99,7 @@ async fn receive_loop(
 
 /// Decodes a serf user event, and returns it if it is an event for this agent.
 fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
-    let name = user_event.name.strip_prefix(EVENT_PREFIX)?;
-    let (event, filters) = decode(user_event)
-        // This is logged only at debug level, since any member of the pool can send invalid events.
-        .inspect_err(
-            |error| tracing::debug!(name = %user_event.name, "ignoring an invalid event: {error}"),
-        )
-        .ok()
-        // A server authorizes the outer name, so the payload must not claim another.
-        .filter(|(event, _)| *event.name == *name)?;
+    let (event, filters) = decode(user_event)?;
     let state = local.state();
     let services = state.services().map(AsRef::as_ref);
     if !filters.matches_agent(local.node_name().as_str(), services) {
@@ -118,10 +110,21 @@ fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
     Some(event)
 }
 
-fn decode(user_event: &UserEvent) -> Result<(Event, Filters), ReceiveError> {
-    let event = Event::decode(user_event.time, &user_event.payload)?;
-    let filters = event.filters()?;
-    Ok((event, filters))
+/// Returns `None` for an invalid event, and for one of Consul's internal events.
+fn decode(user_event: &UserEvent) -> Option<(Event, Filters)> {
+    let name = user_event.name.strip_prefix(EVENT_PREFIX)?;
+    Event::decode(user_event.time, &user_event.payload)
+        .and_then(|event| {
+            event
+                .filters()
+                .map(|filters| (event, filters))
+                .map_err(Into::into)
+        })
+        // This is logged only at debug level, since any member of the pool can send invalid events.
+        .inspect_err(|error| tracing::debug!(name, "ignoring an invalid event: {error}"))
+        .ok()
+        // A server authorizes the outer name, so the payload must not claim another.
+        .filter(|(event, _)| event.name == name)
 }
 
 /// Returns `recent` with `event` appended, evicting the oldest if it is full.
@@ -134,6 +137,20 @@ fn push_bounded(recent: &RecentEvents, event: Event) -> RecentEvents {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn payload_cannot_claim_another_name_than_the_authorized_one() {
+        let payload = Event::new("deploy", &[], "", "", "").unwrap().encode();
+        for (name, is_accepted) in [("deploy", true), ("other", false)] {
+            let user_event = UserEvent {
+                time: 1,
+                name: format!("{EVENT_PREFIX}{name}"),
+                payload: payload.clone(),
+                coalesce: false,
+            };
+            assert_eq!(decode(&user_event).is_some(), is_accepted, "{name}");
+        }
+    }
 
     #[test]
     fn latest_events_are_retained_in_order() {

@@ -174,7 +174,7 @@ impl Write for Login {
         Vec::new()
     }
 
-    fn subject(&self) -> String {
+    fn subject(&self, _: &State) -> String {
         self.auth_method.clone()
     }
 

@@ -62,7 +62,7 @@ impl<T: Methods> Read for Get<T> {
 
     fn required_permissions(&self) -> Vec<Permission<'_>> {
         match self.0 {
-            // Whoever knows the secret could send it as its own token.
+            // A caller that knows the secret could send it as its own token.
             Key::Secret(_) => Vec::new(),
             _ => vec![Resource::Acl.read("")],
         }

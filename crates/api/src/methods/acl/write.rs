@@ -92,7 +92,7 @@ impl<T: Methods> Write for Set<T> {
         if old.is_none() && !is_new && !is_named {
             return Err(invalid(T::KIND, not_found(T::KIND, &id)));
         }
-        wait_for_links(server, &object, old.as_ref()).await;
+        wait_for_links(server, &object).await;
         let prepared = object.prepare(old.as_ref(), &server.reader.state().acl);
         prepared.map_err(|reason| invalid(T::KIND, reason))?;
         if let Some(method) = (&object as &dyn Any).downcast_ref() {
@@ -110,17 +110,13 @@ impl<T: Methods> Write for Set<T> {
 
 /// Gives replication time to deliver a policy or role that a local token links to. The caller may
 /// just have created it, through this server, in the primary datacenter.
-async fn wait_for_links<T: Methods>(server: &Server, object: &T, old: Option<&T>) {
+async fn wait_for_links<T: Methods>(server: &Server, object: &T) {
     if server.config.access.remote_primary().is_none() {
         return;
     }
     let mut watchers = [server.reader.watch(&Acl::rules_scope().into())];
-    let lacks_link = || {
-        let prepared = object.clone().prepare(old, &server.reader.state().acl);
-        prepared.is_err_and(|reason| reason.starts_with("No such ACL"))
-    };
     let replicated = async {
-        while lacks_link() {
+        while server.reader.peek(|it| object.has_broken_link(&it.acl)) {
             any_changed(&mut watchers).await;
         }
     };
@@ -235,8 +231,10 @@ impl<T: Methods> Write for Delete<T> {
         belongs_to_primary(&state.acl, T::KIND, &self.0)
     }
 
-    fn subject(&self) -> String {
-        self.0.clone()
+    fn subject(&self, state: &State) -> String {
+        // An unknown ID could be a secret that was given by mistake.
+        let exists = state.acl.find(T::KIND, &self.0).is_some();
+        if exists { &self.0 } else { "an unknown ID" }.to_owned()
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {

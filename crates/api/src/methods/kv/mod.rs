@@ -155,7 +155,7 @@ impl Write for Apply {
         vec![write_permission(&self.0)]
     }
 
-    fn subject(&self) -> String {
+    fn subject(&self, _: &State) -> String {
         <&str>::from(self.0.verb).to_owned()
     }
 

@@ -136,7 +136,7 @@ impl Write for Deregister {
         deregister_permissions(&self.target, state)
     }
 
-    fn subject(&self) -> String {
+    fn subject(&self, _: &State) -> String {
         match &self.target {
             Deregistration::Node(node) => format!("node {node}"),
             Deregistration::Service(node, id) => format!("service {id} on {node}"),
@@ -195,8 +195,8 @@ pub(crate) fn register_permissions<'a>(
         let owners = checks.map(|it| it.service_id.as_ref());
         // The service being registered is already covered above.
         let other_owners = owners.filter(|owner| owner.is_none() || *owner != new_instance_id);
-        // Whoever may write the node may remove this check, so it may also update it. An agent
-        // relies on that after the token of the check's service has been deleted.
+        // A token that may write the node may remove this check, so it may also update it. An
+        // agent relies on that after the token of the check's service has been deleted.
         let is_update = replaced_check.is_some_and(|old| old.service_id == check.service_id);
         permissions.extend(other_owners.map(|owner| Permission {
             or_node: is_update.then_some(node_entry.node.name.as_str()),

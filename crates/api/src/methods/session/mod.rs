@@ -81,7 +81,7 @@ impl Write for Apply {
         }
     }
 
-    fn subject(&self) -> String {
+    fn subject(&self, _: &State) -> String {
         let is_create = matches!(self.operation, Some(Operation::Create(_)));
         if is_create { "create" } else { "destroy" }.to_owned()
     }

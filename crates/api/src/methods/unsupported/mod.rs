@@ -39,7 +39,7 @@ pub(super) fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
     };
     let disabled_message = match (group, name) {
         ("ACL", "GetPolicy") => "ACL not found",
-        ("ACL", _) => "ACL support disabled",
+        ("ACL", _) => crate::error::ACL_DISABLED,
         (
             "ConnectCA",
             "Roots" | "Sign" | "ConfigurationGet" | "ConfigurationSet" | "SignIntermediate",
