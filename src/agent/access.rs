@@ -7,6 +7,9 @@ use herald_api::Api;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_dns::{Access, Freshness};
+use herald_gossip::pool::Pool;
+use herald_gossip::tags::{self, Role};
+use herald_types::MemberStatus;
 
 use super::reload::Reloader;
 use crate::config::Config;
@@ -26,6 +29,37 @@ pub(super) fn start(
         metrics,
         tasks,
     )
+}
+
+/// Logs a warning each time that a server appears whose `acl.enabled` differs from this agent's.
+pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
+    let (is_enabled, lan) = (config.acl.enabled, lan.clone());
+    let consequence = if is_enabled {
+        "has ACLs disabled, and so neither checks nor resolves tokens; set acl.enabled there"
+    } else {
+        "has ACLs enabled, but this agent lets every caller use its own endpoints, fire events and \
+         remove members; set acl.enabled here"
+    };
+    tasks.spawn(async move {
+        let (mut changed, mut has_warned) = (lan.members_changed(), false);
+        loop {
+            let members = lan.members();
+            let other = members.iter().find(|it| {
+                Role::from_tags(&it.tags) == Role::Server
+                    && it.status == MemberStatus::Alive
+                    && tags::has_acls(&it.tags) != is_enabled
+            });
+            if let Some(server) = other.filter(|_| !has_warned) {
+                tracing::warn!(target: "herald::agent", "the server {} {consequence}", server.name);
+            }
+            has_warned = other.is_some();
+            // Sleep first, so that a burst of member changes causes one scan.
+            tokio::time::sleep(super::streaming::MIN_SCAN_INTERVAL).await;
+            if changed.changed().await.is_err() {
+                return;
+            }
+        }
+    });
 }
 
 /// Applies the permissions of the DNS token to DNS, now and whenever they change.

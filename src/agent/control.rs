@@ -126,11 +126,16 @@ fn group<const N: usize>(stats: [(&str, String); N]) -> StatsGroup {
 impl AgentControl {
     /// Returns the agent's role in the cluster.
     fn cluster_stats(&self) -> StatsGroup {
+        let acl = if self.api.access().config.enabled {
+            "enabled"
+        } else {
+            "disabled"
+        };
         // Both calls succeed only on a server, so the `else` branch describes a client agent.
         let (Ok(leader), Ok(datacenters)) = (self.api.leader(), self.api.datacenters()) else {
             let servers = self.api.known_servers().unwrap_or(0);
             return group([
-                ("acl", "disabled".to_owned()),
+                ("acl", acl.to_owned()),
                 ("known_servers", servers.to_string()),
                 ("server", "false".to_owned()),
             ]);
@@ -138,7 +143,7 @@ impl AgentControl {
         let leader_text = leader.map(|leader| leader.to_string());
         let is_leader = self.raft.as_ref().is_some_and(|it| it.status().is_leader());
         group([
-            ("acl", "disabled".to_owned()),
+            ("acl", acl.to_owned()),
             ("bootstrap", self.bootstrap.to_string()),
             ("known_datacenters", datacenters.len().to_string()),
             ("leader", is_leader.to_string()),

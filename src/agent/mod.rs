@@ -350,10 +350,8 @@ async fn start_components(
     let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::default();
     enrolment::start(config, &membership, &exit, &layers.middle);
-    let is_open = security::is_open(config);
-    if is_open && !config.identity.development {
-        tracing::info!("{OPEN_NOTICE}");
-    }
+    let is_open = security::report_open(config);
+    access::warn_about_mismatch(config, &membership.lan, &layers.middle);
     let opened = Box::pin(state::open(config, server, &membership, &metrics, layers)).await?;
     let (api, raft) = (opened.api, opened.raft);
     let raft_membership = servers::raft_membership(config, raft.as_ref());

@@ -18,7 +18,7 @@ const FIRST_STREAMING_RELEASE: Build = Build {
     patch: 0,
 };
 /// Minimum interval between two scans of the members.
-const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs one warning for each member of the LAN pool that uses streaming by default, and another if
 /// that member's version changes.

@@ -183,6 +183,18 @@ impl ReadFlags {
     }
 }
 
+/// Returns the flags that cure the TLS failure in an error `message`, or an empty string. An alert
+/// can arrive at any step of a request, so only the text identifies it.
+pub(super) fn tls_hint(message: &str) -> &'static str {
+    if message.contains("alert: CertificateRequired") {
+        "; pass -client-cert and -client-key, or set HERALD_CLIENT_CERT and HERALD_CLIENT_KEY"
+    } else if message.ends_with("not trusted here") {
+        "; pass -ca-file, or set HERALD_CACERT"
+    } else {
+        ""
+    }
+}
+
 /// Returns an encoded `name=value` query parameter for each of `values`.
 pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
     let pair = |value: &String| format!("{name}={}", encode(value));

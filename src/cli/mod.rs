@@ -185,7 +185,12 @@ pub fn run(arguments: &[String]) -> u8 {
         Err(Exit::Code(code)) => code,
         Err(Exit::Error(error)) => {
             // The message may quote untrusted text from an agent.
-            eprintln!("{}", text::escape_lines(&format_error(&error)));
+            let message = format_error(&error);
+            eprintln!(
+                "{}{}",
+                text::escape_lines(&message),
+                connection::tls_hint(&message)
+            );
             1
         }
     }

@@ -38,7 +38,7 @@ const CERT: [Command; 1] = commands! {
 
 /// Creates a certificate authority in the current directory. Every agent needs a copy of the
 /// certificate, `consul-agent-ca.pem`. Keep the key, `consul-agent-ca-key.pem`, away from the agents:
-/// whoever has it can create a server's certificate.
+/// its holder can create a server's certificate.
 #[derive(Debug, clap::Parser)]
 struct CaOptions {
     /// Number of days for which the CA is valid.

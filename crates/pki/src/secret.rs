@@ -55,7 +55,9 @@ pub struct JoinSecret {
 
 /// A text is not a join secret. The error does not quote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a complete join secret: copy a file that `herald join-secret` names on a server")]
+#[error(
+    "not a complete join secret: pass @FILE, with a copy of a file that `herald join-secret` names on a server"
+)]
 pub struct SecretError;
 
 impl JoinSecret {

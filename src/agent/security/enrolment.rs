@@ -59,7 +59,16 @@ pub(in crate::agent) fn prepare(config: &mut Config) -> Result<bool, Credentials
     let secret = config.security.secret.as_ref();
     let is_new = secret.is_none() && !store.ca_file().exists();
     if let Some(secret) = secret {
+        let has_tried_before = store.ca_file().exists() && is_pending(config);
         store.trust(secret)?;
+        if has_tried_before {
+            // The keyrings hold the gossip key of the secret that failed, and would take precedence.
+            // If one cannot be removed, the join reports the wrong key.
+            let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
+            for file in pools.filter_map(|it| it.keyring_file.as_ref()) {
+                drop(std::fs::remove_file(file));
+            }
+        }
     } else if is_new {
         store.create_authority()?;
     }

@@ -29,6 +29,22 @@ pub(super) fn is_open(config: &Config) -> bool {
     !(gossip_is_closed && tls.verify_server_hostname && port_is_closed)
 }
 
+/// Like [`is_open`], and logs what that means.
+pub(super) fn report_open(config: &Config) -> bool {
+    let is_open = is_open(config);
+    if is_open && !config.identity.development {
+        tracing::info!(target: "herald::agent", "{OPEN_NOTICE}");
+        if config.acl.enabled && config.identity.server {
+            tracing::warn!(
+                target: "herald::agent",
+                "ACLs do not protect an open cluster: a machine that joins as a server receives \
+                 every token; see docs/closed-cluster.md"
+            );
+        }
+    }
+    is_open
+}
+
 /// Returns whether an alive server among `members` reports that it is open.
 pub(super) fn has_open_server(members: &[Member]) -> bool {
     let mut alive = members.iter().filter(|it| it.status == MemberStatus::Alive);

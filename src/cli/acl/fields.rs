@@ -251,6 +251,11 @@ fn load_text(argument: &str) -> Result<String> {
 /// Returns the secret in an argument that may be `@file` or `-`. Only an empty argument gives an
 /// empty secret: an empty file or pipe means that whatever should have filled it has failed.
 pub(super) fn load_secret(argument: &str) -> Result<String> {
+    // The argument is not quoted, in case it is a secret after all.
+    ensure!(
+        !std::path::Path::new(argument).is_file(),
+        "The secret is the name of a file: put @ before it"
+    );
     let secret = load_text(argument)?.trim().to_owned();
     ensure!(
         !secret.is_empty() || argument.is_empty(),

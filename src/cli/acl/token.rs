@@ -88,9 +88,14 @@ pub(super) fn create(options: &NewToken) -> Result<()> {
     let mut token = json!({"Local": options.local});
     options.common.apply(&mut token, |_| false)?;
     ensure!(
-        grants::has_any(&token),
+        // During a dry run, a token is useful without grants, but only if it can be told apart.
+        grants::has_any(&token)
+            || token["Description"]
+                .as_str()
+                .is_some_and(|it| !it.is_empty()),
         "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, \
-         -service-identity, -node-identity, or -templated-policy at least once"
+         -service-identity, -node-identity, or -templated-policy at least once; a token \
+         without permissions needs a -description"
     );
     let secret = options.secret.as_deref().map(load_secret).transpose()?;
     let fields = [

@@ -214,7 +214,7 @@ impl Buffers {
 pub struct FailureCounts {
     /// Probes sent by this node that were not acked.
     pub probes_failed: u64,
-    /// Nodes that became suspect, whoever reported them.
+    /// Nodes that became suspect, whichever member reported them.
     pub suspicions: u64,
 }
 

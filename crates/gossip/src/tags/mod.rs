@@ -45,6 +45,11 @@ pub fn with_acls(mut tags: Tags, are_enabled: bool) -> Tags {
     tags
 }
 
+/// Returns whether ACLs are enabled on the member with `tags`. Consul has further values for that.
+pub fn has_acls(tags: &Tags) -> bool {
+    !matches!(tag_value(tags, ACLS), "" | "0")
+}
+
 /// The tag that is `1` if ACLs are enabled, and `0` otherwise.
 const ACLS: &str = "acls";
 /// Prefix of the `impl` tag of herald agents. The herald version follows the prefix.

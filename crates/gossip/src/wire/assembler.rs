@@ -209,9 +209,7 @@ impl Assembler {
             return Ok(Some(Stage::Content));
         }
         if self.ciphers.is_empty() {
-            return Err(DropReason::Malformed(
-                "remote state is encrypted and encryption is not configured",
-            ));
+            return Err(super::NO_KEYS);
         }
         let Some(length) = rest.first_chunk() else {
             return Ok(None);
