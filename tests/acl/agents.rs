@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
 use crate::cli::herald;
+use crate::cluster::clock::{set_clock_offset, start_with_fake_clock};
 use crate::support::http::Connection;
 
 #[tokio::test]
@@ -20,12 +21,13 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
     let hash = manage(&client, "GET /v1/agent/service/web", Value::Null).await;
     let local = format!("/v1/agent/service/web?hash={}", text(&hash["ContentHash"]));
     let agents = || cluster.servers.iter().chain([&client]);
-    let paths = [
-        "/v1/kv/a?index=1000",
-        "/v1/kv/a?index=1000&stale",
-        "/v1/catalog/services?index=1000&cached",
-    ];
-    let requests = agents().flat_map(|agent| paths.map(|path| (agent, path)));
+    // An index beyond the servers' would end each query after a second.
+    let service = async || call(&client, ROOT, "GET /v1/catalog/service/web", "").await;
+    wait_until(async || service().await.text().contains("web")).await;
+    let index = service().await.index();
+    let paths = ["kv/a?pretty", "kv/a?stale", "catalog/service/web?cached"];
+    let paths = paths.map(|path| format!("/v1/{path}&index={index}"));
+    let requests = agents().flat_map(|agent| paths.iter().map(move |path| (agent, &**path)));
     let mut waiting = Vec::new();
     for (agent, path) in requests.chain([(&client, &*local)]) {
         let mut connection = Connection::open((agent.ip, 8500).into()).await;
@@ -65,6 +67,108 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
     for agent in agents() {
         wait_until(async || status(agent, &token.secret, "GET /v1/agent/self").await == 403).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs libfaketime"]
+async fn expired_token_is_refused_on_every_agent() {
+    let (mut cluster, mut client) = start(1, "").await;
+    for agent in [&mut cluster.servers[0], &mut client] {
+        agent.kill();
+        start_with_fake_clock(agent);
+        wait_until_ready(agent).await;
+    }
+    let policies = json!([{"Name": "global-management"}]);
+    let token = json!({"Policies": policies, "ExpirationTTL": "1h"});
+    let token = manage(&client, "PUT /v1/acl/token", token).await;
+    let (secret, agents) = (text(&token["SecretID"]), [&cluster.servers[0], &client]);
+    for (offset, expected) in [("+3000", 200), ("+3700", 403)] {
+        for agent in agents {
+            set_clock_offset(agent, offset);
+        }
+        for agent in agents {
+            for line in [
+                "GET /v1/agent/self",
+                "GET /v1/acl/token/self",
+                "PUT /v1/kv/a",
+            ] {
+                assert_eq!(
+                    status(agent, &secret, line).await,
+                    expected,
+                    "{offset} {line}"
+                );
+            }
+        }
+    }
+    let tokens = call(&client, ROOT, "GET /v1/acl/tokens", "").await.text();
+    assert!(!tokens.contains(&text(&token["AccessorID"])), "{tokens}");
+}
+
+#[tokio::test]
+async fn new_server_gets_the_tokens_in_a_snapshot() {
+    let flags = [
+        &*acl_flag(""),
+        "-hcl=raft_snapshot_threshold = 20 raft_trailing_logs = 1",
+    ];
+    let mut cluster = TestCluster::start_with(1, &flags).await;
+    let first = &cluster.servers[0];
+    wait_until_ready(first).await;
+    let (kept, deleted) = (
+        grant(first, "key:read:a").await,
+        grant(first, "key:read:a").await,
+    );
+    deleted.delete(first).await;
+    // By the third snapshot, the log no longer has the entries that created the tokens.
+    wait_until(async || {
+        manage(first, "PUT /v1/kv/a", json!(new_id())).await;
+        let metrics = call(first, ROOT, "GET /v1/agent/metrics?format=prometheus", "").await;
+        (3..10).any(|it| {
+            metrics
+                .text()
+                .contains(&format!("raft_snapshot_seconds_count {it}"))
+        })
+    })
+    .await;
+    let second = cluster.add(2, &flags);
+    wait_until_ready(second).await;
+    assert_eq!(
+        status(second, &kept.secret, "GET /v1/kv/a?stale").await,
+        200
+    );
+    assert_eq!(status(second, &kept.secret, "PUT /v1/kv/a").await, 403);
+    assert_eq!(
+        status(second, &deleted.secret, "GET /v1/kv/a?stale").await,
+        403
+    );
+    assert_eq!(status(second, "", "PUT /v1/acl/bootstrap").await, 403);
+}
+
+#[tokio::test]
+async fn agents_whose_servers_differ_in_acls_say_so() {
+    for (policy, expected) in [("allow", 200), ("deny", 403)] {
+        let cluster = TestCluster::start(1).await;
+        let client = cluster.client_with(
+            "c1",
+            9,
+            &[&acl_flag(&format!("default_policy = {policy:?}"))],
+        );
+        wait_until(async || client.log().contains("the server s1 has ACLs disabled")).await;
+        wait_until(async || !client.leader().await.is_empty()).await;
+        assert_eq!(status(&client, ROOT, "GET /v1/agent/self").await, expected);
+        let expected = Some(usize::from(policy == "allow"));
+        wait_until(async || client.try_addresses("consul").await.map(|it| it.len()) == expected)
+            .await;
+    }
+    let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let client = cluster.client("c1", 9);
+    wait_until(async || client.log().contains("the server s1 has ACLs enabled")).await;
+    let own = manage(&cluster.servers[0], "GET /v1/agent/self", Value::Null).await;
+    assert_eq!(own["Stats"]["consul"]["acl"], "enabled");
+    assert!(
+        cluster.servers[0]
+            .log()
+            .contains("ACLs do not protect an open cluster")
+    );
 }
 
 #[tokio::test]

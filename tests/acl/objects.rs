@@ -219,6 +219,23 @@ async fn weak_token_gains_no_secret_and_no_tree() {
 }
 
 #[tokio::test]
+async fn key_list_policy_separates_listing_from_reading() {
+    let (_cluster, client) = start(1, "enable_key_list_policy = true").await;
+    manage(&client, "PUT /v1/kv/app/a", json!(1)).await;
+    for (access, listing) in [("read", 403), ("list", 200), ("write", 200)] {
+        let token = grant(&client, &format!("key:{access}:app/*")).await;
+        for (path, expected) in [("a", 200), ("?keys", listing), ("?recurse", listing)] {
+            let line = format!("GET /v1/kv/app/{path}");
+            assert_eq!(
+                status(&client, &token.secret, &line).await,
+                expected,
+                "{access} {line}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn default_policy_allow_does_not_open_acls() {
     let (_cluster, client) = start(1, r#"default_policy = "allow""#).await;
     assert_eq!(status(&client, "", "PUT /v1/kv/a").await, 200);

@@ -29,6 +29,16 @@ async fn suggested_rules_are_what_a_token_has_used() {
     assert_eq!(suggested().await, "");
 }
 
+/// Returns the content of all audit files of `agent`.
+fn audit_log(agent: &Server) -> String {
+    let files = std::fs::read_dir(&agent.directory.0)
+        .unwrap()
+        .map(Result::unwrap);
+    let logs = files.filter(|it| it.file_name().to_string_lossy().starts_with("audit"));
+    logs.map(|it| std::fs::read_to_string(it.path()).unwrap())
+        .collect()
+}
+
 #[tokio::test]
 async fn audit_log_and_history_name_the_author() {
     let audit = r#"-hcl=audit { enabled = true sink "file" { path = "audit.json" } }"#;
@@ -37,6 +47,15 @@ async fn audit_log_and_history_name_the_author() {
     let client = cluster.client_with("c1", 9, &flags);
     wait_until_ready(&client).await;
     let token = grant(&client, "node:write:vm service:write:db").await;
+    // The secret is given by mistake, where the accessor ID belongs.
+    for agent in [&cluster.servers[0], &client] {
+        manage(
+            agent,
+            &format!("DELETE /v1/acl/token/{}", token.secret),
+            Value::Null,
+        )
+        .await;
+    }
     let body = r#"{"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": "db"}}"#;
     let line = format!("PUT /v1/catalog/register?token={}", token.secret);
     assert_eq!(call(&client, "", &line, body).await.status, 200);
@@ -49,18 +68,7 @@ async fn audit_log_and_history_name_the_author() {
     let entries = async |agent: &Server| {
         let mut entries = Vec::new();
         wait_until(async || {
-            let files = std::fs::read_dir(&agent.directory.0)
-                .unwrap()
-                .map(|it| it.unwrap().path());
-            let logs = files.filter(|it| {
-                it.file_name()
-                    .unwrap()
-                    .to_string_lossy()
-                    .starts_with("audit")
-            });
-            let log: String = logs
-                .map(|it| std::fs::read_to_string(it).unwrap())
-                .collect();
+            let log = audit_log(agent);
             assert!(!log.contains(&token.secret) && !log.contains(ROOT));
             let lines = log
                 .lines()

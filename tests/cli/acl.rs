@@ -374,6 +374,7 @@ async fn mistakes_are_named_and_change_nothing() {
             "token create",
             "Cannot create a token without specifying -policy-name, ",
         ),
+        ("set-agent-token dns /etc/passwd", "put @ before it"),
         (
             "token create -policy-name zz",
             "No such ACL policy with name \"zz\"",

@@ -12,9 +12,27 @@ use crate::support::load::Load;
 /// The library that fakes a program's wall clock.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
+/// Starts an agent whose wall clock follows [`set_clock_offset`].
+pub(crate) fn start_with_fake_clock(server: &mut Server) {
+    assert!(Path::new(LIBRARY).exists(), "apt-get install faketime");
+    set_clock_offset(server, "+0");
+    let clock = server.directory.0.join("clock").display().to_string();
+    let variables = [
+        ("LD_PRELOAD", LIBRARY),
+        ("FAKETIME_TIMESTAMP_FILE", &clock),
+        ("FAKETIME_NO_CACHE", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ("DONT_FAKE_MONOTONIC", "1"),
+        ("NO_FAKE_STAT", "1"),
+    ];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    server.env = variables.into();
+    server.start();
+}
+
 /// Sets the offset of a server's wall clock to `seconds`, such as `+86400`. This takes effect even
 /// while the server is running.
-fn set_clock_offset(server: &Server, seconds: &str) {
+pub(crate) fn set_clock_offset(server: &Server, seconds: &str) {
     let written = server.directory.write("clock.new", seconds);
     std::fs::rename(written, server.directory.0.join("clock")).unwrap();
 }
@@ -35,24 +53,11 @@ async fn clock_offset_hours(server: &Server) -> i64 {
 #[tokio::test]
 #[ignore = "needs libfaketime"]
 async fn wall_clock_jumps_have_no_effect() {
-    assert!(Path::new(LIBRARY).exists(), "apt-get install faketime");
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);
-        set_clock_offset(&server, "+0");
-        let clock = server.directory.0.join("clock").display().to_string();
-        let variables = [
-            ("LD_PRELOAD", LIBRARY),
-            ("FAKETIME_TIMESTAMP_FILE", &clock),
-            ("FAKETIME_NO_CACHE", "1"),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-            ("DONT_FAKE_MONOTONIC", "1"),
-            ("NO_FAKE_STAT", "1"),
-        ];
-        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        server.env = variables.into();
-        server.start();
+        start_with_fake_clock(&mut server);
         cluster.servers.push(server);
     }
     let leader = cluster.wait_for_leader().await;

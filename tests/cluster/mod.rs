@@ -16,7 +16,7 @@ use crate::support::in_process::InProcessApi;
 
 mod bootstrap;
 mod clients;
-mod clock;
+pub(crate) mod clock;
 mod console;
 mod disk;
 mod drain;

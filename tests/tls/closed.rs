@@ -191,6 +191,34 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
 }
 
 #[tokio::test]
+async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
+    let (cluster, directory) = (create(&["-bootstrap"]).await, Directory::new());
+    let server = &cluster.servers[0];
+    let file = directory.write("secret", &secret(server, "client"));
+    let old_key = join_secret(server, &["-gossip-key"]).await.out;
+    let new_key = herald(&["keygen"]).await.out;
+    for (action, key) in [
+        ("install", &new_key),
+        ("use", &new_key),
+        ("remove", &old_key),
+    ] {
+        let (flag, address) = (
+            format!("-{action}={}", key.trim()),
+            format!("-http-addr={}:8500", server.ip),
+        );
+        let finished = herald(&["keyring", &address, &flag]).await;
+        assert_eq!(finished.code, 0, "{finished:?}");
+    }
+    let mut client = cluster.client_with("c", 9, &[&format!("-secret=@{}", file.display())]);
+    wait_for_log(&client, "pass -secret with a current join secret").await;
+    client.kill();
+    join_secret(server, &[]).await;
+    directory.write("secret", &secret(server, "client"));
+    client.start();
+    wait_for_write(&client).await;
+}
+
+#[tokio::test]
 async fn second_datacenter_joins_with_the_secret_for_servers() {
     let (dc1, copies) = (create(&["-bootstrap"]).await, Directory::new());
     let first = &dc1.servers[0];

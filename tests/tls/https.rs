@@ -161,6 +161,23 @@ async fn verify_incoming_admits_only_certificates_of_the_ca() {
     assert!(finished.out.contains("alive"), "{finished:?}");
 }
 
+/// A resumed session would skip the verification of the client's certificate.
+#[tokio::test]
+async fn session_with_a_client_certificate_is_never_resumed() {
+    let pki = Pki::new().await;
+    let server = pki
+        .start_server(json!({"verify_incoming_https": true}))
+        .await;
+    // The clones share a session cache, which would get a ticket before the first response.
+    let config = pki.client(Some((&pki, CLI)));
+    get_leader(&server, config.clone()).await.unwrap();
+    let stream = connect(&server, HTTPS_PORT, config).await.unwrap();
+    assert_eq!(
+        stream.get_ref().1.handshake_kind(),
+        Some(rustls::HandshakeKind::Full)
+    );
+}
+
 #[tokio::test]
 async fn changed_files_are_loaded_without_dropping_a_connection() {
     let pki = Pki::new().await;
