@@ -44,6 +44,19 @@ impl fmt::Display for Latencies {
 /// The results of one of the programs being compared, one result for each round.
 pub(crate) struct Samples<T>(pub(crate) Vec<T>);
 
+impl Samples<f64> {
+    /// Returns the 95 % confidence interval of the median, from the order statistics. There must be
+    /// a sample.
+    pub(crate) fn confidence_interval(&self) -> (f64, f64) {
+        let mut values = self.0.clone();
+        values.sort_by(f64::total_cmp);
+        // The number of samples below the true median is binomial, with a deviation of √n / 2.
+        let count = values.len() as f64;
+        let rank = ((count - 1.96 * count.sqrt()) / 2.0) as usize;
+        (values[rank], values[values.len() - 1 - rank])
+    }
+}
+
 impl<T> Samples<T> {
     /// Returns the median of a metric, or NaN without samples.
     pub(crate) fn median(&self, metric: impl Fn(&T) -> f64) -> f64 {

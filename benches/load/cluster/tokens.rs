@@ -1,10 +1,12 @@
 //! The cost of ACLs: CPU per request with and without tokens, instructions per DNS query, and the
 //! time until a deleted token is refused.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
+use itertools::chain;
 use serde_json::json;
 
 use herald_base::clock::monotonic;
@@ -17,6 +19,7 @@ use crate::dns::QUESTION;
 use crate::dns::instructions::Callgrind;
 use crate::http::Connection;
 use crate::rounds::interleave;
+use crate::stats::Samples;
 use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::{CONVERGENCE, retry, seconds};
@@ -28,11 +31,12 @@ const DENY_SOME: &str =
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Rounds
-    #[arg(long, default_value_t = full_or_smoke(9, 1))]
+    /// Rounds. They are many and short, because the speed of a machine drifts by more than the cost
+    /// that is measured
+    #[arg(long, default_value_t = full_or_smoke(201, 1))]
     rounds: usize,
     /// Seconds for each program in a round
-    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("1", "0.2"))]
+    #[arg(long = "seconds", value_parser = seconds, default_value = "0.1")]
     time: Duration,
     /// Policies; there are ten times as many tokens
     #[arg(long, default_value_t = full_or_smoke(1_000, 3))]
@@ -126,13 +130,17 @@ async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Res
         agents.push(agent);
     }
     let mut table = Table::new("CPU per request, µs", programs.iter().map(|it| it.name));
-    for (path, tokens, target) in [
-        ("health/service/web", 1, "<= 1.05"),
-        ("health/service/web", 10 * options.policies, "<= 2 µs more"),
-        ("kv/a", 10 * options.policies, "<= 2 µs more"),
+    let all = 10 * options.policies;
+    for (path, tokens) in [
+        ("health/service/web", 1),
+        ("health/service/web", all),
+        ("kv/a", all),
     ] {
-        let get = async |connection: &mut Connection, number| {
-            let path = format!("/v1/{path}?token={}", token_id(number % tokens, false));
+        // The count goes on across rounds, or the same few tokens would stay in the CPU's cache.
+        let next = Cell::new(0);
+        let get = async |connection: &mut Connection, _| {
+            let number = next.replace(next.get() + 1) % tokens;
+            let path = format!("/v1/{path}?token={}", token_id(number, false));
             // A token without permissions would get an empty list.
             ensure!(
                 connection.get(&path).await?.body().len() > 10,
@@ -153,9 +161,16 @@ async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Res
         };
         let results = interleave(options.rounds, &mut agents, measure).await?;
         let title = format!("{path}, {tokens} tokens in turn");
-        table
-            .median(title, &results, Throughput::server_micros)
-            .target(target);
+        let row = table.median(title, &results, Throughput::server_micros);
+        row.target(if tokens == 1 { "<= 1.05" } else { "" });
+        let pairs = results[0].0.iter().zip(&results[1].0);
+        let extra = pairs.map(|(with, without)| with.server_micros() - without.server_micros());
+        let extra = Samples(extra.collect());
+        let (low, high) = extra.confidence_interval();
+        let cell = format!("{:.2} ({low:.2} to {high:.2})", extra.median(|it| *it));
+        let cells = chain([cell], programs[1..].iter().map(|_| String::new()));
+        let row = table.row("… more than in the same round without tokens (95 %)", cells);
+        row.target("<= 2 µs");
     }
     table.print();
     Ok(())
