@@ -52,7 +52,7 @@ async fn untrusted_server_certificate_is_rejected() {
     let file = format!("-ca-file={}", other_ca.path("ca.pem").display());
     let text = format!(
         "Error querying agent: Get \"https://{}/v1/agent/self\": tls: certificate is signed by an \
-         authority that is not trusted here\n",
+         authority that is not trusted here; pass -ca-file, or set HERALD_CACERT\n",
         proxy.address
     );
     herald(&["info", &address, &file])
