@@ -212,8 +212,10 @@ function loginPage(own) {
     error = await identify(secret);
     if (error) return redraw();
     token.set(secret);
+    // A page that was opened in the meantime has read with the previous token.
+    if (own.ended.aborted) return visit.restart();
     // Redirect only within this console.
-    if (!own.ended.aborted) location.replace(own.query.next?.startsWith("#/") ? own.query.next : "#/");
+    location.replace(own.query.next?.startsWith("#/") ? own.query.next : "#/");
   };
   const input = { name: "token", type: "password", autocomplete: "off", pattern: " *[!-~][ -~]*", required: true };
   return () => ({
