@@ -38,6 +38,10 @@ pub(crate) struct Options {
     /// Seconds for each program in a round
     #[arg(long = "seconds", value_parser = seconds, default_value = "0.1")]
     time: Duration,
+    /// herald processes that take turns on each side. Two processes of one program differ by a
+    /// microsecond or so for as long as they run, which more rounds would not average out
+    #[arg(long, default_value_t = full_or_smoke(7, 1))]
+    processes: usize,
     /// Policies; there are ten times as many tokens
     #[arg(long, default_value_t = full_or_smoke(1_000, 3))]
     policies: usize,
@@ -110,24 +114,36 @@ async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -
     Ok(agent)
 }
 
+/// Starts a server for [`requests`]. If it has ACLs, it gets `policies` policies with their tokens.
+async fn start_with_policies(
+    bench: &Bench,
+    program: &Program,
+    policies: usize,
+) -> Result<[Agent; 1]> {
+    let launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
+    let agent = [start(bench, program, launch, 10).await?];
+    if !program.flags.is_empty() {
+        let create = async |it: &mut Connection, number| create_tokens(it, number, READ_ALL).await;
+        drive(connect(&agent, 16).await?, |it| it < policies, create).await?;
+    }
+    wait_until_idle(&agent).await?;
+    Ok(agent)
+}
+
 async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Result<()> {
     bench.pin_load()?;
     let mut agents = Vec::new();
     for program in programs {
-        let launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
-        let agent = [start(bench, program, launch, 10).await?];
-        if !program.flags.is_empty() {
-            let create =
-                async |it: &mut Connection, number| create_tokens(it, number, READ_ALL).await;
-            drive(
-                connect(&agent, 16).await?,
-                |number| number < options.policies,
-                create,
-            )
-            .await?;
+        let count = if program.is_consul {
+            1
+        } else {
+            options.processes
+        };
+        let mut processes = Vec::new();
+        for _ in 0..count {
+            processes.push(start_with_policies(bench, program, options.policies).await?);
         }
-        wait_until_idle(&agent).await?;
-        agents.push(agent);
+        agents.push(processes);
     }
     let mut table = Table::new("CPU per request, µs", programs.iter().map(|it| it.name));
     let all = 10 * options.policies;
@@ -148,11 +164,13 @@ async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Res
             );
             Ok(())
         };
-        let measure = async |agent: &mut [Agent; 1], round| {
+        let measure = async |processes: &mut Vec<[Agent; 1]>, round: usize| {
+            let count = processes.len();
+            let agent = &mut processes[round % count];
             // The first use of a token compiles it.
             drive(
                 connect(&*agent, 8).await?,
-                |number| round == 0 && number < tokens,
+                |number| round < count && number < tokens,
                 &get,
             )
             .await?;
