@@ -7,4 +7,3 @@ pub mod agent;
 pub mod cli;
 pub mod config;
 pub mod exec;
-pub mod watch;

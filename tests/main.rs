@@ -16,5 +16,6 @@ mod health;
 mod http;
 mod interop;
 mod kv;
+mod operator;
 mod support;
 mod tls;

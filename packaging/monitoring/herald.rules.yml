@@ -45,6 +45,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its Raft log because the disk is full."
 
+      - alert: HeraldDiskLow
+        expr: herald_disk_low == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects new data, because only the reserve is left on its disk."
+
+      - alert: HeraldServerUnhealthy
+        expr: max by (job) (herald_autopilot_unhealthy_servers) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A server of {{ $labels.job }} is dead or behind. Run herald operator autopilot state."
+
+      - alert: HeraldServerRemoved
+        expr: max by (job) (herald_autopilot_removed_servers) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has removed dead servers, and survives fewer failures. Replace them, then run herald force-leave."
+
+      - alert: HeraldBackupOverdue
+        expr: time() - herald_backup_last_success_timestamp_seconds > 2 * (herald_backup_interval_seconds > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has saved no snapshot for two intervals. Run herald doctor."
+
       - alert: HeraldMemberFailed
         expr: max by (job) (herald_gossip_members{pool="lan",status="failed"}) > 0
         for: 10m

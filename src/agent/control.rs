@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use herald_api::Api;
 use herald_base::clock::{self, Utc};
@@ -14,20 +14,20 @@ use herald_base::log::Monitor;
 use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
-use herald_http::control::{
-    AgentDescription, ClusterServer, Control, LeaveFuture, ReloadFuture, RemovalFuture, RemoveError,
-};
-use herald_raft::{MembershipChange, Raft, Role, Status};
-use herald_types::{Member, NodeId};
+use herald_http::control::{AgentDescription, Control, DiagnosisFuture, LeaveFuture, ReloadFuture};
+use herald_operator::activity::Activity;
+use herald_operator::doctor::Doctor;
+use herald_operator::host_info;
+use herald_raft::{Raft, Role, Status};
+use herald_types::{Member, RequestContext};
 
 use super::leave::LeaveCoordinator;
 use super::reload::Reloader;
 use super::security::{OPEN_NOTICE, has_open_server};
-use super::{REVISION, VERSION, host_info};
+use super::{REVISION, VERSION};
 use crate::config::Config;
 
 /// The agent's implementation of `Control`.
-#[derive(Debug)]
 pub(super) struct AgentControl {
     pub(super) description: AgentDescription,
     pub(super) bootstrap: bool,
@@ -38,6 +38,8 @@ pub(super) struct AgentControl {
     pub(super) raft: Option<Raft>,
     pub(super) dns: Option<dns::Handle>,
     pub(super) monitor: Monitor,
+    pub(super) doctor: Arc<Doctor>,
+    pub(super) activity: Arc<Activity>,
     pub(super) membership: Membership,
     pub(super) leaver: Arc<LeaveCoordinator>,
     pub(super) reloader: Arc<Reloader>,
@@ -94,24 +96,13 @@ impl Control for AgentControl {
         shown.map(|(name, it)| (name.to_owned(), it)).collect()
     }
 
-    fn servers(&self) -> Option<Vec<ClusterServer>> {
-        let status = self.raft.as_ref()?.status();
-        let servers = status.servers.iter().map(|server| ClusterServer {
-            id: NodeId::from_u128(server.id.0),
-            address: server.peer.address,
-        });
-        Some(servers.collect())
+    fn diagnose(&self, context: RequestContext) -> DiagnosisFuture {
+        let doctor = Arc::clone(&self.doctor);
+        Box::pin(async move { json!(doctor.diagnose(&context).await) })
     }
 
-    fn remove_server(&self, id: NodeId) -> RemovalFuture {
-        let raft = self.raft.clone();
-        Box::pin(async move {
-            let fail = |reason: String| RemoveError { reason };
-            let raft = raft.ok_or_else(|| fail("this agent is not a server".to_owned()))?;
-            let change = MembershipChange::Remove([id.into()].into());
-            let removed = raft.change_membership(change).await;
-            removed.map_err(|error| fail(error.to_string()))
-        })
+    fn activity(&self) -> Value {
+        json!(self.activity.minutes())
     }
 }
 

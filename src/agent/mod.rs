@@ -13,7 +13,8 @@
 //! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
 //!    locked, or whose Raft log is corrupt, never becomes a member. `local::Storage` locks the
 //!    directory. A server then starts DNS, which delays queries until the state is loaded, and
-//!    `raft::Storage` verifies the Raft log.
+//!    `raft::Storage` verifies the Raft log. A recovery from `peers.json` needs gossip, so it
+//!    postpones that to step 4.
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
 //!    the WAN port. Each rejoins the members it knew.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
@@ -46,15 +47,14 @@ mod datacenters;
 mod descriptors;
 mod dns_setup;
 mod elections;
-mod host_info;
 mod join;
 mod keyring_file;
 mod leave;
 pub mod logging;
 mod networks;
+mod operations;
 mod pid_file;
 mod pools;
-mod process_metrics;
 mod reload;
 mod request_limits;
 mod security;
@@ -80,13 +80,15 @@ use herald_http as http;
 use herald_http::control::{Control, LeaveFuture, ReloadFuture};
 use herald_leader as leader;
 use herald_local::{self as local, Local, NodeCount, events};
+use herald_operator::{data_dir, process_metrics, recovery};
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::MemberStatus;
+use herald_watch as watch;
 
 use self::security::enrolment;
 use crate::config::{Config, NodeIdFileError};
-use crate::{exec, watch};
+use crate::exec;
 
 pub use banner::{GREETING, banner};
 pub use herald_raft::{RecoverError, StoppedServer};
@@ -130,6 +132,12 @@ pub enum StartError {
     /// Raft failed to start because the Raft log cannot be read.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
+    /// A later release has written the Raft log.
+    #[error(transparent)]
+    Format(#[from] data_dir::NewerFormat),
+    /// The recovery that `peers.json` asks for failed.
+    #[error(transparent)]
+    Recovery(#[from] recovery::RecoveryError),
     /// The services or checks in the configuration files cannot be registered.
     #[error(transparent)]
     Definitions(#[from] local::FilesError),
@@ -338,7 +346,7 @@ async fn start_components(
     let (mut config, listener) = prepare(config)?;
     config.api.access = access::start(&config, &metrics, &layers.back)?;
     let server_address = listener.as_ref().map(rpc::Listener::address);
-    process_metrics::register(&metrics);
+    process_metrics::register(&metrics, VERSION, REVISION);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
     // be corrupt.
     let (config, registrations, has_created_cluster) = open_directory(config).await?;
@@ -381,7 +389,10 @@ async fn start_components(
         .as_ref()
         .map(|dns_handles| dns_handles.explainer.clone());
     let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, &metrics));
+    let state = (&api, &opened.reader, raft.as_ref());
+    let operations = operations::start(config, state, (lan, dns.clone()), &metrics, middle);
     let reload_targets = reload::ReloadTargets {
+        backups: operations.backups,
         local: local.clone(),
         dns_settings: dns_handles.map(|dns_handles| dns_handles.settings),
         capacity: Arc::clone(api.capacity()),
@@ -400,6 +411,8 @@ async fn start_components(
         raft: raft.clone(),
         dns: dns.clone(),
         monitor: log.monitor,
+        doctor: operations.doctor,
+        activity: operations.activity,
         membership: membership.clone(),
         leaver: Arc::clone(&leaver),
         reloader: Arc::clone(&reloader),

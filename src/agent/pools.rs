@@ -94,28 +94,6 @@ pub(super) fn start(
     Ok(Membership { lan, wan })
 }
 
-/// Sets a tag of this agent in each of its pools.
-///
-/// # Errors
-/// The error of the first pool that failed. The other pool has been tried too.
-pub(super) async fn set_tag(
-    membership: &Membership,
-    name: &str,
-    value: &str,
-) -> Result<(), pool::PoolError> {
-    let mut result = Ok(());
-    for pool in std::iter::once(&membership.lan).chain(&membership.wan) {
-        let members = pool.members();
-        let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
-            continue;
-        };
-        let mut tags = Arc::unwrap_or_clone(Arc::clone(&local.tags));
-        tags.insert(name.to_owned(), value.to_owned());
-        result = result.and(pool.set_tags(tags).await);
-    }
-    result
-}
-
 fn load_keyring(
     name: &str,
     pool: &config::Pool,

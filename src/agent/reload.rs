@@ -1,5 +1,5 @@
 //! Configuration reload: services, checks, node metadata, DNS settings, TLS files, ACL tokens,
-//! watches, limits and log level.
+//! watches, scheduled snapshots, limits and log level.
 //!
 //! **Invariant**: a configuration is applied completely or not at all. Every step that can fail
 //! runs before the first change. Settings that need a restart are logged and stay unchanged.
@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use serde_json::Value;
-use tokio::sync::{Mutex, Semaphore, oneshot};
+use tokio::sync::{Mutex, Semaphore, oneshot, watch};
 
 use herald_api::Capacity;
 use herald_base::rate_limit::RequestLimiter;
@@ -19,13 +19,14 @@ use herald_dns as dns;
 use herald_http as http;
 use herald_http::control::{ReloadError, ReloadFuture};
 use herald_local::{FilesError, Local};
+use herald_operator::backups;
 use herald_types::Network;
 
 use super::descriptors;
 use super::dns_setup::ActiveDnsSettings;
 use super::logging::LevelHandle;
 use crate::config::{Config, ConfigError, RestartKeys};
-use crate::watch::Watches;
+use herald_watch::Watches;
 
 /// Maximum reloads running or queued.
 const MAX_RELOADS: usize = 16;
@@ -35,6 +36,8 @@ const MAX_RELOADS: usize = 16;
 pub(super) struct ReloadTargets {
     pub(super) local: Local,
     pub(super) dns_settings: Option<ActiveDnsSettings>,
+    /// The schedule of a server's snapshots.
+    pub(super) backups: watch::Sender<backups::Config>,
     /// The catalog's memory limits.
     pub(super) capacity: Arc<Capacity>,
     /// The per-address connection limit of the RPC server. `None` on a client agent.
@@ -194,6 +197,9 @@ impl Reloader {
         }
         effective.api.access.tokens.reload(&effective.acl);
         watches.load(&effective.watches);
+        if effective.backups != running.backups {
+            self.targets.backups.send_replace(effective.backups.clone());
+        }
         self.debug_config.store(Arc::new(effective.to_debug_json()));
         let meta = effective.local.node.meta.clone();
         *running = effective;

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use herald_base::rate_limit::{RequestKind, RequestLimiter, RequestPort};
 use herald_gossip::pool::Pool;
 use herald_raft::Raft;
-use herald_rpc::{BoxFuture, Call, CallResult, RATE_LIMIT_EXCEEDED, Service, ServiceError};
+use herald_rpc::{
+    Archive, BoxFuture, Call, CallResult, RATE_LIMIT_EXCEEDED, Service, ServiceError, Upload,
+};
 use herald_types::MemberStatus;
 
 /// The endings of the names of Consul's methods that write, as in `KVS.Apply` or `ACL.TokenSet`.
@@ -74,8 +76,12 @@ impl<S: Service> Service for LimitedService<S> {
         self.service.call(call)
     }
 
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        self.service.snapshot(request)
+    fn snapshot<'a>(
+        &'a self,
+        call: Call<'a>,
+        upload: Upload<'a>,
+    ) -> BoxFuture<'a, (Vec<u8>, Archive)> {
+        self.service.snapshot(call, upload)
     }
 }
 

@@ -14,10 +14,10 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
 use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
+use herald_store::Reader;
 use herald_types::MemberStatus;
 
 use super::leave::RaftMembership;
-use super::pools::set_tag;
 use crate::config::Config;
 
 /// How often DNS is told the time of the last contact with the leader. This interval is much
@@ -58,19 +58,26 @@ fn local_server(config: &Config) -> LocalServer {
         bootstrap: identity.bootstrap || identity.development,
         bootstrap_expect: identity.bootstrap_expect,
         has_join_addresses: !(join.start.is_empty() && join.retry.is_empty()),
-        autopilot: config.autopilot,
+        autopilot: config.api.autopilot,
+        format: None,
     }
 }
 
 /// Starts cluster bootstrap and autopilot. If this server bootstraps alone, waits until it is the
 /// leader, so that the components that start later find a leader.
-pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
+pub(super) async fn start(
+    config: &Config,
+    lan: &Pool,
+    reader: &Reader,
+    raft: &Raft,
+    tasks: &Tasks,
+) {
     let local = local_server(config);
     // A server with join addresses first looks for an existing cluster. Startup does not wait for
     // that search.
     let bootstraps_alone =
         local.bootstrap && !local.has_join_addresses && !raft.status().is_initialized();
-    leader::start_servers(local, lan.clone(), raft, tasks);
+    leader::start_servers(local, lan.clone(), reader.clone(), raft, tasks);
     if bootstraps_alone {
         let mut status = raft.subscribe_status();
         let leads = status.wait_for(|status| status.is_leader());
@@ -112,7 +119,7 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
         if status.wait_for(|it| it.role == Role::Stopped).await.is_err() {
             return;
         }
-        if let Err(error) = set_tag(&membership, tags::RAFT_STOPPED, "1").await {
+        if let Err(error) = membership.set_tag(tags::RAFT_STOPPED, "1").await {
             tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
         }
     });

@@ -8,6 +8,8 @@ use herald_base::metrics::Metrics;
 use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_leader as leader;
+use herald_operator::data_dir;
+use herald_operator::recovery::Recovery;
 use herald_raft as raft;
 use herald_store as store;
 
@@ -35,7 +37,14 @@ pub(super) struct ServerStorage {
     freshness: Arc<dns::Freshness>,
     datacenters: dns::Datacenters,
     dns: Option<dns_setup::DnsHandles>,
-    storage: raft::Storage,
+    log: Log,
+}
+
+/// A server's Raft log before the server has joined its pools.
+enum Log {
+    Open(Box<raft::Storage>),
+    /// The log is opened once the surviving servers have agreed on whose log continues.
+    Recovering(Recovery),
 }
 
 /// Opens a server's persisted state. This runs before the gossip pools start, so that a server that
@@ -61,7 +70,19 @@ pub(super) async fn open_server(
     let datacenters = dns::Datacenters::default();
     let upstream = (upstream, datacenters.clone());
     let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
-    let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
+    let mut recovery = None;
+    if let Some(directory) = &config.raft.directory {
+        data_dir::check_format(directory)?;
+        recovery = Recovery::find(directory, config.identity.node_id)?;
+    }
+    let log = match recovery {
+        Some(recovery) => Log::Recovering(recovery),
+        None => Log::Open(
+            raft::Storage::open(config.raft.clone(), &layers.back)
+                .await?
+                .into(),
+        ),
+    };
     Ok(Some(ServerStorage {
         writer,
         reader,
@@ -69,7 +90,7 @@ pub(super) async fn open_server(
         freshness,
         datacenters,
         dns,
-        storage,
+        log,
     }))
 }
 
@@ -90,7 +111,14 @@ pub(super) async fn open(
     let (lan, tasks) = (&membership.lan, &layers.middle);
     let peers = servers::peers(lan);
     let (writer, reader) = (server.writer, server.reader);
-    let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
+    let storage = match server.log {
+        Log::Open(storage) => *storage,
+        Log::Recovering(recovery) => {
+            recovery.run(membership, tasks).await?;
+            raft::Storage::open(config.raft.clone(), &layers.back).await?
+        }
+    };
+    let raft = raft::start(storage, writer, peers, metrics, &layers.back).await?;
     leader::start_history(lan.clone(), reader.clone(), &raft, tasks);
     let other_servers = client::other_servers(config, lan, metrics, tasks);
     let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
@@ -115,7 +143,7 @@ pub(super) async fn open(
         let zone = dns.settings.zone.subscribe();
         leader::start_zone(zone, lan.clone(), reader.clone(), &raft, tasks);
     }
-    servers::start(config, lan, &raft, tasks).await;
+    servers::start(config, lan, &reader, &raft, tasks).await;
     servers::track_supported_kinds(lan, &raft, &api, tasks);
     elections::announce(lan, &raft, tasks);
     streaming::spawn_warnings(lan, tasks);

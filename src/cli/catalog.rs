@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools;
 use serde::Deserialize;
 
-use herald_client::http::encode;
+use herald_client::http::{Method, encode};
 
 use super::acl::report_missing_permission;
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
@@ -14,9 +14,10 @@ use super::table::{row, table};
 use super::text::{escape, format_pairs};
 use super::{Command, block_on, commands, print};
 
-pub(super) const COMMANDS: [Command; 3] = commands! {
+pub(super) const COMMANDS: [Command; 4] = commands! {
     "datacenters" => datacenters(DatacentersOptions): "Lists all known datacenters",
     "nodes" => nodes(NodesOptions): "Lists the nodes of a datacenter",
+    "remove" => remove(RemoveOptions): "Removes an instance for good, wherever it is",
     "services" => services(ServicesOptions): "Lists the services of a datacenter",
 };
 
@@ -124,6 +125,41 @@ fn meta_parameters(conditions: &[String]) -> Result<Vec<String>> {
         Ok(format!("node-meta={}", encode(&format!("{key}:{value}"))))
     };
     conditions.iter().map(parameter).collect()
+}
+
+/// Removes an instance from the catalog, through any agent. Its own agent may be gone, or may keep
+/// syncing it: the instance stays away until it is registered anew.
+#[derive(Debug, clap::Parser)]
+struct RemoveOptions {
+    #[command(flatten)]
+    connection: ConnectionFlags,
+    /// Datacenter of the instance. Default: the agent's own.
+    #[arg(long, value_name = "name")]
+    datacenter: Option<String>,
+    /// Node of the instance; needed only if several nodes have one with this ID.
+    #[arg(long, value_name = "node")]
+    node: Option<String>,
+    /// ID of the instance.
+    id: Option<String>,
+}
+
+fn remove(options: &RemoveOptions) -> Result<()> {
+    let id = options.id.as_deref().context("Missing ID argument")?;
+    let parameters = [
+        parameter("dc", options.datacenter.as_slice()),
+        parameter("node", options.node.as_slice()),
+    ];
+    let path = with_query(
+        &format!("/v1/catalog/remove/{}", encode(id)),
+        &parameters.concat(),
+    );
+    let client = options.connection.client()?;
+    let (_, node): (_, String) = block_on(client.send_and_decode(Method::PUT, &path, ""))?
+        .context("Error removing the instance")?;
+    print_lines([format!(
+        "Removed {id} from {node}. It stays away until it is registered anew."
+    )]);
+    Ok(())
 }
 
 /// Lists the services of a datacenter, or those of one node.

@@ -1,6 +1,7 @@
 //! The flags and environment variables that select an agent and the credentials to use.
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -17,6 +18,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
 /// The HTTP port to assume when only an agent's RPC address is given.
 const DEFAULT_HTTP_PORT: u16 = 8500;
+
+/// The command's first client, with which the cause of an error can be looked up afterwards.
+pub(super) static FIRST_CLIENT: OnceLock<HttpClient> = OnceLock::new();
 
 /// Flags shared by every command that talks to an agent.
 #[derive(Debug, clap::Args)]
@@ -88,6 +92,7 @@ impl ConnectionFlags {
         } else if let Some(flag) = self.first_tls_flag() {
             eprintln!("{flag} has no effect: {address} is queried without TLS");
         }
+        FIRST_CLIENT.get_or_init(|| client.clone());
         Ok(client)
     }
 

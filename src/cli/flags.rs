@@ -3,11 +3,14 @@
 //! arguments, up to `--` or the name of a program that the command runs.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgMatches, Command, CommandFactory};
+use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory};
 use itertools::Itertools;
+
+use herald_types::duration::{self, SignedDuration};
 
 use super::Exit;
 use crate::config::closest_match;
@@ -159,6 +162,14 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// Parses a duration in Go's syntax that is not negative.
+pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    match duration::parse(text) {
+        Ok(SignedDuration::NonNegative(duration)) => Ok(duration),
+        _ => Err("expected a duration such as 90s, 15m or 2h"),
+    }
+}
+
 /// Formats a clap error in the wording of Go's flag package.
 fn go_style_error(error: &clap::Error) -> String {
     let context_text = |kind| match error.get(kind) {
@@ -221,7 +232,14 @@ fn expected(error: &clap::Error) -> Option<String> {
 /// Renders the help text of a command.
 fn usage(name: &str, command: &Command) -> String {
     let positionals = command.get_positionals();
-    let mut names = positionals.map(|it| format!(" [{}...]", it.get_id().as_str().to_uppercase()));
+    let mut names = positionals.map(|it| {
+        let more = if matches!(it.get_action(), ArgAction::Append) {
+            "..."
+        } else {
+            ""
+        };
+        format!(" [{}{more}]", it.get_id().as_str().to_uppercase())
+    });
     let names = names.join("");
     let about = wrap(command.get_long_about().or(command.get_about()), "  ");
     let mut text = format!("Usage: herald {name} [options]{names}\n\n{about}\n");

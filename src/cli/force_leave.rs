@@ -7,9 +7,10 @@ use herald_client::http::encode;
 
 use super::block_on;
 use super::connection::{ConnectionFlags, with_query};
+use super::text::escape;
 
 /// Marks a failed cluster member as left, so that the others stop waiting for it. A member that is
-/// still alive rejoins by itself.
+/// still alive is left alone.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -35,6 +36,11 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let parameters: Vec<_> = enabled.map(|(text, _)| (*text).to_owned()).collect();
     let path = format!("/v1/agent/force-leave/{}", encode(node));
     let path = with_query(&path, &parameters);
-    block_on(client.put(&path, &Value::Null))?.context("Error force leaving")?;
+    let notice = block_on(client.put(&path, &Value::Null))?
+        .context("Error force leaving")?
+        .text();
+    if !notice.is_empty() {
+        eprintln!("{}", escape(&notice));
+    }
     Ok(())
 }

@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use herald_base::clock;
 use herald_client::http::Method;
-use herald_types::duration::{self, SignedDuration};
 
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
+use super::flags::parse_duration;
 use super::table::{row, table};
 use super::text::{Format, truncate_to_seconds};
 use super::{block_on, print};
@@ -39,10 +39,10 @@ pub(super) struct Options {
     #[arg(long, value_name = "kind")]
     kind: Option<String>,
     /// Only changes that are at most this old, such as `1h`.
-    #[arg(long, value_name = "duration", value_parser = parse_age)]
+    #[arg(long, value_name = "duration", value_parser = parse_duration)]
     since: Option<Duration>,
     /// Only changes that are at least this old.
-    #[arg(long, value_name = "duration", value_parser = parse_age)]
+    #[arg(long, value_name = "duration", value_parser = parse_duration)]
     until: Option<Duration>,
     /// Maximum number of changes, from 1 to 10000.
     #[arg(long, value_name = "count", default_value = "100")]
@@ -123,12 +123,5 @@ impl Options {
             self.read.datacenter(),
         ];
         with_query("/v1/internal/ui/history", &parameters.concat())
-    }
-}
-
-fn parse_age(text: &str) -> Result<Duration, &'static str> {
-    match duration::parse(text) {
-        Ok(SignedDuration::NonNegative(age)) => Ok(age),
-        _ => Err("expected a duration such as 90s, 15m or 2h"),
     }
 }

@@ -11,11 +11,16 @@ use super::{block_on, print};
 pub(super) struct Options {
     #[command(flatten)]
     connection: ConnectionFlags,
+    /// Make a server leave even if too few of the others are alive for a quorum.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    force: bool,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
-    block_on(client.put("/v1/agent/leave", &Value::Null))?.context("Error leaving")?;
+    let force = if options.force { "?force" } else { "" };
+    block_on(client.put(&format!("/v1/agent/leave{force}"), &Value::Null))?
+        .context("Error leaving")?;
     print("Graceful leave complete\n");
     Ok(())
 }

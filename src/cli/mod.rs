@@ -14,7 +14,9 @@ mod completion;
 mod connection;
 mod container;
 mod data;
+mod debug;
 mod demo;
+mod doctor;
 mod environment;
 mod event;
 mod exec;
@@ -40,6 +42,7 @@ mod operator;
 mod reload;
 mod rtt;
 mod services;
+mod snapshot;
 mod status;
 mod suggestion;
 mod table;
@@ -129,14 +132,16 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 35] = commands! {
+const COMMANDS: [Command; 38] = commands! {
     "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
-    "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog."]:
+    "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
         "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
     "container" => container::run(container::Options): "Runs a command as the first process of a container",
+    "debug" => debug::run(debug::Options): "Writes an archive for a bug report",
     "demo" => demo::run(demo::Options): "Starts an agent, registers services and queries them over DNS",
+    "doctor" => doctor::run(doctor::Options): "Looks for common faults, and says how to fix them",
     "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
     "exec" => exec::run(exec::Options): "Runs a command on the agents that allow it",
     "explain" => explain::run(explain::Options): "Explains how a DNS question is answered",
@@ -165,6 +170,8 @@ const COMMANDS: [Command; 35] = commands! {
     "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
     "services" => [services::COMMANDS, "Registers, drains and deregisters services with an agent."]:
         "Registers and deregisters services with an agent",
+    "snapshot" => [snapshot::COMMANDS, "Saves, checks and restores backups of the servers' state."]:
+        "Saves, checks and restores backups",
     "status" => status::run(status::Options): "Shows what is down, why, and since when",
     "tls" => [tls::COMMANDS, "Creates a certificate authority and certificates."]:
         "Creates a certificate authority and certificates",
@@ -191,6 +198,9 @@ pub fn run(arguments: &[String]) -> u8 {
                 text::escape_lines(&message),
                 connection::tls_hint(&message)
             );
+            if message.contains("No cluster leader") {
+                status::explain_missing_leader();
+            }
             1
         }
     }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use itertools::Itertools;
+use serde_json::Value;
 
 use herald_base::log::is_terminal_control;
 
@@ -27,6 +28,20 @@ pub(super) fn truncate_to_seconds(time: &str) -> String {
 /// Formats a start time, or `unknown` if there is none.
 pub(super) fn format_since(time: Option<&str>) -> String {
     time.map_or_else(|| "unknown".to_owned(), truncate_to_seconds)
+}
+
+/// Formats a JSON value for a table: a string without its quotes, and null as nothing.
+pub(super) fn plain(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
+    }
+}
+
+/// Returns the items of a JSON list, or none if `value` is not a list.
+pub(super) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Escapes `text` to a single line. Control characters, line separators and bidirectional controls

@@ -8,10 +8,8 @@ use super::Exit;
 /// Returns the error for an unsupported command, or `None` if `name` is not one.
 pub(super) fn rejection(name: &str) -> Option<Exit> {
     let reason = match name {
-        "snapshot" => "not supported yet: herald cannot save or restore snapshots",
         "config" => "not supported: configuration entries need a service mesh, and herald has none",
         "connect" => "not supported: herald has no service mesh",
-        "debug" => "not supported: use `herald info` and `herald monitor` to inspect an agent",
         "intention" => "not supported: intentions need a service mesh, and herald has none",
         "peering" => "not supported: herald has no cluster peering",
         "troubleshoot" => "not supported: it examines a service mesh, and herald has none",

@@ -15,7 +15,7 @@ use herald_health::subprocess::{
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape;
 use super::{block_on, flags, print};
-use crate::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
+use herald_watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
 /// Any signal that would terminate a process interrupts the watch.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {

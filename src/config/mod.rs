@@ -86,10 +86,10 @@ use herald_dns as dns;
 use herald_http as http;
 use herald_leader as leader;
 use herald_local as local;
+use herald_operator::{backups, data_dir};
 use herald_rpc::Config as RpcConfig;
 use herald_types::Network;
-
-use crate::watch;
+use herald_watch as watch;
 
 pub use error::ConfigError;
 pub use herald_base::document::Problem;
@@ -142,8 +142,10 @@ keys! {
         acl: herald_acl::Config => nested(),
         /// Raft settings of a server.
         raft: herald_raft::Config = identity.raft() => nested(),
-        /// The rules by which the leader manages voters.
-        autopilot: leader::Autopilot => nested(),
+        /// Scheduled snapshots of a server.
+        backups: backups::Config => nested(),
+        /// The free space that a server keeps on its disk.
+        disk: data_dir::Config => nested(),
         /// Reads and writes of the replicated state.
         api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)
             => nested(),

@@ -29,8 +29,6 @@ const UNSUPPORTED_KEYS: [(&str, &[&str]); 14] = [
         "autopilot",
         &[
             "disable_upgrade_migration",
-            "last_contact_threshold",
-            "max_trailing_logs",
             "redundancy_zone_tag",
             "upgrade_version_tag",
         ],

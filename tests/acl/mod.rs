@@ -19,7 +19,7 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::http::{Reply, request};
 
 /// The management token of every cluster here.
-const ROOT: &str = "8c0e5a43-7b1d-4f60-9a55-0f2d6c3e1b77";
+pub(crate) const ROOT: &str = "8c0e5a43-7b1d-4f60-9a55-0f2d6c3e1b77";
 /// A secret that no token has.
 const UNKNOWN: &str = "00000000-1111-4222-8333-444444444444";
 

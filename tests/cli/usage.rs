@@ -50,12 +50,13 @@ async fn missing_subcommand_prints_help_and_fails() {
     let catalog = "\
 Usage: herald catalog <subcommand> [options]
 
-  Shows the contents of the catalog.
+  Shows the contents of the catalog, and removes instances.
 
 Subcommands:
 
     datacenters    Lists all known datacenters
     nodes          Lists the nodes of a datacenter
+    remove         Removes an instance for good, wherever it is
     services       Lists the services of a datacenter
 ";
     herald(&["catalog"]).await.assert_output(1, "", catalog);
@@ -100,15 +101,6 @@ async fn flags_must_be_known_and_follow_the_command() {
     for flag in ["-http-addr=127.0.0.1:1", "--token", "-stale"] {
         herald(&[flag, "members"]).await.assert_output(1, "", &text);
     }
-}
-
-#[tokio::test]
-async fn command_that_is_not_supported_yet_says_what_is_missing() {
-    let text =
-        "The command \"snapshot\" is not supported yet: herald cannot save or restore snapshots.\n";
-    herald(&["snapshot", "get", "-x"])
-        .await
-        .assert_output(1, "", text);
 }
 
 #[tokio::test]

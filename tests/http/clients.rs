@@ -119,18 +119,11 @@ mod unsupported {
     #[tokio::test]
     async fn unsupported_feature_is_501_with_a_message() {
         let api = InProcessApi::start().await;
-        for (method, path, text) in [
-            (
-                "PUT",
-                "/v1/snapshot",
-                "herald cannot save or restore snapshots yet",
-            ),
-            (
-                "GET",
-                "/v1/config/service-defaults",
-                "herald has no service mesh",
-            ),
-        ] {
+        for (method, path, text) in [(
+            "GET",
+            "/v1/config/service-defaults",
+            "herald has no service mesh",
+        )] {
             let reply = request(api.address, method, path, &[], "").await;
             assert_eq!((reply.status, &*reply.text()), (501, text), "{path}");
             let media_type = reply.header("Content-Type");

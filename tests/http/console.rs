@@ -228,6 +228,9 @@ Servers:    1 of 1 alive, quorum is 1, leader is LEADER
 Services:   1 down, 1 degraded, 4 total
 Instances:  4 of 7 up
 Nodes:      3 of 4 up
+Tolerance:  1 of 1 servers, none may fail
+Backup:     none is scheduled
+Rollback:   not possible, the data needs herald VERSION or later
 
 Cause                   Instances  Since                 Services
 dial tcp …: refused     2          TTTTTTTTTTTTTTTTTTTT  db
@@ -239,6 +242,7 @@ db       down      0 of 2  TTTTTTTTTTTTTTTTTTTT  dial tcp …: refused
 web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 ";
     let expected = expected.replace("LEADER", leader.as_str().unwrap());
+    let expected = expected.replace("VERSION", env!("CARGO_PKG_VERSION"));
     assert_eq!((finished.code, mask_times(&finished.out)), (3, expected));
 }
 

@@ -39,7 +39,7 @@ async fn run_client_script(name: &str) {
         String::from_utf8_lossy(&output.stderr),
     );
     assert!(output.status.success(), "{out}{error}");
-    assert_eq!(out, "17 groups passed\n");
+    assert_eq!(out, "18 groups passed\n");
     agent.stop().await;
 }
 

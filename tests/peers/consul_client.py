@@ -23,10 +23,6 @@ ABSENT = {
     "access control": ("acl.", "agent.token."),
     "service mesh": ("agent.connect.", "catalog.connect", "catalog.gateway_services", "config.",
                      "connect.", "discovery_chain.", "health.connect", "health.ingress"),
-    "snapshots": ("snapshot.",),
-    "autopilot": ("operator.autopilot_", "operator.update_autopilot_"),
-    "handing over the lead": ("operator.raft_transfer_leader",),
-    "usage": ("operator.usage",),
 }
 uncalled = set()
 
@@ -337,6 +333,20 @@ def operation():
     assert c.agent.reload()
 
 
+def servers():
+    if not IS_PY_CONSUL:
+        return
+    assert c.operator.update_autopilot_configuration(max_trailing_logs=99)
+    saved = c.snapshot.save()
+    assert c.operator.update_autopilot_configuration(max_trailing_logs=100)
+    assert c.snapshot.restore(saved)
+    assert c.operator.autopilot_configuration()["MaxTrailingLogs"] == 99
+    assert c.operator.autopilot_health()["Healthy"]
+    assert c.operator.usage()["Usage"]["dc1"]["Nodes"] >= 1
+    # There is no other server to hand over to.
+    raises(consul.ConsulException, c.operator.raft_transfer_leader)
+
+
 def membership():
     address = "%(Addr)s:%(Port)d" % c.agent.self()["Member"]
     if not IS_PY_CONSUL:
@@ -351,7 +361,7 @@ def membership():
 
 GROUPS = [agent, status, service, ttl, checks, blocking, maintenance, catalog,
           rename_and_deregister, keys, sessions, transactions, events, queries, coordinates,
-          operation, membership]
+          operation, servers, membership]
 track(c)
 for group in GROUPS:
     group()

@@ -137,6 +137,11 @@ impl Server {
         self.arguments.extend(joins);
     }
 
+    /// Adds a flag, from the next start on. It overrides an earlier one of the same name.
+    pub(crate) fn add_flag(&mut self, flag: &str) {
+        self.arguments.push(flag.to_owned());
+    }
+
     /// Starts the server on another address.
     pub(crate) fn start_at(&mut self, ip: Ipv4Addr) {
         let (old, new) = (self.ip.to_string(), ip.to_string());

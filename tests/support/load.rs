@@ -190,6 +190,14 @@ impl Load {
         assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 
+    /// Like `finish`, but only for the registrations from now on, because a restore has undone others.
+    pub(crate) async fn finish_after_restore(self, cluster: &TestCluster) {
+        self.shared.acknowledged.lock().unwrap().clear();
+        self.wait_for_progress(&(0..cluster.servers.len()).collect::<Vec<_>>())
+            .await;
+        self.finish(cluster).await;
+    }
+
     /// Stops the load, waits for the servers to converge, and checks all invariants.
     pub(crate) async fn finish(self, cluster: &TestCluster) {
         assert!(self.tasks.stop(HTTP_TIMEOUT).await, "the load tasks stop");

@@ -20,6 +20,8 @@ pub(crate) enum Partition {
     Full,
     /// Only gossip is dropped, in both directions.
     Gossip,
+    /// Inbound packets for a protocol and port are dropped.
+    Port(&'static str, &'static str),
 }
 
 /// The network. While it exists, the thread that created it is in a private network namespace, as
@@ -178,12 +180,13 @@ impl Network {
     pub(crate) fn partition(&self, index: usize, partition: Partition) {
         let machine = self.machine(index);
         let hooks: &[&str] = match partition {
-            Partition::Inbound => &["input"],
+            Partition::Inbound | Partition::Port(..) => &["input"],
             Partition::Full | Partition::Gossip => &["input", "output"],
         };
         let packet_filters: &[&[&str]] = match partition {
             Partition::Inbound | Partition::Full => &[&[]],
             Partition::Gossip => &[&["udp", "dport", "8301"], &["tcp", "dport", "8301"]],
+            Partition::Port(protocol, port) => &[&[protocol, "dport", port]],
         };
         for hook in hooks {
             let direction = if *hook == "input" {

@@ -133,15 +133,10 @@ impl Node {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
-        let api_config = api::Config {
-            datacenter: "dc1".parse().unwrap(),
-            address: SocketAddr::from(([127, 0, 0, 1], 8300)),
-            default_query_time: Duration::from_secs(300),
-            max_query_time: Duration::from_secs(600),
-            translate_wan_addrs: false,
-            limits: herald_api::Limits::default(),
-            access: Arc::default(),
-        };
+        let api_config = api::Config::new(
+            "dc1".parse().unwrap(),
+            SocketAddr::from(([127, 0, 0, 1], 8300)),
+        );
         let api = Api::new(api_config, reader.clone(), proposer.clone());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let (loopback, meta) = ([127, 0, 0, 1].into(), Meta::default());

@@ -28,18 +28,28 @@ const REASON_BYTES: usize = 256;
 /// removed or the limit is raised. Client agents receive only the message, and recognize this error
 /// by its prefix and by the setting at its end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "failed inserting {entry}: the {table} table would take {bytes} bytes of memory, at most {limit} \
-     are allowed (limits.{table}_max_bytes)"
-)]
-pub struct TableFullError {
-    /// The new entry, for example `service "web"`.
-    entry: String,
-    table: &'static str,
-    /// Size of the table in bytes, including this write and those in flight.
-    bytes: u64,
-    /// The limit, in bytes.
-    limit: u64,
+pub enum TableFullError {
+    /// The table has reached its memory limit.
+    #[error(
+        "failed inserting {entry}: the {table} table would take {bytes} bytes of memory, at most {limit} \
+         are allowed (limits.{table}_max_bytes)"
+    )]
+    Memory {
+        /// The new entry, for example `service "web"`.
+        entry: String,
+        /// The table's name.
+        table: &'static str,
+        /// Size of the table in bytes, including this write and those in flight.
+        bytes: u64,
+        /// The limit, in bytes.
+        limit: u64,
+    },
+    /// Only the reserve is left on the disk, so no table accepts this new entry.
+    #[error(
+        "failed inserting {0}: the disk of this server is full except for its reserve; free some space \
+         (limits.disk_reserve_bytes)"
+    )]
+    Disk(String),
 }
 
 /// The memory limits of a server. Default: unlimited.
@@ -63,6 +73,7 @@ pub struct TableBudget {
     /// Bytes that writes in flight will add.
     in_flight_bytes: AtomicU64,
     has_warned: AtomicBool,
+    is_disk_low: AtomicBool,
 }
 
 /// The bytes reserved for a write in flight. Dropping the permit releases them.
@@ -101,6 +112,24 @@ impl Capacity {
             let read_limit = move || budget.max_bytes() as f64;
             metrics.register_gauge_fn(&format!("{table}_max_bytes"), &help, read_limit);
         }
+    }
+
+    /// Sets whether only the reserve is left on the disk. All tables are then treated as full.
+    pub fn set_disk_low(&self, is_low: bool) {
+        for budget in [&self.catalog, &self.kv, &self.sessions] {
+            budget.is_disk_low.store(is_low, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether only the reserve is left on the disk.
+    pub fn is_disk_low(&self) -> bool {
+        self.catalog.is_disk_low.load(Ordering::Relaxed)
+    }
+
+    /// Returns the sum of the limits in bytes, or `None` if a table has no limit.
+    pub(super) fn total_bytes(&self) -> Option<u64> {
+        let limits = [&self.catalog, &self.kv, &self.sessions].map(|it| it.max_bytes());
+        (!limits.contains(&0)).then(|| limits.into_iter().fold(0, u64::saturating_add))
     }
 
     /// Checks a write against the limits before it is proposed to Raft. The write's bytes stay
@@ -192,6 +221,7 @@ impl TableBudget {
             max_bytes: AtomicU64::default(),
             in_flight_bytes: AtomicU64::default(),
             has_warned: AtomicBool::default(),
+            is_disk_low: AtomicBool::default(),
         })
     }
 
@@ -211,6 +241,9 @@ impl TableBudget {
         bytes: u64,
         entry: &str,
     ) -> Result<CapacityPermit, TableFullError> {
+        if self.is_disk_low.load(Ordering::Relaxed) {
+            return Err(TableFullError::Disk(entry.to_owned()));
+        }
         let in_flight_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
         // Create the permit first, so that a rejection releases the reservation by dropping it.
         let permit = CapacityPermit {
@@ -233,7 +266,7 @@ impl TableBudget {
         if limit == 0 || bytes <= limit {
             return Ok(permit);
         }
-        Err(TableFullError {
+        Err(TableFullError::Memory {
             entry: entry.to_owned(),
             table,
             bytes,

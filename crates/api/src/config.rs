@@ -8,6 +8,7 @@ use rand::RngExt;
 
 use herald_acl::AccessControl;
 use herald_base::document::keys;
+use herald_store::cluster::Autopilot;
 use herald_types::{Datacenter, RequestContext};
 
 keys! {
@@ -29,6 +30,13 @@ keys! {
         translate_wan_addrs: bool => key("translate_wan_addrs").shown("TranslateWANAddrs"),
         /// Limits on keys, transactions and sessions.
         limits: Limits => nested(),
+        /// The rules by which the leader manages voters, unless others are stored.
+        autopilot: Autopilot => nested(),
+        /// How long after the last server has been upgraded the cluster switches to the new data
+        /// format by itself. Until then, servers can go back to the previous release. A restart of
+        /// the leader can only delay the switch. With 0, the cluster waits for
+        /// `herald operator upgrade finalize`.
+        finalize_after: Duration = Duration::from_secs(7 * 24 * 3_600) => key("upgrade.finalize_after"),
         /// Access control, which the agent starts from the `acl` settings.
         access: Arc<AccessControl>,
     }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use herald_acl::AccessDenied;
 use herald_raft::{FreshnessError, ProposeError};
 use herald_rpc::{CallError, CallerError, RATE_LIMIT_EXCEEDED, ServiceError};
-use herald_store::{StoreError, UnknownKind, catalog};
+use herald_store::{StoreError, UnknownKind, catalog, cluster};
 
 use super::capacity::TableFullError;
 use super::encode_limiter::EncodeLimitError;
@@ -64,6 +64,12 @@ pub enum MethodError {
     /// Some servers run a version that does not support this kind of operation.
     #[error(transparent)]
     UnknownKind(#[from] UnknownKind),
+    /// The cluster still has this older format, in which the operation does not exist.
+    #[error(
+        "this write needs a newer data format than {0}, which the cluster keeps so that it can go back \
+         to the previous release; run `herald operator upgrade finalize` to give that up"
+    )]
+    FormatPending(u16),
     /// The write was not committed in time; the cause says whether the state may have changed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -142,7 +148,12 @@ impl MethodError {
         let variant = match is_rejection_message(bare_message) {
             // A full table's message names the setting that limits it, `*_max_bytes`. Older herald
             // versions call these settings `*_octets_max`.
-            true if contains("_max_bytes)") || contains("_octets_max)") => RemoteError::Full,
+            true if ["_max_bytes)", "_octets_max)", "_reserve_bytes)"]
+                .into_iter()
+                .any(contains) =>
+            {
+                RemoteError::Full
+            }
             true if contains("is reserved by node") => RemoteError::NameTaken,
             true => RemoteError::Rejected,
             false if contains("Permission denied") || contains("ACL not found") => {
@@ -206,6 +217,11 @@ impl MethodError {
     /// Returns whether a table has no capacity for a new entry.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full(_) | Self::Remote(RemoteError::Full(_)))
+    }
+
+    /// Returns whether an operator has removed the instance that was to be registered.
+    pub fn is_removed(&self) -> bool {
+        self.is_rejection() && self.to_string().ends_with(cluster::REMOVED_SUFFIX)
     }
 
     /// Returns whether the node name belongs to another live agent.

@@ -86,6 +86,7 @@ pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, View
 pub use herald_acl::{AccessDenied, Permission, Permissions, Resource, TokenKind, Viewer};
 pub use herald_filter as filter;
 pub use herald_raft::ProposeError;
+pub use herald_rpc::Archive;
 pub use herald_wire as wire;
 
 #[cfg(test)]

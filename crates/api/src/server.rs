@@ -154,7 +154,7 @@ impl Server {
             };
             // Release the state while waiting, or the query would pin an old version in memory.
             drop(state);
-            let is_ahead = || seen_index > self.reader.applied().max(Index(1));
+            let is_ahead = || seen_index > self.reader.peek(State::latest_index).max(Index(1));
             let was_ahead = is_ahead();
             let max_wait = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
             // Measure from the original start, so that wake-ups do not extend the wait.
@@ -190,10 +190,14 @@ impl Server {
         let command = Command::new(rand::rng().random(), operations);
         // Add the operations that store the DNS failover policies declared in the registered
         // services' metadata. Then downgrade the command to what the oldest server version
-        // supports, because every server must be able to apply every log entry.
-        let mut command = failover::with_policies(command)
-            .with_author(context.author.clone())
-            .downgrade_to(newest_kind)?;
+        // supports, because every server must be able to apply every log entry. The cluster's format
+        // is a further limit, which lets servers go back to the previous release.
+        let format = self.reader.peek(|state| state.cluster.format_kind());
+        let command = failover::with_policies(command).with_author(context.author.clone());
+        let mut command = match command.downgrade_to(newest_kind.min(format)) {
+            Err(_) if format < newest_kind => return Err(MethodError::FormatPending(format)),
+            command => command?,
+        };
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
         // The proposal owns the permits, so the bytes stay reserved even if the caller gives up.
         let proposal = self.raft.propose_with_guard(context, command, permits);

@@ -11,6 +11,18 @@ use std::path::{Path, PathBuf};
 /// # Errors
 /// The I/O error. The file then has either its old or its new content.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_with(path, |file, _| file.write_all(content))
+}
+
+/// Like [`replace`], with the content that `fill` writes to a temporary file. `fill` also gets that
+/// file's path, so that it can read the content back.
+///
+/// # Errors
+/// The I/O error, or that of `write`.
+pub fn replace_with<T, E: From<io::Error>>(
+    path: &Path,
+    write: impl FnOnce(&mut File, &Path) -> Result<T, E>,
+) -> Result<T, E> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
     let temporary = PathBuf::from(temporary);
@@ -19,12 +31,15 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     let mut file = options.open(&temporary)?;
-    file.write_all(content)
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&temporary, path))
-        // Do not leave the secret behind in the temporary file.
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    let written = write(&mut file, &temporary).and_then(|result| {
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        Ok(result)
+    });
+    // Do not leave the secret behind in the temporary file.
+    let result = written.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
     // Syncing the directory makes the rename durable.
     let parent = path.parent().filter(|parent| *parent != Path::new(""));
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
+    Ok(result)
 }

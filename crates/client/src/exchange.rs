@@ -3,12 +3,14 @@
 //! The caller connects and enforces the timeout. Errors are strings worded as in Go, because
 //! operators search for those texts.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::io;
 use std::pin::pin;
 
 use futures_util::future::{Fuse, FusedFuture, FutureExt};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{Builder, Connection};
 use hyper::{Method, Request, Response};
@@ -20,7 +22,7 @@ pub trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> IoStream for S {}
 
-type Http1Connection = Connection<TokioIo<Box<dyn IoStream>>, Full<Bytes>>;
+type Http1Connection = Connection<TokioIo<Box<dyn IoStream>>, UnsyncBoxBody<Bytes, Infallible>>;
 
 /// A response body. It owns the connection and drives it while being read.
 pub struct Body {
@@ -36,7 +38,7 @@ pub struct Body {
 /// the request.
 pub async fn send(
     stream: Box<dyn IoStream>,
-    request: Request<Full<Bytes>>,
+    request: Request<impl hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static>,
     max_head_bytes: Option<usize>,
 ) -> Result<Response<Body>, String> {
     let mut builder = Builder::new();
@@ -48,6 +50,7 @@ pub async fn send(
     // The connection may finish while the head is read and is polled again for the body, so it must
     // be fused.
     let mut connection = connection.fuse();
+    let request = request.map(BodyExt::boxed_unsync);
     let response = drive(sender.send_request(request), &mut connection).await;
     let response = response.map_err(|error| format_error_chain(&error))?;
     Ok(response.map(|frames| Body { frames, connection }))

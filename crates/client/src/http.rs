@@ -1,15 +1,15 @@
 //! An HTTP client for herald's API over TCP, TLS, a Unix socket or an in-process pipe. Each request
 //! opens its own connection. Requests have a timeout and responses a size limit; the body of a
-//! streamed response has neither.
+//! streamed response has neither, and an upload has no timeout.
 
 use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use http_body_util::Full;
+use http_body_util::{Full, StreamBody};
 pub use hyper::Method;
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Frame};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -234,6 +234,28 @@ impl HttpClient {
             }
         }
         Ok(())
+    }
+
+    /// Sends `chunks` as the body of a PUT, taking each when the connection has room for it. The
+    /// timeout applies only to connecting.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn upload(
+        &self,
+        path: &str,
+        chunks: impl Iterator<Item = Vec<u8>> + Send + 'static,
+    ) -> Result<(), RequestError> {
+        let label = &RequestLabel(Method::PUT, self.address.url(path));
+        let frames = futures_util::stream::iter(chunks.map(|it| Ok(Frame::data(it.into()))));
+        let request = self
+            .build_request(label, path, Bytes::new())?
+            .map(|_| StreamBody::new(frames));
+        let stream = self.with_timeout(label, self.connect(label)).await??;
+        let response = exchange::send(stream, request, None)
+            .await
+            .map_err(exchange_error(label))?;
+        require_ok(collect(label, response, MAX_ERROR_BODY_BYTES).await?).map(drop)
     }
 
     /// Awaits one step of a request, subject to the request timeout.

@@ -1,6 +1,6 @@
 //! The gossip pools that an agent belongs to, and the names of the events sent in them.
 
-use super::pool::Pool;
+use super::pool::{Pool, PoolError};
 
 /// Name prefix of the user events that are broadcast in the LAN pool. The name that the user chose
 /// follows the prefix.
@@ -18,4 +18,24 @@ pub struct Membership {
     /// The pool of the servers of all datacenters. `None` on a client agent or if WAN gossip is
     /// disabled.
     pub wan: Option<Pool>,
+}
+
+impl Membership {
+    /// Sets a tag of this agent in each of its pools.
+    ///
+    /// # Errors
+    /// The error of the first pool that failed. The other pool has been tried too.
+    pub async fn set_tag(&self, name: &str, value: &str) -> Result<(), PoolError> {
+        let mut result = Ok(());
+        for pool in std::iter::once(&self.lan).chain(&self.wan) {
+            let members = pool.members();
+            let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
+                continue;
+            };
+            let mut tags = (*local.tags).clone();
+            tags.insert(name.to_owned(), value.to_owned());
+            result = result.and(pool.set_tags(tags).await);
+        }
+        result
+    }
 }

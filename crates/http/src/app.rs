@@ -65,6 +65,8 @@ impl App {
     pub(crate) fn body_limits_for(&self, uri: &Uri) -> body::BodyLimits {
         let limits = self.api.limits();
         let max_bytes = match uri.path() {
+            // This body is streamed, and the leader limits what it may expand to.
+            "/v1/snapshot" => usize::MAX,
             "/v1/txn" => limits.max_txn_bytes,
             path if path.starts_with(KV_PREFIX) => limits.max_value_bytes,
             _ => return self.body_limits,

@@ -3,12 +3,11 @@
 //! agent's structure.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use herald_base::log::Monitor;
-use herald_types::{Datacenter, Member, NodeId, NodeName};
+use herald_types::{Datacenter, Member, NodeId, NodeName, RequestContext};
 
 /// Identity and build information of an agent. Constant while the agent runs.
 #[derive(Clone, Debug)]
@@ -56,25 +55,8 @@ pub struct LeaveError {
 /// received its response.
 pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
 
-/// A server of the cluster, as seen by this agent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterServer {
-    /// The server's node ID.
-    pub id: NodeId,
-    /// The address where it accepts connections from agents and servers.
-    pub address: SocketAddr,
-}
-
-/// A server could not be removed from the cluster. A retry may succeed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
-pub struct RemoveError {
-    /// Human-readable description of the failure.
-    pub reason: String,
-}
-
-/// A server removal in progress. It may continue even if the future is dropped.
-pub type RemovalFuture = Pin<Box<dyn Future<Output = Result<(), RemoveError>> + Send>>;
+/// The findings of a diagnosis in progress, as JSON.
+pub type DiagnosisFuture = Pin<Box<dyn Future<Output = serde_json::Value> + Send>>;
 
 /// Queries and controls the running agent.
 pub trait Control: Send + Sync + 'static {
@@ -103,14 +85,14 @@ pub trait Control: Send + Sync + 'static {
     /// Returns the statistics for `herald info`, keyed by group and then by name.
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>>;
 
-    /// Returns the servers of the cluster, or `None` if this agent is not a server.
-    fn servers(&self) -> Option<Vec<ClusterServer>> {
-        None
+    /// Checks this agent, its host and its connections. `context` has the token with which to query the
+    /// servers.
+    fn diagnose(&self, _context: RequestContext) -> DiagnosisFuture {
+        Box::pin(std::future::ready(serde_json::json!([])))
     }
 
-    /// Removes a server from the cluster. Only the leader can do this.
-    fn remove_server(&self, _id: NodeId) -> RemovalFuture {
-        let reason = "this agent is not a server".to_owned();
-        Box::pin(std::future::ready(Err(RemoveError { reason })))
+    /// Returns the DNS queries and catalog changes in each minute of the last hour, as JSON.
+    fn activity(&self) -> serde_json::Value {
+        serde_json::json!([])
     }
 }

@@ -12,7 +12,7 @@ use herald_api::wire::RegisterError;
 use herald_api::{MethodError, ProposeError, QueryLookupError, RemoteError};
 use herald_local::{UnknownCheck, UnknownService};
 
-use super::control::{LeaveError, ReloadError, RemoveError};
+use super::control::{LeaveError, ReloadError};
 use super::reply;
 
 /// The result of a handler, or of one of its steps.
@@ -139,7 +139,6 @@ from_errors! {
     UnknownService => not_found,
     LeaveError => internal,
     ReloadError => internal,
-    RemoveError => internal,
 }
 
 impl From<RemoteError> for ApiError {
@@ -189,6 +188,7 @@ impl From<MethodError> for ApiError {
             // committed.
             MethodError::InvalidAs500(_)
             | MethodError::UnknownKind(_)
+            | MethodError::FormatPending(_)
             | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
             MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)

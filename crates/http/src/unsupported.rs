@@ -11,17 +11,7 @@ const NO_MESH: &str = "herald has no service mesh";
 const NO_PEERING: &str = "herald has no cluster peering";
 
 /// Unsupported path prefixes, each with a reason. Remove an entry when you add its route.
-const UNSUPPORTED: [(&str, &str); 20] = [
-    (
-        "/v1/snapshot",
-        "herald cannot save or restore snapshots yet",
-    ),
-    ("/v1/operator/autopilot", "herald has no autopilot yet"),
-    (
-        "/v1/operator/raft/transfer-leader",
-        "herald does not support leadership transfer on request yet",
-    ),
-    ("/v1/operator/usage", "herald does not count usage yet"),
+const UNSUPPORTED: [(&str, &str); 16] = [
     (
         "/v1/agent/metrics/stream",
         "herald does not stream its metrics yet",

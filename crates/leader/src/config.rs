@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use herald_base::document::Field;
-use herald_base::document::keys;
 use herald_raft::{Peer, ServerId};
+use herald_store::cluster::{Autopilot, Format};
 use herald_types::{Datacenter, Node};
 
 /// Settings of the node reconciler, which maintains a catalog node for each gossip member.
@@ -41,35 +40,8 @@ pub struct LocalServer {
     /// Whether join addresses are configured. If so, a cluster may exist that this server has not
     /// seen yet.
     pub has_join_addresses: bool,
-    /// The rules for managing voters while this server leads.
+    /// The rules for managing voters while this server leads, unless others are stored.
     pub autopilot: Autopilot,
-}
-
-keys! {
-    /// The rules by which the leader promotes and removes voters.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Autopilot {
-        /// How long a new server must keep up with the log before it becomes a voter.
-        stabilization_time: Duration = Duration::from_secs(10)
-            => key("autopilot.server_stabilization_time")
-                .shown_as("AutopilotServerStabilizationTime", as_go_duration),
-        /// Whether the leader removes dead servers from the voters. It does so only if the removal
-        /// lowers the number of votes needed for a quorum, as when five voters become three.
-        cleanup_dead_servers: bool = true
-            => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
-        /// The minimum number of voters that must remain after dead servers are removed. The value
-        /// must be odd. 0 and 1 select the default.
-        min_voters: usize = 3
-            => key_with("autopilot.min_quorum", parse_min_quorum).shown("AutopilotMinQuorum"),
-    }
-}
-
-fn parse_min_quorum(field: &mut Field<'_>) -> Option<usize> {
-    match field.integer::<usize>(0..=63)? {
-        0 | 1 => None,
-        even if even.is_multiple_of(2) => field.reject(format!(
-            "{even} is even: an even number of servers survives no more failures than one less"
-        )),
-        odd => Some(odd),
-    }
+    /// The cluster's stored format. A server that cannot read it is not added.
+    pub format: Option<Format>,
 }

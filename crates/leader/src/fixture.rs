@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 
 use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_raft::{Peer, ServerId};
+use herald_store::cluster::Autopilot;
 use herald_types::{Member, MemberStatus, NodeId};
 
-use super::{Autopilot, LocalServer};
+use super::LocalServer;
 
 /// Returns the ID of server `number`.
 pub(super) fn id(number: u8) -> ServerId {
@@ -31,6 +32,7 @@ pub(super) fn local_server(number: u8, bootstrap_expect: u32) -> LocalServer {
         bootstrap_expect,
         has_join_addresses: false,
         autopilot: Autopilot::default(),
+        format: None,
     }
 }
 

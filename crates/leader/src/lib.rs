@@ -51,7 +51,7 @@ mod reachability;
 mod voters;
 mod zone;
 
-pub use self::config::{Autopilot, LocalServer, ReconcilerConfig};
+pub use self::config::{LocalServer, ReconcilerConfig};
 use self::duty::Duty as _;
 pub use self::history::start_history;
 pub use self::members::{MemberSource, newest_kind};
@@ -76,6 +76,7 @@ pub fn start(
 pub fn start_servers(
     local: LocalServer,
     members: impl MemberSource + Clone,
+    reader: Reader,
     raft: &Raft,
     tasks: &Tasks,
 ) {
@@ -83,6 +84,7 @@ pub fn start_servers(
     let voters = voters::VoterReconciler {
         local,
         members,
+        reader,
         raft: raft.clone(),
     };
     voters.start(raft, tasks);

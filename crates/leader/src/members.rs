@@ -119,6 +119,8 @@ pub(super) struct GossipServer {
     /// Whether the server may become a voter, which a read replica may not.
     pub(super) may_vote: bool,
     pub(super) status: MemberStatus,
+    /// The newest operation kind that the server can apply, if it advertises one.
+    pub(super) newest_kind: Option<u16>,
 }
 
 /// Lists the other herald servers of this datacenter.
@@ -140,6 +142,7 @@ pub(super) fn other_servers(
             bootstrap: server.bootstrap,
             may_vote: !server.read_replica,
             status: server.status,
+            newest_kind: server.max_command_kind,
         })
     })
 }

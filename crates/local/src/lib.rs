@@ -60,6 +60,7 @@ mod sync;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TrySendError;
@@ -166,21 +167,22 @@ pub fn start_with_storage(
         metrics: runs::CheckRunMetrics::new(metrics),
     };
     runs.start(&config.limits);
+    let local = Local {
+        shared: Arc::clone(&shared),
+        runner,
+        journal_queue,
+        backlog: Quota::new(MAX_BACKLOG_BYTES),
+    };
     let sync = sync::Syncer {
         shared: Arc::clone(&shared),
+        local: local.clone(),
         api,
         config: config.sync,
         metrics: sync::SyncMetrics::new(metrics),
     };
     tasks.spawn(sync.run());
-    let timer_shared = Arc::clone(&shared);
-    tasks.spawn(async move { timer_shared.run_timer().await });
-    Ok(Local {
-        shared,
-        runner,
-        journal_queue,
-        backlog: Quota::new(MAX_BACKLOG_BYTES),
-    })
+    tasks.spawn(async move { shared.run_timer().await });
+    Ok(local)
 }
 
 /// Validates definitions from files as [`Local::load`] would on an agent started with `config`.
@@ -236,11 +238,28 @@ impl Local {
         definition: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), ChangeError<RegisterError>> {
+        let id = definition.service.id.clone();
+        // Note this first, because the sync starts as soon as the change is applied.
+        let number = self
+            .shared
+            .registration_count
+            .fetch_add(1, Ordering::SeqCst)
+            + 1;
+        let is_noted = self
+            .shared
+            .registered_anew
+            .lock()
+            .insert(id.clone(), number)
+            .is_none();
         let change = Change::RegisterService {
             definition: Box::new(definition),
             replace_checks,
         };
-        self.commit(change).await
+        let result = self.commit(change).await;
+        if result.is_err() && is_noted {
+            self.shared.registered_anew.lock().remove(&id);
+        }
+        result
     }
 
     /// Removes a service and its checks. Waits like [`Local::register_service`].

@@ -2,7 +2,9 @@
 //! holds this agent's services and checks. Each change of the core is published to readers and
 //! wakes the affected tasks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -13,7 +15,7 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_base::metrics::Metrics;
-use herald_types::{Node, NodeName};
+use herald_types::{Node, NodeName, ServiceId};
 
 use super::config::Config;
 use super::core::Core;
@@ -50,6 +52,12 @@ pub(super) struct Shared {
     pub(super) persisted_states: watch::Sender<u64>,
     /// Counts changes of services.
     pub(super) services_changed: watch::Sender<u64>,
+    /// The services that have been registered since the catalog last accepted them. Unlike a mere
+    /// sync, such a registration overrides an operator's removal. Each has the number of its latest
+    /// registration.
+    pub(super) registered_anew: Mutex<BTreeMap<ServiceId, u64>>,
+    /// Numbers the registrations of services.
+    pub(super) registration_count: AtomicU64,
     metrics: LocalMetrics,
 }
 
@@ -72,6 +80,8 @@ impl Shared {
             synced: watch::Sender::new(0),
             persisted_states: watch::Sender::new(0),
             services_changed: watch::Sender::new(0),
+            registered_anew: Mutex::default(),
+            registration_count: AtomicU64::new(0),
             metrics: LocalMetrics::new(metrics),
         }
     }

@@ -358,6 +358,16 @@ impl Raft {
         self.node.run_change(bootstrap).await
     }
 
+    /// Returns whether this process has bootstrapped the cluster.
+    pub fn has_bootstrapped(&self) -> bool {
+        self.node.has_bootstrapped.load(Ordering::Relaxed)
+    }
+
+    /// Returns the interval at which the leader sends heartbeats.
+    pub fn heartbeat_interval(&self) -> Duration {
+        self.node.core.timers.heartbeat
+    }
+
     /// Returns whether the server at `address` already belongs to a cluster.
     ///
     /// # Errors
@@ -399,8 +409,13 @@ impl Raft {
     /// If this server is the leader, transfers leadership to another voter, waiting a few seconds
     /// at most. Returns whether this server is no longer the leader.
     pub async fn step_down(&self) -> bool {
+        self.transfer_leadership(None).await
+    }
+
+    /// Like [`Raft::step_down`], but only to `target`, if that is given.
+    pub async fn transfer_leadership(&self, target: Option<ServerId>) -> bool {
         let core = self.node.core.clone();
-        let step_down = async move { core.step_down().await };
+        let step_down = async move { core.transfer_leadership(target).await };
         let stepped_down = self.node.run_on_raft_thread(step_down).await;
         // A stopped server is not the leader.
         stepped_down.unwrap_or(true)

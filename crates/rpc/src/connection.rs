@@ -185,8 +185,8 @@ impl Server {
             protocol::SNAPSHOT => {
                 self.metrics.accepted.with(["snapshot"]).inc();
                 let service = &*self.calls.service;
-                let budget = self.peer_context(peer, verified).request_memory;
-                let result = snapshot::serve(connection, service, budget, self.handshake_timeout);
+                let context = self.peer_context(peer, verified);
+                let result = snapshot::serve(connection, service, context, self.handshake_timeout);
                 if let Err(error) = result.await {
                     tracing::debug!("snapshot connection from {peer} failed: {error}");
                 }

@@ -59,6 +59,7 @@ pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
+pub use self::snapshot::{Archive, SnapshotClient, Upload, copy};
 
 /// The first byte of a connection, which selects its protocol.
 pub mod protocol {
@@ -121,9 +122,11 @@ pub trait Service: Send + Sync + 'static {
     /// Handles one call. The future is dropped if its stream or connection closes.
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult>;
 
-    /// Handles the request on a snapshot connection. Returns one msgpack value, after which the
-    /// connection is closed.
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>>;
+    /// Handles the request on a snapshot connection. Returns one msgpack value and the archive that
+    /// follows it. By default, the connection is closed without a response.
+    fn snapshot<'a>(&'a self, _: Call<'a>, _: Upload<'a>) -> BoxFuture<'a, (Vec<u8>, Archive)> {
+        Box::pin(async { (Vec::new(), Box::new(tokio::io::empty()) as Archive) })
+    }
 }
 
 /// A plaintext or TLS connection whose protocol byte has been consumed.

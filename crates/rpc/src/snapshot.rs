@@ -1,39 +1,107 @@
-//! Serves a snapshot connection: one request and one response.
+//! Snapshot connections, for both server and client. Each carries one request and one response.
 //!
-//! The service interprets the request. Any bytes after it are discarded.
+//! Both are a msgpack value followed by an archive, which may be empty and ends where its sender
+//! shuts its side down. No transfer has a deadline; it fails only if it stalls.
 
+use std::io::{self, Cursor};
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::timeout;
 
 use super::codec::{FrameError, MemoryBudget, ValueReader};
-use super::serve::linger;
-use super::{IoStream, Service};
+use super::serve::{PeerContext, linger};
+use super::{Call, IoStream, Service};
 
-/// Maximum size of a request, which holds a datacenter and a token.
-const MAX_REQUEST_BYTES: usize = 4_096;
+/// Maximum size of a request or a response, without its archive.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+/// How long a transfer may go without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads the request and sends the response, each within `timeout`.
+/// The bytes of an archive.
+pub type Archive = Box<dyn AsyncRead + Send + Unpin>;
+
+/// An archive that is being received, and is read while its request is handled.
+pub type Upload<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
+
+/// A snapshot connection to a server, on which nothing has been requested yet.
+pub struct SnapshotClient(pub(super) Box<dyn IoStream>);
+
+/// Reads the request within `limit`, and sends the response.
 pub(super) async fn serve(
     connection: impl IoStream,
     service: &dyn Service,
-    budget: MemoryBudget,
-    timeout: Duration,
+    peer: PeerContext,
+    limit: Duration,
 ) -> Result<(), FrameError> {
-    let mut reader = ValueReader::new(connection, budget);
-    let timed_out = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-    let request = tokio::time::timeout(timeout, reader.next_value(MAX_REQUEST_BYTES));
-    let Some(request) = request.await.map_err(timed_out)?? else {
+    let mut reader = ValueReader::new(connection, peer.request_memory);
+    let request = timeout(limit, reader.next_value(MAX_HEADER_BYTES));
+    let Some(body) = request.await.map_err(io::Error::from)?? else {
         return Ok(());
     };
-    let response = service.snapshot(&request).await;
-    let stream = reader.stream();
-    let sent = tokio::time::timeout(timeout, async {
-        stream.write_all(&response).await?;
-        stream.shutdown().await
-    });
-    sent.await.map_err(timed_out)??;
-    // A restore request is followed by the snapshot data, which must be drained before closing.
-    linger(stream).await;
+    let call = Call {
+        method: "Snapshot",
+        body: &body,
+        peer: peer.peer,
+        verified: peer.verified,
+    };
+    let (buffered, mut stream) = reader.into_parts();
+    let mut upload = Cursor::new(buffered).chain(&mut stream);
+    let (header, archive) = service.snapshot(call, &mut upload).await;
+    copy(&mut Cursor::new(header).chain(archive), &mut stream).await?;
+    // A rejected restore leaves its archive unread, and closing would then reset the connection.
+    linger(&mut stream).await;
     Ok(())
+}
+
+impl SnapshotClient {
+    /// Sends `request` and `upload`, and returns the response with its archive.
+    ///
+    /// # Errors
+    /// The connection or `upload` failed. If the whole upload was sent, it may have been restored.
+    pub async fn exchange(
+        self,
+        request: &[u8],
+        upload: Upload<'_>,
+    ) -> io::Result<(Vec<u8>, Archive)> {
+        let (input, mut output) = tokio::io::split(self.0);
+        let mut reader = ValueReader::new(input, MemoryBudget::new(4 * MAX_HEADER_BYTES));
+        let mut message = request.chain(upload);
+        // The server may reject the request at any time, and then stops reading.
+        let response = tokio::select! {
+            biased;
+            response = reader.next_value(MAX_HEADER_BYTES) => response,
+            sent = copy(&mut message, &mut output) => {
+                // A large state takes a while to verify and apply, but not for ever.
+                let limit = if sent.is_ok() { 20 * STALL_TIMEOUT } else { Duration::from_millis(100) };
+                let response = timeout(limit, reader.next_value(MAX_HEADER_BYTES)).await;
+                if !matches!(response, Ok(Ok(Some(_)))) {
+                    sent?;
+                }
+                response?
+            }
+        };
+        let header = response
+            .map_err(io::Error::other)?
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (buffered, input) = reader.into_parts();
+        Ok((header, Box::new(Cursor::new(buffered).chain(input))))
+    }
+}
+
+/// Copies all of `input` to `output`, and shuts that down.
+///
+/// # Errors
+/// Either side failed, or stalled for 30 s.
+pub async fn copy(
+    input: &mut (impl AsyncRead + Unpin + ?Sized),
+    output: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
+    let mut buffer = vec![0; 64 << 10];
+    while let count @ 1.. = timeout(STALL_TIMEOUT, input.read(&mut buffer)).await?? {
+        timeout(STALL_TIMEOUT, output.write_all(&buffer[..count])).await??;
+        // TLS buffers what is written, and the peer may be waiting for it.
+        timeout(STALL_TIMEOUT, output.flush()).await??;
+    }
+    timeout(STALL_TIMEOUT, output.shutdown()).await?
 }

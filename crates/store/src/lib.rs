@@ -31,10 +31,13 @@
 //!   seen an outcome or an index finds at least that state in DNS and HTTP.
 //! - A query index never goes backwards while the agent runs, and is never 0.
 //! - Node and service names compare case-insensitively (ASCII) and keep their registered spelling.
+//!
+//! This file is long because it is the one place that lists all tables and their operations.
 
 pub mod acl;
 pub mod catalog;
 mod change;
+pub mod cluster;
 mod command;
 pub mod coordinate;
 pub mod failover;
@@ -77,8 +80,9 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 /// The highest operation kind that this release can apply. A kind is the number that identifies an
 /// operation in the log. Servers advertise this value through gossip.
 ///
-/// Kinds increase and are never reused. New tables and operations are numbered from 16 up.
-pub const LATEST_KIND: u16 = history::KIND_AUTHOR;
+/// Kinds increase and are never reused. New tables and operations are numbered from 16 up. After an
+/// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
+pub const LATEST_KIND: u16 = cluster::KIND;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -102,6 +106,8 @@ pub struct State {
     pub zone: zone::Zone,
     /// Tokens, policies and the other objects of access control.
     pub acl: acl::Acl,
+    /// The format, the settings of autopilot, and restores.
+    pub cluster: cluster::Cluster,
 }
 
 /// A change to one table.
@@ -139,52 +145,9 @@ pub enum Operation {
     Acl(acl::Operation),
     /// Sets the accessor ID of the token that the history names for the rest of the command.
     Author(Arc<str>),
-}
-
-/// The value that an operation returns, if any. Sent between servers, so only append variants.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
-    /// Whether the condition of a check-and-set held.
-    Condition(bool),
-    /// The results of a transaction.
-    Transaction(txn::TxnResults),
-}
-
-/// Why a table rejected an operation. Sent between servers, so only append variants.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error(transparent)]
-pub enum StoreError {
-    /// The catalog rejected the operation.
-    Catalog(#[from] catalog::CatalogError),
-    /// A condition on a key does not hold.
-    Key(#[from] kv::KvError),
-    /// A session cannot be created.
-    Session(#[from] session::SessionError),
-    /// One or more steps of a transaction failed.
-    Transaction(#[from] txn::TxnFailures),
-    /// A prepared query cannot be changed.
-    Query(#[from] query::PreparedQueryError),
-    /// An object of access control cannot be changed.
-    Acl(#[from] acl::AclError),
-}
-
-/// The part of the state that a blocking query watches.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, From)]
-pub enum Scope {
-    /// Catalog entries. The catalog is not a `Table`, and tracks its query indexes itself.
-    Catalog(catalog::WatchKey),
-    /// Rows of any [`Table`], selected by name or by name prefix.
-    Names(NameScope),
-}
-
-impl Scope {
-    /// Returns the table number and prefix length if this scope is a prefix of names.
-    fn shape(&self) -> Option<PrefixShape> {
-        match self {
-            Self::Catalog(_) => None,
-            Self::Names(names) => names.shape(),
-        }
-    }
+    /// Changes the cluster's format or settings, or restores a snapshot.
+    #[from]
+    Cluster(cluster::Operation),
 }
 
 impl Operation {
@@ -205,6 +168,7 @@ impl Operation {
             Self::Zone(version) => version.kind(),
             Self::Acl(_) => acl::KIND,
             Self::Author(_) => history::KIND_AUTHOR,
+            Self::Cluster(_) => cluster::KIND,
         }
     }
 
@@ -213,7 +177,11 @@ impl Operation {
         catalog::Operation::KINDS.contains(&kind)
             || matches!(
                 kind,
-                txn::KIND | history::KIND_LEAD | failover::KIND | history::KIND_AUTHOR
+                txn::KIND
+                    | history::KIND_LEAD
+                    | failover::KIND
+                    | history::KIND_AUTHOR
+                    | cluster::KIND
             )
     }
 
@@ -231,6 +199,7 @@ impl Operation {
             Self::Zone(version) => fields.required(version),
             Self::Acl(operation) => fields.required(operation),
             Self::Author(accessor) => fields.required(accessor),
+            Self::Cluster(operation) => fields.required(operation),
             Self::RecordLeader(leader, term) => {
                 fields.required(leader);
                 fields.required(term);
@@ -254,6 +223,7 @@ impl Operation {
             zone::KIND | zone::KIND_RESTRICTED => fields.required().map(Self::Zone),
             acl::KIND => fields.required().map(Self::Acl),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
+            cluster::KIND => fields.required().map(Self::Cluster),
             // Any other kind is either the catalog's or unknown, which its decoder reports.
             _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }
@@ -293,15 +263,69 @@ impl Operation {
     }
 }
 
+/// The value that an operation returns, if any. Sent between servers, so only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// Whether the condition of a check-and-set held.
+    Condition(bool),
+    /// The results of a transaction.
+    Transaction(txn::TxnResults),
+}
+
+/// Why a table rejected an operation. Sent between servers, so only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(transparent)]
+pub enum StoreError {
+    /// The catalog rejected the operation.
+    Catalog(#[from] catalog::CatalogError),
+    /// A condition on a key does not hold.
+    Key(#[from] kv::KvError),
+    /// A session cannot be created.
+    Session(#[from] session::SessionError),
+    /// One or more steps of a transaction failed.
+    Transaction(#[from] txn::TxnFailures),
+    /// A prepared query cannot be changed.
+    Query(#[from] query::PreparedQueryError),
+    /// An object of access control cannot be changed.
+    Acl(#[from] acl::AclError),
+    /// A decision of an operator stands in the way, or cannot be carried out.
+    Cluster(#[from] cluster::ClusterError),
+}
+
+/// The part of the state that a blocking query watches.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, From)]
+pub enum Scope {
+    /// Catalog entries. The catalog is not a `Table`, and tracks its query indexes itself.
+    Catalog(catalog::WatchKey),
+    /// Rows of any [`Table`], selected by name or by name prefix.
+    Names(NameScope),
+}
+
+impl Scope {
+    /// Returns the table number and prefix length if this scope is a prefix of names.
+    fn shape(&self) -> Option<PrefixShape> {
+        match self {
+            Self::Catalog(_) => None,
+            Self::Names(names) => names.shape(),
+        }
+    }
+}
+
 impl State {
     /// Returns the last applied log index.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// Returns the last index that changed `scope`; at least 1.
+    /// Returns the query index of the last applied entry. It is above the entry's log index if a
+    /// snapshot with higher indexes has been restored.
+    pub fn latest_index(&self) -> Index {
+        Index(self.applied.0.saturating_add(self.cluster.index_offset()))
+    }
+
+    /// Returns the last index that changed `scope`; at least 1. A restore changes every scope.
     pub fn index_of(&self, scope: &Scope) -> Index {
-        match scope {
+        let index = match scope {
             Scope::Catalog(key) => self.catalog.index_of(key),
             // Every table except the one that the scope belongs to reports 0, so the maximum is the
             // index of that table.
@@ -309,7 +333,8 @@ impl State {
                 .tables()
                 .map(|table| table.index_of(names))
                 .fold(Index(1), Index::max),
-        }
+        };
+        index.max(self.cluster.restored_at())
     }
 
     /// Iterates over every [`Table`].
@@ -326,6 +351,7 @@ impl State {
             failovers,
             zone,
             acl,
+            cluster,
         } = self;
         let standalone_tables: [&dyn AnyTable; 4] =
             [coordinates, history, failovers, &zone.version];
@@ -334,7 +360,8 @@ impl State {
             kv.tables(),
             sessions.tables(),
             queries.tables(),
-            acl.tables()
+            acl.tables(),
+            cluster.tables()
         )
     }
 
@@ -350,6 +377,7 @@ impl State {
             failovers,
             zone,
             acl,
+            cluster,
         } = self;
         let standalone_tables: [&mut dyn AnyTable; 4] =
             [coordinates, history, failovers, &mut zone.version];
@@ -357,7 +385,8 @@ impl State {
             kv.tables_mut(),
             sessions.tables_mut(),
             queries.tables_mut(),
-            acl.tables_mut()
+            acl.tables_mut(),
+            cluster.tables_mut()
         );
         standalone_tables.into_iter().chain(grouped)
     }
@@ -380,16 +409,21 @@ impl State {
         changes: &mut Changes,
     ) -> Result<Option<Reply>, ApplyError<StoreError>> {
         let ctx = &mut ApplyContext {
-            index: self.applied,
+            index: self.latest_index(),
             changed: &mut changes.names,
         };
         match operation {
             Operation::Catalog(operation) => {
+                self.cluster
+                    .admit(&operation)
+                    .map_err(ApplyError::rejected)?;
+                let readmitted = self.cluster.readmitted_by(&operation);
                 // Copy-on-write: readers may still hold this catalog.
                 let catalog = Arc::make_mut(&mut self.catalog);
                 let changes = &mut changes.catalog;
                 let applied = catalog.apply(operation, ctx.index, &published.catalog, changes);
                 applied.map_err(ApplyError::widen)?;
+                readmitted.inspect(|key| self.cluster.readmit(key, ctx));
             }
             Operation::Coordinate(coordinates) => {
                 self.coordinates.apply(coordinates, &self.catalog, ctx);
@@ -416,6 +450,9 @@ impl State {
                 let results =
                     txn::apply(self, steps, published, changes).map_err(ApplyError::widen)?;
                 return Ok(Some(Reply::Transaction(results)));
+            }
+            Operation::Cluster(operation) => {
+                return cluster::apply(self, operation, published, changes).map(|()| None);
             }
             Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, ctx),
             Operation::Zone(version) => self.zone.publish(version, ctx),
@@ -459,7 +496,7 @@ impl State {
         let outcome = command(self, changes);
         let command_dirty = std::mem::replace(&mut changes.catalog.dirty, batch_dirty);
         let ctx = &mut ApplyContext {
-            index: self.applied,
+            index: self.latest_index(),
             changed: &mut changes.names,
         };
         let (catalogs, time) = ((&*old_catalog, &*self.catalog), changes.catalog.time);
@@ -494,4 +531,6 @@ struct Changes {
     names: Vec<NameScope>,
     /// The accessor ID of the token behind the command being applied, or empty.
     author: Arc<str>,
+    /// Whether the state was replaced, so that the other fields no longer say what has changed.
+    is_restore: bool,
 }

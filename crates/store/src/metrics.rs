@@ -54,6 +54,8 @@ pub fn register(reader: &Reader, metrics: &Metrics) {
     gauge("session_bytes", help, |it| it.sessions.bytes() as f64);
     let help = "Number of entries in the history of catalog and leadership changes";
     gauge("history_entries", help, |it| it.history.count() as f64);
+    let help = "1 while the log holds a snapshot that is being uploaded for a restore, else 0";
+    gauge("restore_staged", help, |it| it.cluster.is_staging().into());
     let help = "Number of prepared queries";
     gauge("prepared_queries", help, |it| it.queries.count() as f64);
     let help = "Maximum number of prepared queries";

@@ -259,8 +259,6 @@ mod tests {
 
     type Numbers = Table<16, u64>;
 
-    impl Value for u64 {}
-
     /// Returns a table in which `a/1`, `a/2`, `b` and `a` were written at the indexes 1 to 4.
     fn filled() -> Numbers {
         let (mut table, changed) = (Numbers::default(), &mut Vec::new());

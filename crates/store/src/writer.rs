@@ -81,6 +81,9 @@ impl Writer {
         let outcomes: Result<Vec<_>, _> = outcomes.collect();
         // Earlier commands of the batch have already modified the working state.
         let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
+        if changes.is_restore {
+            return self.publish_replaced().map(|()| outcomes);
+        }
         let old_state = self.publish(&changes)?;
         // A watcher that registers after this check loads the state that was just published.
         if !self.shared.watches.is_empty() {
@@ -97,7 +100,7 @@ impl Writer {
     /// # Errors
     /// [`CorruptState`] if `state` is older than the applied state, or differs from it at the same
     /// index. Nothing changed.
-    pub fn install(&mut self, mut state: State) -> Result<(), CorruptState> {
+    pub fn install(&mut self, state: State) -> Result<(), CorruptState> {
         let (index, applied_index) = (state.applied, self.state.applied);
         if index < applied_index {
             let what = InvariantViolation("the snapshot is older than the applied index");
@@ -109,14 +112,21 @@ impl Writer {
             let is_equal = state.digest() == self.state.digest();
             return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
         }
+        self.state = state;
+        self.publish_replaced()
+    }
+
+    /// Publishes a working state that was not derived from the published one.
+    fn publish_replaced(&mut self) -> Result<(), CorruptState> {
         // DNS workers cache slots, the cells that hold each name's view. The new state must
         // therefore reuse the slots of the published one.
         let changes = Changes {
-            catalog: take_over(&self.published.catalog, Arc::make_mut(&mut state.catalog)),
-            names: Vec::new(),
-            author: Arc::default(),
+            catalog: take_over(
+                &self.published.catalog,
+                Arc::make_mut(&mut self.state.catalog),
+            ),
+            ..Changes::default()
         };
-        self.state = state;
         let old_state = self.publish(&changes)?;
         // A snapshot does not say what changed, so compare, for every watched scope, the Raft index
         // that last changed it.

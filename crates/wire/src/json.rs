@@ -45,6 +45,16 @@ pub fn duration(nanoseconds: &i64) -> Option<String> {
     Some(herald_types::duration::format(duration))
 }
 
+/// Like [`duration`], but writes zero as `0s`.
+pub fn duration_or_zero(nanoseconds: &i64) -> Option<String> {
+    duration(nanoseconds).or_else(|| Some("0s".to_owned()))
+}
+
+/// Writes the number of a member's status as its name.
+pub fn member_status(number: &u8) -> Option<&'static str> {
+    Some(herald_types::MemberStatus::from_repr(usize::from(*number))?.into())
+}
+
 /// Formats Unix milliseconds as an RFC 3339 time, and omits zero.
 pub fn time(milliseconds: &u64) -> Option<String> {
     Utc::from_timestamp(Timestamp(*milliseconds)).map(|time| time.to_string())

@@ -35,7 +35,7 @@ pub fn record(
             "hidden" => continue,
             "" => describe(named),
             "list" | "omit_zero" | "omit_empty" => without_null(describe(named)),
-            "duration" => String::schema(named),
+            "duration" | "duration_or_zero" | "member_status" => String::schema(named),
             "time" => json!({"type": "string", "format": "date-time"}),
             "proxy" | "filled_proxy" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),

@@ -16,8 +16,6 @@ use herald_gossip::tags::ROTATION;
 use herald_pki::{PkiError, Store};
 use herald_types::Member;
 
-use crate::agent::pools::set_tag;
-
 /// Interval at which the data directory and the tags are compared.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -39,7 +37,7 @@ pub(super) async fn follow(store: Store, membership: &Membership) {
             Ok(Some((generation, announcement))) => {
                 tracing::info!(target: "herald::agent", "the join secrets are at generation {generation}");
                 announced = generation;
-                if let Err(error) = set_tag(membership, ROTATION, &announcement).await {
+                if let Err(error) = membership.set_tag(ROTATION, &announcement).await {
                     tracing::warn!(target: "herald::agent", "cannot announce that generation: {error}");
                 }
             }

@@ -19,6 +19,7 @@ use crate::config::{Config, Flags, Leave, Setting, SettingValue};
 use herald_base::activation::InheritedSockets;
 use herald_base::clock;
 use herald_base::log::warn_if_unsupported;
+use herald_operator::recovery::Recovery;
 
 /// A second signal within this time counts as a duplicate of the first, because `timeout` and
 /// terminals send a signal to the program and then to its whole process group.
@@ -148,7 +149,19 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     // Install the handlers first, so that no signal is lost during startup.
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
-    let agent = Agent::start_with_log(config, log).await?;
+    // A recovery can wait for other servers without end, so it must be visible and interruptible.
+    let is_recovering = config
+        .raft
+        .directory
+        .as_deref()
+        .is_some_and(Recovery::is_requested);
+    if is_recovering {
+        gate.open();
+    }
+    let agent = tokio::select! {
+        started = Agent::start_with_log(config, log) => started?,
+        _ = signals.wait(leave, || {}), if is_recovering => anyhow::bail!("the recovery was interrupted"),
+    };
     publish_address(&agent);
     print(&banner(config, &agent));
     for warning in &config.warnings {

@@ -1,49 +1,103 @@
-//! `herald operator raft`: manages the cluster's servers.
+//! `herald operator`: manages the cluster's servers.
 
+mod autopilot;
 mod recover;
+pub(super) mod upgrade;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
-use herald_client::http::{Method, encode};
+use herald_client::http::Method;
 
-use super::connection::{ConnectionFlags, ReadFlags, with_query};
+use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::members::Member;
 use super::table::{row, table};
+use super::text::plain;
 use super::{Command, block_on, commands, print};
 
 // An entry is either `"name" => [its subcommands, "heading of its help"]: "summary"` or
 // `"name" => function(its options): "summary"`.
-pub(super) const COMMANDS: [Command; 1] = commands! {
+pub(super) const COMMANDS: [Command; 4] = commands! {
+    "autopilot" => [autopilot::COMMANDS, "Shows the health of the servers, and the rules for it."]:
+        "Shows the health of the servers, and the rules for it",
     "raft" => [RAFT, "Lists, removes and recovers Raft peers."]:
         "Lists, removes and recovers Raft peers",
+    "upgrade" => [upgrade::COMMANDS, "Shows and completes an upgrade."]: "Shows and completes an upgrade",
+    "usage" => [USAGE, "Counts what the catalog holds."]: "Counts what the catalog holds",
 };
 
-const RAFT: [Command; 3] = commands! {
+const USAGE: [Command; 1] = commands! {
+    "instances" => usage(UsageOptions): "Counts nodes, services and instances",
+};
+
+const RAFT: [Command; 4] = commands! {
     "list-peers" => list_peers(ListOptions): "Lists the servers",
     "remove-peer" => remove_peer(RemoveOptions): "Removes a permanently failed server",
     "recover" => recover::run(recover::Options): "Recovers a cluster that has lost its quorum",
+    "transfer-leader" => transfer_leader(TransferOptions): "Makes another server the leader",
 };
 
-/// Lists the cluster's servers, and shows which is the leader and which are voters.
-#[derive(Debug, clap::Parser)]
-struct ListOptions {
+/// The flags that select a datacenter's servers.
+#[derive(Debug, clap::Args)]
+struct Target {
     #[command(flatten)]
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
 }
 
-/// Removes a server from the Raft configuration. The agent that you connect to must be the leader.
+impl Target {
+    /// Sends a request to `/v1/operator/PATH`, and returns the JSON response, or null if it is empty.
+    fn request(
+        &self,
+        method: Method,
+        path: &str,
+        mut parameters: Vec<String>,
+        body: &Value,
+    ) -> Result<Value> {
+        parameters.extend(self.read.parameters());
+        let path = with_query(&format!("/v1/operator/{path}"), &parameters);
+        let response = block_on(self.connection.client()?.send_json(method, &path, body))?;
+        let response = response.map_err(|error| {
+            if error.to_string().contains("rpc: can't find ") {
+                anyhow!("the leader runs an earlier release, which does not have this")
+            } else {
+                error.into()
+            }
+        })?;
+        Ok(if response.body.is_empty() {
+            Value::Null
+        } else {
+            serde_json::from_slice(&response.body)?
+        })
+    }
+
+    fn get(&self, path: &str) -> Result<Value> {
+        self.request(Method::GET, path, Vec::new(), &Value::Null)
+    }
+}
+
+/// Lists the cluster's servers: which is the leader, which are dead, which vote, and how far each is
+/// behind.
+#[derive(Debug, clap::Parser)]
+struct ListOptions {
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Removes a dead server from the Raft configuration. To remove a live one, run `herald leave` there.
 #[derive(Debug, clap::Parser)]
 struct RemoveOptions {
     #[command(flatten)]
-    connection: ConnectionFlags,
+    target: Target,
+    /// Remove the server even if it is alive. The leader then adds it again.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    force: bool,
     /// Address and port of the server.
     #[arg(long, value_name = "ip:port")]
     address: Option<String>,
-    /// ID of the server.
+    /// ID or name of the server.
     #[arg(long, value_name = "id")]
     id: Option<String>,
 }
@@ -67,21 +121,30 @@ struct Server {
 }
 
 fn list_peers(options: &ListOptions) -> Result<()> {
-    let client = options.connection.client()?;
-    let parameters = options.read.parameters();
-    let path = with_query("/v1/operator/raft/configuration", &parameters);
-    let configuration: Configuration =
-        block_on(client.get(&path))?.context("Error getting the servers")?;
+    let (target, client) = (&options.target, options.target.connection.client()?);
+    let configuration = target
+        .get("raft/configuration")
+        .context("Error getting the servers")?;
+    let configuration = Configuration::deserialize(configuration)?;
     if configuration.servers.is_empty() {
         bail!("Error getting the servers: this server is not in a cluster yet");
     }
     // The gossip members only refine the `State` column, so the peers are listed even if reading
     // the members fails. The servers of a remote datacenter are members only of the WAN pool.
-    let is_remote = options.read.datacenter.is_some();
+    let is_remote = target.read.datacenter.is_some();
     let pool = if is_remote { "?wan=1" } else { "" };
     let members = block_on(client.get(&format!("/v1/agent/members{pool}")))?;
     let members: Vec<Member> = members.unwrap_or_default();
-    print(&table(&rows(configuration, &members)));
+    // Only a leader knows how far the others are, and without one the request would wait.
+    let has_leader = configuration.servers.iter().any(|it| it.leader);
+    let autopilot = has_leader
+        .then(|| target.get("autopilot/state").ok())
+        .flatten();
+    print(&table(&rows(
+        configuration,
+        &members,
+        &autopilot.unwrap_or_default(),
+    )));
     Ok(())
 }
 
@@ -102,11 +165,30 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
     }
 }
 
-fn rows(configuration: Configuration, members: &[Member]) -> Vec<Vec<String>> {
-    let header = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
+/// Builds the table. It has two more columns if `autopilot` is the state of autopilot, and not null.
+fn rows(configuration: Configuration, members: &[Member], autopilot: &Value) -> Vec<Vec<String>> {
+    let mut header = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
+    if !autopilot.is_null() {
+        header.extend(row!["Commit Index", "Trails Leader By"]);
+    }
     let rows = configuration.servers.into_iter().map(|it| {
-        let (state, protocol) = (state(&it, members), &it.protocol_version);
-        row![it.node, it.id, it.address, state, it.voter, protocol]
+        let (state, health) = (state(&it, members), &autopilot["Servers"][&it.id]);
+        let lag = match health["Lag"].as_u64() {
+            None => String::new(),
+            Some(_) if it.leader => "-".to_owned(),
+            Some(1) => "1 commit".to_owned(),
+            Some(lag) => format!("{lag} commits"),
+        };
+        row![
+            it.node,
+            it.id,
+            it.address,
+            state,
+            it.voter,
+            it.protocol_version,
+            plain(&health["LastIndex"]),
+            lag
+        ]
     });
     std::iter::once(header).chain(rows).collect()
 }
@@ -115,13 +197,71 @@ fn remove_peer(options: &RemoveOptions) -> Result<()> {
     let (key, value) = match (&options.id, &options.address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
-        _ => bail!("remove-peer needs exactly one of -id and -address"),
+        (None, None) => {
+            bail!("Error removing peer: an address or id is required for the peer to remove")
+        }
+        _ => bail!("Error removing peer: cannot give both an address and id"),
     };
-    let client = options.connection.client()?;
-    let path = format!("/v1/operator/raft/peer?{key}={}", encode(value));
-    block_on(client.send_json(Method::DELETE, &path, &Value::Null))?
-        .context("Error removing the server")?;
-    print(&format!("Removed the server with {key} {value:?}\n"));
+    let mut parameters = parameter(key, std::slice::from_ref(value));
+    parameters.extend(options.force.then(|| "force".to_owned()));
+    options
+        .target
+        .request(Method::DELETE, "raft/peer", parameters, &Value::Null)
+        .context("Error removing peer")?;
+    print(&format!("Removed peer with {key} {value:?}\n"));
+    Ok(())
+}
+
+/// Makes another server the leader. Writes wait for a moment, and none fails.
+#[derive(Debug, clap::Parser)]
+struct TransferOptions {
+    #[command(flatten)]
+    target: Target,
+    /// ID or name of the new leader. Default: the voter that is most up to date.
+    #[arg(long, value_name = "id")]
+    id: Option<String>,
+}
+
+fn transfer_leader(options: &TransferOptions) -> Result<()> {
+    let id = parameter("id", options.id.as_slice());
+    let reply = options
+        .target
+        .request(Method::POST, "raft/transfer-leader", id, &Value::Null);
+    let leader = plain(&reply.context("Error transferring leadership")?["Leader"]);
+    print(&table(&[row![format!("Success: the leader is {leader}")]]));
+    Ok(())
+}
+
+/// Counts the nodes, services and instances of a datacenter.
+#[derive(Debug, clap::Parser)]
+struct UsageOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Count those of every datacenter.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    all_datacenters: bool,
+}
+
+fn usage(options: &UsageOptions) -> Result<()> {
+    let global = options
+        .all_datacenters
+        .then(|| "global".to_owned())
+        .into_iter()
+        .collect();
+    let reply = options
+        .target
+        .request(Method::GET, "usage", global, &Value::Null)
+        .context("Error fetching usage information")?;
+    let mut rows = vec![row!["Datacenter", "Nodes", "Services", "Instances"]];
+    for (name, it) in reply["Usage"].as_object().into_iter().flatten() {
+        rows.push(row![
+            name,
+            it["Nodes"],
+            it["Services"],
+            it["ServiceInstances"]
+        ]);
+    }
+    print(&table(&rows));
     Ok(())
 }
 
@@ -141,7 +281,11 @@ mod tests {
         let servers = [server(1, true), server(2, false), server(3, false)].join(",");
         let text = format!(r#"{{"Servers": [{servers}], "Index": 0}}"#);
         let members: Vec<Member> = serde_json::from_str(members).unwrap();
-        table(&rows(serde_json::from_str(&text).unwrap(), &members))
+        table(&rows(
+            serde_json::from_str(&text).unwrap(),
+            &members,
+            &Value::Null,
+        ))
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Tests of bootstrap, Raft and autopilot settings.
 
-use herald_leader::Autopilot;
 use herald_raft::CompactionConfig;
+use herald_store::cluster::Autopilot;
 
 use super::*;
 
@@ -93,18 +93,20 @@ fn raft_timers_default_to_consul_values() {
 fn autopilot_defaults_to_consul_values() {
     let rules = |keys: &str| {
         let text = format!(r#"{{"server": true, "autopilot": {{{keys}}}}}"#);
-        server(&text).map(|config| config.autopilot)
+        server(&text).map(|config| config.api.autopilot)
     };
     let defaults = Autopilot::default();
     assert_eq!(defaults.stabilization_time, Duration::from_secs(10));
     assert_eq!(rules(""), Ok(defaults));
     assert_eq!(rules(r#""min_quorum": 0"#), Ok(defaults));
     let configured = r#""cleanup_dead_servers": false, "min_quorum": 5,
-        "server_stabilization_time": "1m""#;
+        "server_stabilization_time": "1m", "max_trailing_logs": 7, "last_contact_threshold": "1s""#;
     let expected = Autopilot {
         stabilization_time: Duration::from_secs(60),
         cleanup_dead_servers: false,
-        min_voters: 5,
+        min_quorum: 5,
+        max_trailing_logs: 7,
+        last_contact_threshold: Duration::from_secs(1),
     };
     assert_eq!(rules(configured), Ok(expected));
     assert_eq!(

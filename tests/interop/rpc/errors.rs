@@ -43,12 +43,6 @@ async fn unsupported_methods_fail_immediately() {
         ),
         ("GET", "connect/intentions", &no_body, "Intention.List"),
         ("GET", "discovery-chain/web", &no_body, "DiscoveryChain.Get"),
-        (
-            "GET",
-            "operator/autopilot/configuration",
-            &no_body,
-            "Operator.",
-        ),
     ] {
         let path = format!("/v1/{path}");
         let reply = request_with_deadline(&pair, method, &path, body).await;
@@ -71,9 +65,6 @@ async fn unsupported_methods_fail_immediately() {
         format!("{:?}", pair.agent.query("none.query.consul A").await.code()),
         "NXDomain"
     );
-    let saved = pair.agent.run(&["snapshot", "save", "/dev/null"]).await;
-    assert_ne!(saved.code, 0, "{}", saved.out);
-    assert!(!saved.err.is_empty());
     // Other calls still work over the same connection.
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
         .await;

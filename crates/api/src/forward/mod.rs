@@ -34,7 +34,7 @@ use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
 use herald_base::clock;
-use herald_rpc::{CallError, Caller, CallerError};
+use herald_rpc::{CallError, Caller, CallerError, SnapshotClient};
 use herald_store::Reader;
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
@@ -144,6 +144,30 @@ impl Forwarder {
         let pool = self.servers.calls.pool();
         let response = pool.call(server, method, &request, deadline).await;
         Ok(response.map_err(CallerError::Call)?)
+    }
+
+    /// Opens a snapshot connection to `target`, or else to the first server that accepts one. Returns
+    /// it with `request`, to which the context has been added.
+    pub(super) async fn dial_snapshot(
+        &self,
+        target: Option<SocketAddr>,
+        context: &RequestContext,
+        request: &[u8],
+    ) -> Result<(SnapshotClient, Vec<u8>), MethodError> {
+        let mut header = Header::new(
+            context,
+            self.config.target_datacenter(context),
+            Duration::ZERO,
+        );
+        self.prepare_for_wan(&mut header.shared, context);
+        let mut error = CallerError::NoServers;
+        for server in target.map_or_else(|| self.addresses(), |it| vec![it]) {
+            match self.servers.calls.pool().dial_snapshot(server).await {
+                Ok(client) => return Ok((client, with_header(request, &header)?)),
+                Err(failure) => error = CallerError::Call(failure),
+            }
+        }
+        Err(error.into())
     }
 
     /// Forwards a write.

@@ -13,12 +13,14 @@ mod fixture;
 pub mod health;
 pub mod internal;
 pub mod kv;
+pub mod operator;
 pub mod query;
 mod redact;
 pub mod register;
 mod secondary;
 mod select;
 pub mod session;
+mod snapshot;
 pub mod status;
 pub mod txn;
 mod unsupported;
@@ -26,9 +28,10 @@ mod unsupported;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
-use herald_rpc::{BoxFuture, Call, CallResult, Service};
+use herald_rpc::{Archive, BoxFuture, Call, CallResult, Service, Upload};
 use herald_types::NodeName;
 
+use self::operator::OnLeader;
 use super::Api;
 use super::rpc::{MethodEntry, RpcService, lookup, read, write};
 use super::wire::{HEARTBEAT, KEYRING_OPERATION};
@@ -37,6 +40,7 @@ use super::wire::{HEARTBEAT, KEYRING_OPERATION};
 const METHODS: &[MethodEntry] = &[
     write::<register::Register>(),
     write::<register::Deregister>(),
+    write::<register::Remove>(),
     lookup::<catalog::ListDatacenters>(),
     read::<catalog::ListNodes>(),
     read::<catalog::ListServices>(),
@@ -85,6 +89,16 @@ const METHODS: &[MethodEntry] = &[
     (query::EXECUTE_REMOTE, |service, call| {
         Box::pin(query::serve_execute_remote(service, call))
     }),
+    write::<OnLeader<operator::GetAutopilot>>(),
+    write::<OnLeader<operator::SetAutopilot>>(),
+    write::<OnLeader<operator::GetHealth>>(),
+    write::<OnLeader<operator::RemovePeerById>>(),
+    write::<OnLeader<operator::RemovePeerByAddress>>(),
+    write::<OnLeader<operator::TransferLeader>>(),
+    write::<OnLeader<operator::GetUpgrade>>(),
+    write::<OnLeader<operator::FinalizeUpgrade>>(),
+    lookup::<operator::GetUsage>(),
+    lookup::<operator::GetReport>(),
     lookup::<status::Configuration>(),
     lookup::<status::Ping>(),
     lookup::<status::Leader>(),
@@ -101,10 +115,11 @@ const METHODS: &[MethodEntry] = &[
     }),
 ];
 
-/// Starts the background tasks for coordinates, sessions and ACLs. `node` is this agent's node name.
+/// Starts the background tasks for coordinates, sessions, ACLs and autopilot. `node` is this agent's node name.
 pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);
+    operator::start(api, metrics, tasks);
     api.start_acl_tasks(tasks);
 }
 
@@ -130,8 +145,12 @@ impl Service for RpcService {
         }
     }
 
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        Box::pin(async move { unsupported::snapshot(self, request) })
+    fn snapshot<'a>(
+        &'a self,
+        call: Call<'a>,
+        upload: Upload<'a>,
+    ) -> BoxFuture<'a, (Vec<u8>, Archive)> {
+        Box::pin(snapshot::serve(self, call, upload))
     }
 }
 

@@ -207,7 +207,7 @@ impl Explainer {
             service: rule.service.as_ref().map(|service| service.name.clone()),
             tags: rule.service.map_or_else(Vec::new, |service| service.tags),
             node: rule.node,
-            index: state.applied().0,
+            index: state.latest_index().0,
             ttl,
             instances,
             answers,

@@ -8,6 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
 
 use super::config::is_allowed;
 use super::outgoing::ping;
@@ -15,7 +17,7 @@ use super::shared::Shared;
 use crate::admission::Candidate;
 use crate::serf::{Tags, meta};
 use crate::swim::{Input, SwimState};
-use crate::wire::PushPullNode;
+use crate::wire::{Message, Ping, PushPullNode};
 
 /// Maximum number of members pinged per push/pull (an exchange of member lists). Any others are
 /// assumed to be alive.
@@ -86,6 +88,35 @@ pub(super) async fn responds_to_ping(shared: &Shared, name: &str, address: Socke
     // The ping has its own stream, so any sequence number will do.
     let response = ping(shared, address, name, 0, PING_TIMEOUT).await;
     matches!(response, Some(Input::StreamAck { .. }))
+}
+
+/// Like [`responds_to_ping`], over UDP.
+pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: SocketAddr) -> bool {
+    const ATTEMPTS: u32 = 4;
+    let (mut payload, mut datagram) = (Vec::new(), Vec::new());
+    // Without a source, the ack goes to the address that the ping came from.
+    Message::Ping(Ping {
+        sequence: 0,
+        node: name,
+        source: None,
+    })
+    .encode(&mut payload);
+    shared
+        .streams
+        .packet_codec()
+        .seal(&payload, false, &mut datagram);
+    let exchange = async || {
+        let socket = UdpSocket::bind((shared.address.ip(), 0)).await?;
+        socket.send_to(&datagram, address).await?;
+        // Only a member that has understood the ping responds at all.
+        socket.recv(&mut [0; 1]).await
+    };
+    for _ in 0..ATTEMPTS {
+        if let Ok(Ok(_)) = timeout(PING_TIMEOUT / ATTEMPTS, exchange()).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Converts one node to a candidate for the admission rules. If it reports port 0, it gets `port`

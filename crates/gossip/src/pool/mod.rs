@@ -253,6 +253,13 @@ impl Pool {
         liveness::responds_to_ping(&self.shared, &member.name, address).await
     }
 
+    /// Whether `member` acks a UDP ping within a second. The ping comes from a port of its own, and
+    /// changes nothing in the pool.
+    pub async fn responds_to_udp_ping(&self, member: &Member) -> bool {
+        let address = SocketAddr::new(member.address, member.port);
+        liveness::responds_to_udp_ping(&self.shared, &member.name, address).await
+    }
+
     /// Subscribes to the results of this server's fast prober, which pings a member after a sign of
     /// failure to find out quickly whether it is reachable. A receiver that falls behind loses the
     /// oldest results.

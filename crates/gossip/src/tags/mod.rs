@@ -32,6 +32,9 @@ pub const OPEN: &str = "open";
 /// The tag in which a server announces the newest rotation of the join secrets.
 pub const ROTATION: &str = "rotation";
 
+/// The tag in which a server that found `peers.json` announces where its log ends, as `TERM:INDEX`.
+pub const RECOVERY: &str = "recovery";
+
 /// Returns the Consul release in `BUILD`, such as `1.8.7`.
 pub fn consul_release() -> &'static str {
     let (release, _) = BUILD.split_once(':').unwrap_or((BUILD, ""));

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use super::dial::go_error_text;
 use crate::keyring::Keyring;
-use crate::wire::{Assembler, DropReason, StreamMessage, WireSettings, seal_stream};
+use crate::wire::{Assembler, DropReason, PacketCodec, StreamMessage, WireSettings, seal_stream};
 
 /// Size of the read buffer.
 const READ_BUFFER_BYTES: usize = 8 * 1_024;
@@ -54,6 +54,11 @@ impl StreamCodec {
             keyring,
             buffered_bytes: Arc::default(),
         }
+    }
+
+    /// Returns a codec for packets that has the same settings and keys.
+    pub(crate) fn packet_codec(&self) -> PacketCodec {
+        PacketCodec::new(self.settings.clone(), Arc::clone(&self.keyring))
     }
 
     /// Reads one message and returns its plaintext content.

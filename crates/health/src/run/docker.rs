@@ -71,7 +71,7 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
         .header(HOST, "docker")
         .header(CONNECTION, "close")
         .header(CONTENT_TYPE, "application/json")
-        .body(body.into())
+        .body(http_body_util::Full::<hyper::body::Bytes>::from(body))
         .map_err(|error| error.to_string())?;
     let response = exchange::send(Box::new(stream), request, None).await;
     let response = response.map_err(|error| format!("container engine: {error}"))?;

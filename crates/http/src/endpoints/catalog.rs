@@ -7,7 +7,7 @@ use herald_api::CatalogSubset;
 use herald_api::methods::catalog::{
     ListDatacenters, ListNodes, ListServices, NodeServiceList, NodeServices, ServiceNodes,
 };
-use herald_api::methods::register::{Deregister, Register};
+use herald_api::methods::register::{Deregister, Register, Remove};
 use herald_api::wire::{DeregisterRequest, RegisterRequest};
 use herald_base::document::{Dialect, Fields};
 use herald_store::catalog::Deregistration;
@@ -29,6 +29,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/catalog/register", register)
         .write("/v1/catalog/deregister", deregister)
+        .write_prefix("/v1/catalog/remove/", remove)
         // `GET /v1/catalog/datacenters`: Lists the known datacenters.
         // Answer: list of string.
         .read("/v1/catalog/datacenters", lookup_local::<ListDatacenters>)
@@ -103,6 +104,28 @@ async fn deregister(
         response.headers_mut().insert(OWNER, owner);
     }
     Ok(response)
+}
+
+/// `PUT /v1/catalog/remove/:id?dc`: Removes an instance, wherever it is, and keeps its agent from
+/// bringing it back.
+///
+/// Returns the name of its node. The instance stays away until it is registered anew.
+///
+/// - `node`: The node of the instance; needed only if several nodes have one with this ID.
+///
+/// Answer: string.
+///
+/// # Errors
+/// 400: several nodes have this ID. 404: none has it. 500: there is no leader.
+async fn remove(call: Call) -> ApiResult<Json<String>> {
+    let request = Remove {
+        node: call.query.get("node").unwrap_or_default().to_owned(),
+        id: call.required_tail("instance ID")?.to_owned(),
+    };
+    let removed = call.app.api.write(&call.context, request).await;
+    Ok(Json(
+        removed.map_err(herald_api::MethodError::restore_invalid)?,
+    ))
 }
 
 /// Returns the node that has the entry to be removed, if its agent is alive.

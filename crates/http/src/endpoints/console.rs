@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 
 use herald_api::methods::console::{
     CatalogSummary, GetOverview, HistoryRequest, ListChanges, ListLocks, ListNodes, ListServices,
-    Overview, ServiceSummary,
+    Overview, ServiceSummary, ServicesRequest,
 };
 use herald_api::methods::internal::{NodeDump, NodeInfo, ServiceDump};
 use herald_api::methods::status::Peers;
@@ -147,10 +147,16 @@ async fn overview(get: Get) -> ApiResult<Response> {
 /// `GET /v1/internal/ui/overview/services`: Lists each service with the number of its instances
 /// that are up, and the reason if it is unhealthy.
 ///
+/// - `meta`: Lists only the services that have this text in a `key=value` of an instance's metadata.
+///
 /// Answer: list of `ServiceHealth`.
 async fn service_health(get: Get) -> ApiResult<Response> {
-    get.serve::<ListServices>(&DatacenterRequest::default())
-        .await
+    let meta = get.query.get("meta").unwrap_or_default().to_owned().into();
+    get.serve::<ListServices>(&ServicesRequest {
+        meta,
+        ..ServicesRequest::default()
+    })
+    .await
 }
 
 /// `GET /v1/internal/ui/overview/nodes`: Lists each node with the number of its instances that are

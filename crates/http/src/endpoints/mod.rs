@@ -2,6 +2,7 @@
 
 pub(crate) mod acl;
 pub(crate) mod agent;
+pub(crate) mod autopilot;
 pub(crate) mod catalog;
 pub(crate) mod console;
 pub(crate) mod coordinate;
@@ -14,6 +15,7 @@ pub(crate) mod operator;
 pub(crate) mod prepared;
 pub(crate) mod prometheus;
 pub(crate) mod session;
+pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod txn;
 
@@ -37,4 +39,6 @@ pub(crate) const GROUPS: &[RouteGroup] = &[
     explain::routes,
     keyring::routes,
     operator::routes,
+    autopilot::routes,
+    snapshot::routes,
 ];

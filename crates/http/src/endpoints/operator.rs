@@ -1,21 +1,23 @@
-//! `/v1/operator/raft` and `/v1/operator/catalog`: Raft membership, and a digest for comparing the
-//! servers' catalogs.
+//! `/v1/operator`: Raft membership, upgrades, and reports about the servers and their catalogs.
 
 use axum::response::{IntoResponse, Response};
-use axum::routing::delete;
+use axum::routing::{delete, post};
 use serde::Serialize;
+use serde_json::{Map, Value, json};
 
 use herald_api::Resource;
-use herald_api::methods::status::{Configuration, RaftServers};
+use herald_api::methods::catalog::ListDatacenters;
+use herald_api::methods::operator::{
+    FinalizeUpgrade, GetUpgrade, GetUsage, RemovePeerByAddress, RemovePeerById, Summary,
+    TransferLeader, Upgrade,
+};
+use herald_api::methods::status::{Configuration, Leader, RaftServers};
 use herald_gossip::tags;
-use herald_types::{Member, MemberStatus, NodeId};
+use herald_types::{Member, MemberStatus};
 
-use crate::App;
-use crate::control::ClusterServer;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::Call;
 use crate::json::Json;
-use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
 
 /// Maximum number of servers that a client agent suggests in its error.
@@ -23,11 +25,23 @@ const MAX_SUGGESTED_SERVERS: usize = 3;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
-    let peer = delete(remove_peer);
     routes
         .read("/v1/operator/raft/configuration", configuration)
-        .methods("/v1/operator/raft/peer", peer, "OPTIONS,DELETE")
+        .methods(
+            "/v1/operator/raft/peer",
+            delete(remove_peer),
+            "OPTIONS,DELETE",
+        )
+        .methods(
+            "/v1/operator/raft/transfer-leader",
+            post(transfer_leader),
+            "OPTIONS,POST",
+        )
         .read("/v1/operator/catalog/digest", digest)
+        .read("/v1/operator/summary", summary)
+        .read("/v1/operator/upgrade", upgrade)
+        .write("/v1/operator/upgrade/finalize", finalize)
+        .read("/v1/operator/usage", usage)
 }
 
 #[derive(Debug, Serialize)]
@@ -48,22 +62,126 @@ async fn configuration(call: Call) -> ApiResult<Json<RaftServers>> {
     Ok(Json(servers))
 }
 
-/// `DELETE /v1/operator/raft/peer`: Removes a server from the Raft configuration.
-///
-/// The leader adds the server back if it is still alive in the gossip pool.
+/// `DELETE /v1/operator/raft/peer?dc`: Removes a dead server from the Raft configuration.
 ///
 /// - `id`: ID of the server.
 /// - `address`: Address and port of the server, instead of `id`.
+/// - `force`: Also removes a server that is alive. The leader adds it back as a learner.
 ///
 /// # Errors
-/// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
-/// or this server is not the leader.
+/// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server, the
+/// server is alive, the others would have no quorum, or there is no leader.
 async fn remove_peer(call: Call) -> ApiResult<()> {
     call.authorize(&[Resource::Operator.write("")]).await?;
-    call.app.api.require_local(&call.context)?;
-    let selector = PeerSelector::from_query(&call.query)?;
-    let id = selector.find(&cluster_servers(&call.app)?)?;
-    Ok(call.app.control.remove_server(id).await?)
+    let (api, force) = (&call.app.api, call.query.flag("force")?);
+    let parameter = |name| call.query.get_non_empty(name).map(str::to_owned);
+    match (parameter("id"), parameter("address")) {
+        (Some(id), None) => Ok(api
+            .on_leader(&call.context, RemovePeerById { id, force })
+            .await?),
+        (None, Some(address)) => Ok(api
+            .on_leader(&call.context, RemovePeerByAddress { address, force })
+            .await?),
+        (None, None) => Err(ApiError::bad_request(
+            "Bad request: Must specify either ?id with the server's ID or ?address with \
+             IP:port of peer to remove",
+        )),
+        (Some(_), Some(_)) => Err(ApiError::bad_request(
+            "Bad request: Must specify only one of ?id or ?address",
+        )),
+    }
+}
+
+/// `POST /v1/operator/raft/transfer-leader?dc`: Makes another server the leader.
+///
+/// - `id`: ID of the new leader. By default, the voter that is most up to date takes over.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 500: no such voter responds, or there is no leader.
+async fn transfer_leader(call: Call) -> ApiResult<Json<Value>> {
+    let id = call.query.get("id").unwrap_or_default().to_owned();
+    let leader = call
+        .app
+        .api
+        .on_leader(&call.context, TransferLeader { id })
+        .await?;
+    Ok(Json(json!({"Success": true, "Leader": leader})))
+}
+
+/// `GET /v1/operator/summary?dc`: Reports the servers' health, disks, clocks and backups, and the
+/// progress of an upgrade.
+///
+/// The request needs no leader, and waits at most four seconds for servers that do not respond.
+///
+/// Answer: `Summary`.
+async fn summary(call: Call) -> ApiResult<Json<Summary>> {
+    Ok(Json(call.app.api.summary(&call.context).await?))
+}
+
+/// `GET /v1/operator/upgrade?dc`: Reports whether the servers can still go back to the previous release.
+///
+/// Answer: `Upgrade`.
+///
+/// # Errors
+/// 500: there is no leader.
+async fn upgrade(call: Call) -> ApiResult<Json<Upgrade>> {
+    Ok(Json(
+        call.app
+            .api
+            .on_leader(&call.context, GetUpgrade::default())
+            .await?,
+    ))
+}
+
+/// `PUT /v1/operator/upgrade/finalize?dc`: Switches the cluster to the data format of this release.
+///
+/// Earlier releases cannot run on the servers' data afterwards.
+///
+/// Answer: `Upgrade`.
+///
+/// # Errors
+/// 400: a server has not been upgraded. 500: there is no leader.
+async fn finalize(call: Call) -> ApiResult<Json<Upgrade>> {
+    Ok(Json(
+        call.app
+            .api
+            .on_leader(&call.context, FinalizeUpgrade::default())
+            .await?,
+    ))
+}
+
+/// `GET /v1/operator/usage?dc`: Counts the services, instances and nodes of a datacenter.
+///
+/// - `global`: Counts those of every datacenter.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 500: the servers of a datacenter do not respond.
+async fn usage(call: Call) -> ApiResult<Json<Value>> {
+    let (api, mut context) = (&call.app.api, call.context.clone());
+    let own = api.lookup::<GetUsage>(&context).await?;
+    let has_leader = !api.lookup::<Leader>(&context).await?.is_empty();
+    let datacenter = context
+        .datacenter
+        .as_ref()
+        .unwrap_or(api.datacenter())
+        .to_string();
+    let mut all = Map::from_iter([(datacenter, json!(own))]);
+    if call.query.flag("global")? {
+        for name in api.lookup::<ListDatacenters>(&context).await? {
+            context.datacenter = name.parse().ok();
+            all.insert(name, json!(api.lookup::<GetUsage>(&context).await?));
+        }
+    }
+    for counts in all.values_mut() {
+        counts["ConnectServiceInstances"] = json!({});
+    }
+    Ok(Json(
+        json!({"Usage": all, "Index": own.index, "KnownLeader": has_leader}),
+    ))
 }
 
 /// `GET /v1/operator/catalog/digest`: Returns a checksum of this server's catalog.
@@ -81,9 +199,12 @@ async fn digest(call: Call) -> ApiResult<Response> {
     call.authorize(&[Resource::Operator.read("")]).await?;
     let Call { app, context, .. } = call;
     app.api.require_local(&context)?;
-    // The list of servers is not needed. This call fails on a client agent, which rejects the
-    // request.
-    cluster_servers(&app)?;
+    if !app.control.description().server {
+        // `members(false)` lists the LAN pool.
+        return Err(ApiError::internal(not_a_server_message(
+            &app.control.members(false),
+        )));
+    }
     let state = app.api.local_state(&context).await?;
     // Hashing the whole catalog is slow. So it runs on another thread, under the limit on how many
     // large responses are encoded at once.
@@ -92,66 +213,6 @@ async fn digest(call: Call) -> ApiResult<Response> {
         digest: format!("{:016x}", state.digest()),
     };
     Ok(Json(app.encode_limiter.run(work).await?).into_response())
-}
-
-/// Selects a server by ID or address.
-#[derive(Debug, PartialEq, Eq)]
-enum PeerSelector {
-    Id(String),
-    Address(String),
-}
-
-impl PeerSelector {
-    /// Parses `?id=` or `?address=`.
-    ///
-    /// # Errors
-    /// 400: neither or both are given.
-    fn from_query(query: &Query) -> ApiResult<Self> {
-        match (query.get_non_empty("id"), query.get_non_empty("address")) {
-            (Some(id), None) => Ok(Self::Id(id.to_owned())),
-            (None, Some(address)) => Ok(Self::Address(address.to_owned())),
-            (None, None) => Err(ApiError::bad_request(
-                "Bad request: Must specify either ?id with the server's ID or ?address with \
-                 IP:port of peer to remove",
-            )),
-            (Some(_), Some(_)) => Err(ApiError::bad_request(
-                "Bad request: Must specify only one of ?id or ?address",
-            )),
-        }
-    }
-
-    /// Returns the ID of the selected server.
-    ///
-    /// # Errors
-    /// 500, as in Consul: there is no such server.
-    fn find(&self, servers: &[ClusterServer]) -> ApiResult<NodeId> {
-        let (what, text) = match self {
-            Self::Id(text) => ("id", text),
-            Self::Address(text) => ("address", text),
-        };
-        let mut servers = servers.iter();
-        let selected = servers.find(|server| match self {
-            // UUIDs are case-insensitive.
-            Self::Id(id) => server.id.to_string().eq_ignore_ascii_case(id),
-            Self::Address(address) => server.address.to_string() == *address,
-        });
-        selected.map(|server| server.id).ok_or_else(|| {
-            let text = quote_truncated(text);
-            ApiError::internal(format!(
-                "{what} {text} was not found in the Raft configuration"
-            ))
-        })
-    }
-}
-
-/// Returns the servers of the cluster.
-///
-/// # Errors
-/// 500: this is a client agent.
-fn cluster_servers(app: &App) -> ApiResult<Vec<ClusterServer>> {
-    // `members(false)` lists the LAN pool.
-    let not_a_server = || ApiError::internal(not_a_server_message(&app.control.members(false)));
-    app.control.servers().ok_or_else(not_a_server)
 }
 
 /// Builds a client agent's error message, which suggests servers that can handle the request.
@@ -169,21 +230,9 @@ fn not_a_server_message(members: &[Member]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use herald_types::NodeId;
+
     use super::*;
-
-    fn server(number: u8) -> ClusterServer {
-        ClusterServer {
-            id: NodeId::from_u128(number.into()),
-            address: ([10, 0, 0, number], 8300).into(),
-        }
-    }
-
-    /// Selects server 1 or 2 by a query string. The error is the response's status and text.
-    fn select(query: &str) -> Result<NodeId, (u16, String)> {
-        let to_pair = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
-        let selector = PeerSelector::from_query(&Query::parse(query).unwrap()).map_err(to_pair)?;
-        selector.find(&[server(1), server(2)]).map_err(to_pair)
-    }
 
     #[test]
     fn raft_configuration_json_matches_consul() {
@@ -206,29 +255,5 @@ mod tests {
              \"Address\":\"10.0.0.1:8300\",\"Leader\":true,\"ProtocolVersion\":\"3\",\
              \"Voter\":true}],\"Index\":0}"
         );
-    }
-
-    #[test]
-    fn peer_is_selected_by_id_or_address() {
-        let second = NodeId::from_u128(2);
-        assert_eq!(select("address=10.0.0.2:8300"), Ok(second));
-        assert_eq!(select(&format!("id={second}")), Ok(second));
-    }
-
-    #[test]
-    fn missing_ambiguous_or_unknown_peer_is_rejected() {
-        let rejected = |query| select(query).unwrap_err();
-        let (status, text) = rejected("");
-        assert_eq!(status, 400);
-        assert!(
-            text.starts_with("Bad request: Must specify either ?id"),
-            "{text}"
-        );
-        let both = "Bad request: Must specify only one of ?id or ?address";
-        assert_eq!(rejected("id=a&address=b"), (400, both.to_owned()));
-        let not_found = "address \"x\" was not found in the Raft configuration";
-        assert_eq!(rejected("address=x"), (500, not_found.to_owned()));
-        let not_found = "id \"x\" was not found in the Raft configuration";
-        assert_eq!(rejected("id=x"), (500, not_found.to_owned()));
     }
 }

@@ -6,6 +6,7 @@ use herald_acl::object as acl;
 use herald_api::methods::acl::{LoginRequest, ReplicationStatus, Suggestion};
 use herald_api::methods::console;
 use herald_api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
+use herald_api::methods::operator;
 use herald_api::methods::query::PreparedQuery;
 use herald_api::methods::session::SessionRecord;
 use herald_api::methods::txn::TxnReply;
@@ -28,6 +29,7 @@ pub(super) fn named_schemas() -> NamedSchemas {
     let mut named = NamedSchemas::from([
         ("AgentTokenBody", body::<AgentTokenBody>()),
         ("AuthMethodBody", body::<ObjectBody<acl::AuthMethod>>()),
+        ("AutopilotBody", body::<operator::AutopilotChange>()),
         ("BindingRuleBody", body::<ObjectBody<acl::BindingRule>>()),
         ("BootstrapBody", body::<BootstrapBody>()),
         ("LoginBody", body::<LoginRequest<'_>>()),
@@ -66,6 +68,8 @@ pub(super) fn named_schemas() -> NamedSchemas {
     console::NodeHealth::schema(&mut named);
     console::Overview::schema(&mut named);
     console::ServiceSummary::schema(&mut named);
+    operator::AutopilotConfig::schema(&mut named);
+    operator::Summary::schema(&mut named);
     PreparedQuery::schema(&mut named);
     wire::ServiceNode::schema(&mut named);
     DatacenterRecord::schema(&mut named);

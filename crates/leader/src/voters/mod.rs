@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_raft::{MembershipChange, Raft};
+use herald_store::Reader;
 
 use self::observations::{ContactHistory, ProbeCache};
 use self::plan::plan;
@@ -49,12 +50,13 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 pub(super) struct VoterReconciler<M> {
     pub(super) local: LocalServer,
     pub(super) members: M,
+    pub(super) reader: Reader,
     pub(super) raft: Raft,
 }
 
 impl<M: MemberSource> Duty for VoterReconciler<M> {
     async fn lead(&mut self) {
-        let (local, members, raft) = (&self.local, &self.members, &self.raft);
+        let (mut local, members, raft) = (self.local.clone(), &self.members, &self.raft);
         let mut changes = members.members_changed();
         let (mut history, mut probes) = (ContactHistory::default(), ProbeCache::default());
         let (mut rejections, mut backoff) = (RejectionLog::default(), MIN_CHANGE_INTERVAL);
@@ -75,7 +77,11 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             let observations = history.update(ids, &raft.contacts(), status.last_log, now);
             let probe_results = probes.fresh_results(now);
             let gossip = members.members();
-            let plan = plan(local, &gossip, servers, &observations, &probe_results);
+            self.reader.peek(|state| {
+                local.autopilot = state.cluster.autopilot_or(self.local.autopilot);
+                local.format = state.cluster.format().cloned();
+            });
+            let plan = plan(&local, &gossip, servers, &observations, &probe_results);
             rejections.log(plan.rejected, now);
             if let Some((change, reason)) = plan.change {
                 let committed = apply_change(raft, change, &reason).await;
@@ -155,7 +161,13 @@ impl RejectionLog {
 
 /// Applies a membership change. Returns whether it was committed in time.
 async fn apply_change(raft: &Raft, change: MembershipChange, reason: &str) -> bool {
+    let is_removal = matches!(change, MembershipChange::Remove(_));
     match tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change)).await {
+        // A cluster that shrinks unnoticed fails at a death that it was meant to survive.
+        Ok(Ok(())) if is_removal => {
+            tracing::warn!("servers: {reason}");
+            true
+        }
         Ok(Ok(())) => {
             tracing::info!("servers: {reason}");
             true

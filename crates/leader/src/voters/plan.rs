@@ -82,6 +82,7 @@ fn gossip_servers(local: &LocalServer, members: &[Member]) -> Vec<GossipServer> 
         expect: local.bootstrap_expect,
         may_vote: true,
         status: MemberStatus::Alive,
+        newest_kind: None,
     };
     others.chain([this_server]).collect()
 }
@@ -275,7 +276,7 @@ impl Planner<'_> {
         let autopilot = self.local.autopilot;
         if !autopilot.cleanup_dead_servers
             || dead.len() < removals_needed
-            || voter_count < autopilot.min_voters + removals_needed
+            || voter_count < autopilot.min_voters() + removals_needed
         {
             return None;
         }
@@ -332,6 +333,16 @@ impl Planner<'_> {
                 plan.rejected.push(format!(
                     "{name} is not added: it has bootstrap set, like this server, so each \
                      leads its own cluster; set it on only one server"
+                ));
+                continue;
+            }
+            if let (Some(format), Some(kind)) = (&self.local.format, member.newest_kind)
+                && kind < format.kind
+            {
+                plan.rejected.push(format!(
+                    "{name} is not added: it reads formats up to {kind}, but the cluster has format \
+                     {}; it needs herald {} or later",
+                    format.kind, format.release
                 ));
                 continue;
             }

@@ -1,14 +1,19 @@
 //! Anti-entropy: finds where the catalog differs from this agent's state.
 
 use herald_store::catalog::NodeEntry;
-use herald_types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
+use herald_types::{Check, Node, SERVERS_SERVICE, Service};
 
 use crate::core::Core;
 use crate::pending::DirtyEntries;
 
+/// The name of a maintenance check that an operator has put into the catalog, as the console does for
+/// the nodes of other agents.
+const CATALOG_MAINTENANCE: &str = "Catalog Maintenance Mode";
+
 /// Compares the agent's node, services and checks with `entry`, which is what the catalog has for
 /// this node. Returns those that differ or that only one side has. Ignores the service `consul` and
-/// the check `serfHealth` if only the catalog has them, because the servers manage those.
+/// the check `serfHealth` if only the catalog has them, because the servers manage those, and
+/// likewise a maintenance check named [`CATALOG_MAINTENANCE`].
 ///
 /// A service that allows tag overrides adopts the catalog's tags.
 pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {
@@ -43,9 +48,11 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
             differences.add_service(id.clone());
         }
     }
-    for id in entry.checks().map(|stored| &stored.check.id) {
-        if state.check(id).is_none() && !id.as_str().eq_ignore_ascii_case(SERF_HEALTH) {
-            differences.add_check(id.clone());
+    for check in entry.checks().map(|stored| &stored.check) {
+        let is_foreign =
+            check.is_serf_health() || check.is_maintenance() && &*check.name == CATALOG_MAINTENANCE;
+        if state.check(&check.id).is_none() && !is_foreign {
+            differences.add_check(check.id.clone());
         }
     }
     differences

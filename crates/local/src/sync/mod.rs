@@ -22,6 +22,7 @@ mod plan;
 mod schedule;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use deferred::{CapacityEvent, DeferredEntries};
@@ -37,7 +38,7 @@ use herald_types::{Consistency, RequestContext, TokenSecret};
 use super::core::{EntryToken, EntryTokens};
 use super::pending::DirtyEntries;
 use super::state::LocalState;
-use super::{Shared, SyncConfig, sleep_until};
+use super::{Local, Shared, SyncConfig, sleep_until};
 pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds the command's size in the Raft log.
@@ -67,6 +68,7 @@ fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool {
 /// The task that syncs local changes to the catalog.
 pub(super) struct Syncer {
     pub(super) shared: Arc<Shared>,
+    pub(super) local: Local,
     pub(super) api: Api,
     pub(super) config: SyncConfig,
     pub(super) metrics: SyncMetrics,
@@ -176,6 +178,8 @@ impl Syncer {
     ) -> Result<bool, MethodError> {
         let is_full_sync =
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
+        // A registration that arrives during this round still has its own sync ahead.
+        let registrations = self.shared.registration_count.load(Ordering::SeqCst);
         let (work, state, generation) = self.collect_work(is_full_sync).await?;
         let tokens = self.shared.core().tokens_of(&work);
         match self
@@ -184,6 +188,10 @@ impl Syncer {
         {
             Ok(all_accepted) => {
                 self.shared.core().forget_removed_tokens(&work);
+                self.shared
+                    .registered_anew
+                    .lock()
+                    .retain(|id, number| !work.services.contains(id) || *number > registrations);
                 // Release the callers that wait for this generation (the sequence number of their
                 // change), even if some entries were rejected.
                 self.shared.synced.send_replace(generation);
@@ -265,6 +273,11 @@ impl Syncer {
                 let Some(rejection) = self.write_alone(operation, tokens).await? else {
                     continue;
                 };
+                if rejection.is_removed() {
+                    self.resolve_removal(operation, tokens).await?;
+                    continue;
+                }
+                self.keep_as_new(operation);
                 self.metrics.rejections.inc();
                 if !(rejection.is_full() || rejection.is_denied()) {
                     tracing::error!("the catalog rejected an entry of this node: {rejection}");
@@ -298,6 +311,56 @@ impl Syncer {
             );
         }
         Ok(!any_rejected)
+    }
+
+    /// Makes a rejected registration count as new beyond this round, if it does now.
+    fn keep_as_new(&self, operation: &Operation) {
+        if let Operation::Register(registration) = operation
+            && let Some(service) = &registration.service
+            && let Some(number) = self.shared.registered_anew.lock().get_mut(&service.id)
+        {
+            *number = self
+                .shared
+                .registration_count
+                .fetch_add(1, Ordering::SeqCst)
+                + 1;
+        }
+    }
+
+    /// Handles a registration that the catalog rejected because an operator has removed the instance.
+    /// The more recent of the two wishes wins.
+    async fn resolve_removal(
+        &self,
+        operation: &Operation,
+        tokens: &EntryTokens,
+    ) -> Result<(), MethodError> {
+        let Operation::Register(registration) = operation else {
+            return Ok(());
+        };
+        let Some(id) = registration.service.as_ref().map(|it| &it.id) else {
+            return Ok(());
+        };
+        if self.shared.registered_anew.lock().contains_key(id) {
+            // A deregistration makes the catalog forget the removal.
+            let forget = Deregistration::Service(registration.node.name.clone(), id.clone());
+            self.write_alone(&Operation::Deregister(forget), tokens)
+                .await?;
+            if self.write_alone(operation, tokens).await?.is_some() {
+                self.keep_as_new(operation);
+            }
+            return Ok(());
+        }
+        tracing::warn!(
+            "deregistering service {id}, which an operator has removed from the catalog"
+        );
+        let mut services = self.shared.services_changed.subscribe();
+        tokio::select! {
+            biased;
+            Err(error) = self.local.deregister_service(id) => tracing::warn!("cannot deregister service {id}: {error}"),
+            // The call would go on to wait for its sync, which is this very task.
+            _ = services.changed() => {}
+        }
+        Ok(())
     }
 
     /// Returns the tokens to try for an operation, in order. There is at least one.

@@ -39,6 +39,9 @@ const FORMAT_KEY: &str = "format";
 /// are cached in [`Window`], the in-memory state of the log, and old ones are rarely read.
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
+/// A file below this size is not worth shrinking.
+const MIN_SHRINK_BYTES: u64 = 8 << 20;
+
 /// One change to the file. Changes must be applied in order.
 #[derive(Debug)]
 pub(super) enum LogChange {
@@ -123,6 +126,25 @@ impl Disk {
     ) -> io::Result<bool> {
         self.with_database(|database| {
             catch_panic(|| write_transaction(database, changes, keep_from, max_removals))
+        })
+    }
+
+    /// Returns the space of removed entries to the file system, unless the file is small anyway.
+    /// This moves the remaining entries, and readers of the file wait meanwhile.
+    ///
+    /// # Errors
+    /// The disk is full or failed. No write succeeds until the file is reopened.
+    pub(super) fn shrink(&self) -> io::Result<()> {
+        if fs::metadata(&self.path).is_ok_and(|it| it.len() < MIN_SHRINK_BYTES) {
+            return Ok(());
+        }
+        let open = &mut *self.open.write();
+        let database = open.as_mut().and_then(|open| open.database.as_mut());
+        let database = database.ok_or_else(closed_error)?;
+        catch_panic(|| match database.compact() {
+            // A follower is reading old entries. The next purge leads to another attempt.
+            Ok(_) | Err(redb::CompactionError::TransactionInProgress) => Ok(()),
+            Err(error) => Err(error.into()),
         })
     }
 

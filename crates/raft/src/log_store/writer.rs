@@ -52,6 +52,10 @@ const MIN_FREE_BYTES: u64 = 8 << 20;
 /// if that is more.
 const MIN_REMOVAL_BATCH: usize = 4_096;
 
+/// How long the log must have been idle after a purge before its file is shrunk. Writes wait for
+/// the shrinking, and a busy log soon reuses the space anyway.
+const SHRINK_AFTER_IDLE: Duration = Duration::from_secs(2);
+
 /// The waiter to notify when a change is durable.
 pub(super) enum Waiter {
     /// No notification is needed.
@@ -95,6 +99,8 @@ struct State {
     commit_dirty_since: Option<Instant>,
     /// Purged entries may still be on disk.
     purge_pending: bool,
+    /// When the file is shrunk, unless another batch is written first.
+    shrink_at: Option<Instant>,
     /// The log was closed, or its last handle dropped.
     closing: bool,
     /// When the shutdown grace period ends.
@@ -123,6 +129,7 @@ impl Shared {
             commit_dirty_since: None,
             // Entries purged just before the last shutdown may still be on disk.
             purge_pending: disk.is_some(),
+            shrink_at: None,
             closing: false,
             shutdown_deadline: None,
             close_reason: None,
@@ -269,7 +276,7 @@ impl Shared {
     pub(super) fn run_writer(&self) {
         let Some(disk) = &self.disk else { return };
         let mut status = LogStatus::Closed;
-        while let Some((queue, keep_from)) = self.next_batch() {
+        while let Some((queue, keep_from)) = self.next_batch(disk) {
             match self.write_batch(disk, &queue, keep_from) {
                 Ok(purged_remain) => {
                     self.finish_batch(purged_remain);
@@ -366,8 +373,9 @@ impl Shared {
     }
 
     /// Waits for changes, and returns them with the index of the first entry that has not been
-    /// purged. Returns `None` once the log should close and nothing is queued.
-    fn next_batch(&self) -> Option<(Queue, u64)> {
+    /// purged. Returns `None` once the log should close and nothing is queued. Shrinks the file
+    /// while it waits, if that is due.
+    fn next_batch(&self, disk: &Disk) -> Option<(Queue, u64)> {
         let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
@@ -390,7 +398,17 @@ impl Shared {
             if should_close {
                 return None;
             }
-            let deadlines = [commit_deadline, state.shutdown_deadline];
+            if state.shrink_at.take_if(|at| *at <= now).is_some() {
+                MutexGuard::unlocked(&mut state, || {
+                    // If reopening fails too, the next write reports that.
+                    if let Err(error) = disk.shrink() {
+                        tracing::warn!("cannot shrink {}: {error}", disk.path.display());
+                        drop(disk.reopen());
+                    }
+                });
+                continue;
+            }
+            let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
             let wake_at = deadlines.into_iter().flatten().min();
             self.wait(
                 &mut state,
@@ -477,6 +495,12 @@ impl State {
 
     /// Takes the queued changes. If `commit_due` is set, also adds a write of the commit index.
     fn take_batch(&mut self, commit_due: bool) -> Queue {
+        let is_purge =
+            |it: &LogChange| matches!(it, LogChange::Metadata(MetadataUpdate::Purged(_)));
+        if self.purge_pending || self.shrink_at.is_some() || self.queue.changes.iter().any(is_purge)
+        {
+            self.shrink_at = Some(clock::monotonic() + SHRINK_AFTER_IDLE);
+        }
         // `finish_batch` sets this again if purged entries remain.
         self.purge_pending = false;
         let mut queue = std::mem::take(&mut self.queue);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -51,7 +52,12 @@ impl Node {
         // A server that starts without a log does not stand for election, in case it has lost
         // entries. A bootstrapping server has lost nothing, so lift that restriction.
         self.core.mark_log_complete();
-        raft.initialize(servers).await.map_err(change_failed)?;
+        // Set this first, so that it is visible to anything that sees the first leader.
+        self.has_bootstrapped.store(true, Ordering::Relaxed);
+        let initialized = raft.initialize(servers).await;
+        self.has_bootstrapped
+            .store(initialized.is_ok(), Ordering::Relaxed);
+        initialized.map_err(change_failed)?;
         // A single server elects itself. Wait for that, so that the caller can rely on a leader.
         // With more servers, the election needs the votes of the others.
         if is_single {
@@ -172,12 +178,18 @@ impl Core {
     /// Transfers leadership to another voter if this server is the leader. Returns whether this
     /// server is no longer the leader.
     pub(crate) async fn step_down(&self) -> bool {
+        self.transfer_leadership(None).await
+    }
+
+    /// Like [`Core::step_down`], but only to `target`, if that is given.
+    pub(crate) async fn transfer_leadership(&self, target: Option<ServerId>) -> bool {
         if !self.status.borrow().is_leader() {
             return true;
         }
         let contacts = self.contacts();
         let status = Arc::clone(&self.status.borrow());
         let voters = status.servers.iter().filter(|server| server.voter);
+        let voters = voters.filter(|server| target.is_none_or(|it| it == server.id));
         // Choose the most up-to-date voter that is responding.
         let candidates = voters.filter_map(|server| {
             let contact = contacts.get(&server.id).filter(|it| it.responsive)?;

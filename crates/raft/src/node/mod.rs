@@ -17,6 +17,7 @@ mod start;
 mod storage;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -50,6 +51,8 @@ pub(super) struct Node {
     /// This server grants no vote before this time. Before its restart it may have promised a
     /// leader a lease, which must expire first.
     no_votes_until: Option<Instant>,
+    /// Whether this process has created the cluster.
+    pub(super) has_bootstrapped: AtomicBool,
     /// Stops the thread when dropped.
     shutdown_guard: DropGuard,
 }

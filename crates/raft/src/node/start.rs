@@ -182,6 +182,7 @@ async fn open(
         runtime: tokio::runtime::Handle::current(),
         membership_lock: Arc::default(),
         no_votes_until: may_have_promised.then(|| clock::now() + timers.lease),
+        has_bootstrapped: false.into(),
         shutdown_guard: CancellationToken::new().drop_guard(),
     };
     let node = Arc::new(node);

@@ -162,6 +162,11 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         &mut self.stream
     }
 
+    /// Returns the bytes that were read ahead, and the stream.
+    pub(super) fn into_parts(self) -> (Vec<u8>, S) {
+        (self.buffer, self.stream)
+    }
+
     /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
         let reserved_chunks = self.reservation.as_ref().map_or(0, Reservation::units);

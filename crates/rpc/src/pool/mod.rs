@@ -39,8 +39,9 @@ use self::mux::{InFlightGuard, Mux};
 use self::probe::Probe;
 use super::codec::{MemoryBudget, ValueReader};
 use super::dial::{self, dial_from};
-use super::protocol;
+use super::snapshot::SnapshotClient;
 use super::yamux::{Opener, Settings, Stream};
+use super::{IoStream, protocol};
 
 /// Maximum bytes of partly read responses, across all muxes. The limit is high because a listing of
 /// KV keys can be as large as the whole store.
@@ -206,6 +207,17 @@ impl Pool {
         })
     }
 
+    /// Opens a snapshot connection to `server`.
+    ///
+    /// # Errors
+    /// [`CallError::Connect`].
+    pub async fn dial_snapshot(&self, server: SocketAddr) -> Result<SnapshotClient, CallError> {
+        let connection = self.inner.connect(server, protocol::SNAPSHOT).await;
+        connection
+            .map(SnapshotClient)
+            .map_err(|source| CallError::Connect { server, source })
+    }
+
     /// Calls `Status.Ping` on `server`.
     pub(crate) async fn ping(
         &self,
@@ -356,12 +368,17 @@ impl Inner {
         Ok(mux)
     }
 
-    /// Dials a new mux, within the dial timeout.
-    async fn dial(&self, server: SocketAddr) -> io::Result<Opener> {
+    /// Connects within the dial timeout, and selects `protocol`.
+    async fn connect(&self, server: SocketAddr, protocol: u8) -> io::Result<Box<dyn IoStream>> {
         let (tls, source) = (self.config.tls.as_ref(), self.config.source);
-        let dialled = dial_from(source, server, protocol::MUX, tls);
+        let dialled = dial_from(source, server, protocol, tls);
         let dialled = tokio::time::timeout(self.config.dial_timeout, dialled).await;
-        let connection = dialled.unwrap_or_else(|_| Err(dial::timeout_error(server)))?;
+        dialled.unwrap_or_else(|_| Err(dial::timeout_error(server)))
+    }
+
+    /// Dials a new mux.
+    async fn dial(&self, server: SocketAddr) -> io::Result<Opener> {
+        let connection = self.connect(server, protocol::MUX).await?;
         // Accept no inbound streams: only the client opens them.
         let settings = Settings {
             max_streams: 0,

@@ -175,6 +175,14 @@ impl Acl {
         self.objects.list(kind.into()).map(|(_, row)| row)
     }
 
+    /// Makes compiled tokens obsolete after a restore. They are cached by indexes, which another
+    /// cluster may have used for other rules.
+    pub(super) fn mark_restored(&mut self, ctx: &mut ApplyContext<'_>) {
+        if self.last_change() != Index::ZERO {
+            self.mark(RULES_MARKER, ctx);
+        }
+    }
+
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
         [&self.objects, &self.ids]
     }

@@ -159,6 +159,15 @@ impl Zone {
         (self.journal, self.journal_len) = (Vector::new(), 0);
     }
 
+    /// Continues with the settings of `previous`, the zone that a restore replaces, and with a
+    /// serial after that of both zones.
+    pub(super) fn resume_after(&mut self, previous: &Self, ctx: &mut ApplyContext<'_>) {
+        if let Some(mut version) = previous.version().cloned() {
+            version.serial = version.serial.next();
+            self.publish(version, ctx);
+        }
+    }
+
     /// Increments the serial if any of the dirty entries (the nodes and instances that the command
     /// touched) differs between the zones of `old` and `new`.
     pub(super) fn revise(

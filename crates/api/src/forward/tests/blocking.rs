@@ -41,10 +41,6 @@ impl Service for WaitRecorder {
             }))
         })
     }
-
-    fn snapshot<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        Box::pin(std::future::ready(Vec::new()))
-    }
 }
 
 /// A running server: its address, the wait times that it was sent, and its tasks.

@@ -8,6 +8,7 @@ use herald_acl::DefaultPolicy;
 use herald_acl::object::{Object as _, Token, missing_builtins};
 use herald_base::task::Tasks;
 use herald_store::acl::{Kind, Mode, Operation};
+use herald_store::cluster::Cluster;
 use herald_types::{Consistency, RequestContext};
 
 use super::{dry_run, replication};
@@ -39,23 +40,36 @@ fn start(api: &Api, tasks: &Tasks) {
     };
     let api = api.clone();
     tasks.spawn(async move {
-        // Every server does this, since the leader may not have ACLs enabled yet.
-        let mut has_warned = false;
-        while let Err(error) = initialize(&server).await {
-            if matches!(error, MethodError::UnknownKind(_)) && !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!("ACLs cannot be used until all servers are upgraded: {error}");
-            }
-            sleep(RETRY_DELAY).await;
-        }
-        _ = server.unreplicated_state::<Initialized>().0.set(());
-        let mut status = server.raft.subscribe_status();
-        while status.wait_for(|it| it.is_leader()).await.is_ok() {
+        let mut restores = server.reader.watch(&Cluster::restore_scope().into());
+        loop {
+            // A restored state may lack the built-in objects, and its replicas may be outdated.
             tokio::select! {
-                _ = async { tokio::join!(reap_expired_tokens(&server), replication::run(&api, &server)) } => {}
-                _ = status.wait_for(|it| !it.is_leader()) => {}
+                () = run(&api, &server) => return,
+                () = restores.changed() => {}
             }
         }
     });
+}
+
+/// Initializes the ACL tables, then runs the leader's tasks until Raft stops.
+async fn run(api: &Api, server: &Server) {
+    // Every server does this, since the leader may not have ACLs enabled yet.
+    let mut has_warned = false;
+    while let Err(error) = initialize(server).await {
+        if matches!(error, MethodError::UnknownKind(_)) && !std::mem::replace(&mut has_warned, true)
+        {
+            tracing::warn!("ACLs cannot be used until all servers are upgraded: {error}");
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    _ = server.unreplicated_state::<Initialized>().0.set(());
+    let mut status = server.raft.subscribe_status();
+    while status.wait_for(|it| it.is_leader()).await.is_ok() {
+        tokio::select! {
+            _ = async { tokio::join!(reap_expired_tokens(server), replication::run(api, server)) } => {}
+            _ = status.wait_for(|it| !it.is_leader()) => {}
+        }
+    }
 }
 
 /// Stores the built-in objects and the configured management token, unless they exist.

@@ -28,6 +28,8 @@ pub(super) struct Fault<'a> {
     pub(super) node: Option<&'a NodeName>,
     /// The description of the fault, which is the same for all instances that share it.
     pub(super) text: Rc<str>,
+    /// The failing check, if it is one of an instance.
+    check: Option<&'a Check>,
 }
 
 impl<'a> Fault<'a> {
@@ -38,7 +40,10 @@ impl<'a> Fault<'a> {
             Some(worst) if entry.has_failed() => {
                 Self::new(worst, &format!("Node {name} does not answer"))
             }
-            Some(worst) => Self::new(worst, &format!("Node {name}: {}", describe(&worst.check))),
+            Some(worst) => Self::new(
+                worst,
+                &format!("Node {name}: {}", describe(&worst.check, mask_addresses)),
+            ),
             // The servers cannot reach the node, but gossip has not declared it dead, so this is
             // only a warning.
             None if entry.unreachable => Self {
@@ -48,6 +53,7 @@ impl<'a> Fault<'a> {
                 status_since: None,
                 node: None,
                 text: format!("Node {name} cannot be reached by the servers").into(),
+                check: None,
             },
             None => return None,
         };
@@ -65,7 +71,7 @@ impl<'a> Fault<'a> {
         node.instances().filter_map(move |instance| {
             let mut fault = match node.worst_check_of(instance) {
                 Some(worst) if worst.check.service_id.is_some() => {
-                    Self::new(worst, &describe(&worst.check))
+                    Self::new(worst, &describe(&worst.check, mask_addresses))
                 }
                 // If the instance has no failing check of its own, it inherits the node's fault. If
                 // the node has no fault either, the instance is healthy.
@@ -86,12 +92,28 @@ impl<'a> Fault<'a> {
             .collect()
     }
 
+    /// Returns the text of faults that are identical. That of a single instance keeps its addresses.
+    pub(super) fn common_text<'b>(mut faults: impl Iterator<Item = &'b Self>) -> String
+    where
+        'a: 'b,
+    {
+        match (faults.next(), faults.next()) {
+            (
+                Some(Self {
+                    check: Some(check), ..
+                }),
+                None,
+            ) => describe(check, str::to_owned),
+            (first, _) => first.map(|it| it.text.to_string()).unwrap_or_default(),
+        }
+    }
+
     /// Returns whether the instance is critical, and so excluded from DNS answers.
     pub(super) fn is_critical(&self) -> bool {
         self.status == Status::Critical
     }
 
-    fn new(entry: &CheckEntry, text: &str) -> Self {
+    fn new(entry: &'a CheckEntry, text: &str) -> Self {
         Self {
             status: entry.check.status,
             is_maintenance: entry.check.is_maintenance(),
@@ -99,17 +121,18 @@ impl<'a> Fault<'a> {
             status_since: Some(entry.since),
             node: None,
             text: text.into(),
+            check: entry.check.service_id.as_ref().map(|_| &entry.check),
         }
     }
 }
 
-/// Returns the first line of a check's output or maintenance reason. Addresses are masked, so that
-/// the same failure on different hosts has the same text.
-fn describe(check: &Check) -> String {
+/// Returns the first line of a check's output or maintenance reason. `mask` may replace its
+/// addresses, so that the same failure on different hosts has the same text.
+fn describe(check: &Check, mask: fn(&str) -> String) -> String {
     let line = check.reason().lines().next().unwrap_or_default();
     // Mask addresses before the final truncation, so that no partial address remains. The first,
     // more generous truncation only bounds the work.
-    let line = mask_addresses(truncate_utf8(line, 4 * MAX_TEXT_BYTES));
+    let line = mask(truncate_utf8(line, 4 * MAX_TEXT_BYTES));
     let line = truncate_utf8(&line, MAX_TEXT_BYTES);
     match line {
         "" if check.is_maintenance() => "in maintenance".to_owned(),

@@ -16,7 +16,7 @@ use super::fault::Fault;
 use crate::method::{Read, Row};
 use crate::methods::internal::all_catalog_keys;
 use crate::methods::redact::{can_read_node, can_read_service};
-use crate::wire::{DatacenterRequest, Map, Text, meta_to_wire, record};
+use crate::wire::{DatacenterRequest, Map, QueryOptions, Text, meta_to_wire, record};
 use crate::{MethodError, Resource, Viewer};
 
 // In `record!`, each field starts with its name on the wire. A marker after the type applies only
@@ -38,6 +38,16 @@ record! {
         "Count" count: u64 => omit_zero,
         "Node" node: Text<'a> => hidden,
         "Tags" tags: Vec<Text<'a>> => omit_zero,
+        // The `key=value` that a search of the metadata has found.
+        "Meta" meta: String [rpc_omit_zero] => omit_zero,
+    }
+
+    /// Selects the services of which an instance has `Meta` in a `key=value` of its metadata, in any
+    /// case. An empty string selects all.
+    ServicesRequest<'a> {
+        "Datacenter" datacenter: Text<'a>,
+        "Meta" meta: Text<'a>,
+        flatten { options: QueryOptions<'a> }
     }
 
     /// A node with the status of its own checks, and how many of its instances are up.
@@ -50,6 +60,7 @@ record! {
         "All" all: u64,
         "Since" since: u64 => time,
         "Output" output: Text<'a> => omit_zero,
+        "Maintenance" is_maintenance: bool [rpc_omit_zero] => omit_zero,
         "Meta" meta: Option<Map<'a, Text<'a>>> => omit_empty,
     }
 
@@ -106,7 +117,10 @@ impl<'a> ServiceHealth<'a> {
             ..Self::default()
         };
         if let Some(((_, text, node), count)) = main_fault {
-            (row.output, row.count) = (text.to_string().into(), count as u64);
+            let sharing = faults
+                .iter()
+                .filter(|it| it.text == *text && it.node == node);
+            (row.output, row.count) = (Fault::common_text(sharing).into(), count as u64);
             row.node = node.map_or("", |name| name.as_str()).into();
         }
         row
@@ -124,6 +138,7 @@ impl Row for ServiceHealth<'_> {
             (self.output, self.node) = Default::default();
         }
         can_read_service(permissions, &self.name)
+            && (self.meta.is_empty() || permissions.would_allow(Resource::Node.read_all()))
     }
 }
 
@@ -137,6 +152,7 @@ impl<'a> NodeHealth<'a> {
         let fault_since = fault.as_ref().and_then(|it| it.since);
         let since = fault_since.or(serf_health.map(|it| it.since));
         let status = fault.as_ref().map_or(Status::Passing, |it| it.status);
+        let is_maintenance = fault.as_ref().is_some_and(|it| it.is_maintenance);
         let output = fault.map(|it| it.text.to_string()).unwrap_or_default();
         Self {
             name: entry.node.name.as_str().into(),
@@ -147,6 +163,7 @@ impl<'a> NodeHealth<'a> {
             all,
             since: since.unwrap_or_default().0,
             output: output.into(),
+            is_maintenance,
             meta: meta_to_wire(&entry.node.meta),
         }
     }
@@ -166,16 +183,21 @@ impl Row for LockHolder<'_> {
 
 /// Lists the health of all services, ordered by name.
 #[derive(Debug)]
-pub struct ListServices;
+pub struct ListServices {
+    /// The text to find in the metadata, in lower case.
+    meta: String,
+}
 
 impl Read for ListServices {
     const METHOD: &'static str = "Internal.ServiceHealth";
     const FIELD: &'static str = "Services";
-    type Request<'a> = DatacenterRequest<'a>;
+    type Request<'a> = ServicesRequest<'a>;
     type Row<'a> = ServiceHealth<'a>;
 
-    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self)
+    fn new(request: &ServicesRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            meta: request.meta.to_lowercase(),
+        })
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -188,13 +210,20 @@ impl Read for ListServices {
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let faults: FaultsByService<'_> = Fault::all(&state.catalog).into_iter().into_group_map();
-        state.catalog.services().map(move |service| {
+        state.catalog.services().filter_map(move |service| {
+            let pairs = service.instances().flat_map(|it| it.service.meta.iter());
+            let mut pairs = pairs.map(|(key, value)| format!("{key}={value}"));
+            let meta = match &*self.meta {
+                "" => String::new(),
+                wanted => pairs.find(|it| it.to_lowercase().contains(wanted))?,
+            };
             let faults = faults.get(&service.name).map_or(&[][..], Vec::as_slice);
             let tags = service.tags().into_iter().map(|tag| tag.to_string().into());
-            ServiceHealth {
+            Some(ServiceHealth {
                 tags: tags.collect(),
+                meta,
                 ..ServiceHealth::new(service, faults)
-            }
+            })
         })
     }
 

@@ -13,7 +13,7 @@ mod overview;
 mod quorum;
 mod summaries;
 
-pub use self::health::{ListLocks, ListNodes, ListServices};
+pub use self::health::{ListLocks, ListNodes, ListServices, ServicesRequest};
 #[cfg(any(test, feature = "test-support"))]
 pub use self::health::{LockHolder, NodeHealth};
 pub use self::history::{HistoryRequest, ListChanges};

@@ -96,6 +96,7 @@ record! {
         "Node" node: Text<'a> => omit_zero,
         "Text" text: Text<'a>,
         "Status" status: Text<'a>,
+        "Maintenance" is_maintenance: bool [rpc_omit_zero] => omit_zero,
         "Instances" instances: u64,
         "Since" since: u64 => time,
         "Services" services: Vec<AffectedService<'a>>,
@@ -347,9 +348,9 @@ fn group_causes<'a>(
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (service, fault) in of_nodes.chain(of_instances) {
         let key = (Reverse(fault.status), &fault.text, fault.node);
-        groups.entry(key).or_default().push((service, fault.since));
+        groups.entry(key).or_default().push((service, fault));
     }
-    let causes = groups.into_iter().map(|((status, text, node), group)| {
+    let causes = groups.into_iter().map(|((status, _, node), group)| {
         let services = group.iter().filter_map(|(service, _)| *service).counts();
         let instances: usize = services.values().sum();
         let more = services.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
@@ -362,11 +363,12 @@ fn group_causes<'a>(
             name: name.as_str().into(),
             instances: instances as u64,
         });
-        let since = group.iter().filter_map(|(_, since)| *since).min();
+        let since = group.iter().filter_map(|(_, fault)| fault.since).min();
         let cause = Cause {
             kind: node.map_or("output", |_| "node").into(),
             node: node.map_or("", |name| name.as_str()).into(),
-            text: text.to_string().into(),
+            text: Fault::common_text(group.iter().map(|(_, fault)| *fault)).into(),
+            is_maintenance: group.iter().all(|(_, fault)| fault.is_maintenance),
             status: status.0.as_str().into(),
             instances: instances as u64,
             since: since.unwrap_or_default().0,

@@ -238,15 +238,7 @@ mod tests {
     }
 
     fn config() -> Config {
-        Config {
-            datacenter: "dc1".parse().unwrap(),
-            address: ([127, 0, 0, 1], 8300).into(),
-            default_query_time: Duration::from_secs(300),
-            max_query_time: Duration::from_secs(600),
-            translate_wan_addrs: false,
-            limits: crate::Limits::default(),
-            access: std::sync::Arc::default(),
-        }
+        Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into())
     }
 
     async fn register(api: &Api, node: &str) {

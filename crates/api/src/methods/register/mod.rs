@@ -1,4 +1,6 @@
-//! `Catalog.Register` and `Catalog.Deregister`.
+//! `Catalog.Register`, `Catalog.Deregister` and `Catalog.Remove`.
+
+mod remove;
 
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use herald_store::catalog::{
 };
 use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, is_dns_label};
 
+pub use self::remove::Remove;
 use crate::method::Write;
 use crate::server::Server;
 use crate::wire::{

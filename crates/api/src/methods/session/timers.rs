@@ -41,7 +41,8 @@ pub(super) type Timer = (Index, Duration);
 /// The timer deadlines of one leadership term.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    term: u64,
+    /// The term, and the index of the last restore.
+    epoch: (u64, Index),
     deadlines: HashMap<Timer, Instant>,
 }
 
@@ -60,11 +61,13 @@ pub(super) fn lock_delay_timer(row: &Row<Duration>) -> Timer {
 pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
     let timers = server.unreplicated_state::<Mutex<Timers>>();
     let mut timers: MutexGuard<'_, Timers> = timers.lock();
-    let term = server.raft.status().term;
-    if timers.term != term {
-        // Another server may have been the leader in between, and accepted renewals.
+    let restored_at = server.reader.peek(|state| state.cluster.restored_at());
+    let epoch = (server.raft.status().term, restored_at);
+    if timers.epoch != epoch {
+        // Another server may have been the leader in between, and accepted renewals. After a
+        // restore, an index may denote another session.
         let deadlines = HashMap::new();
-        *timers = Timers { term, deadlines };
+        *timers = Timers { epoch, deadlines };
     }
     work(&mut timers)
 }

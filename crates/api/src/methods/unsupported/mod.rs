@@ -16,12 +16,9 @@
 //! These responses never block. If a Consul secondary datacenter calls an `ACL`, `ConfigEntry` or
 //! `FederationState` method for replication, the `secondary` module answers it instead.
 
-use herald_base::msgpack::Reader;
 use herald_rpc::ServiceError;
 
-use crate::MethodError;
-use crate::rpc::{MethodEntry, RpcService};
-use crate::wire::{Decode, SnapshotReply, SnapshotRequest, Text, encode};
+use crate::rpc::MethodEntry;
 
 /// Maximum number of characters of a method name quoted in an error.
 const MAX_NAME_CHARS: usize = 128;
@@ -67,53 +64,6 @@ fn sanitize(name: &str) -> String {
         }
     }
     escaped
-}
-
-/// The snapshot operation that saves an archive.
-const SAVE: i64 = 0;
-/// The snapshot operation that restores the archive following the request.
-const RESTORE: i64 = 1;
-
-/// Returns the error response to a snapshot request; snapshots are not implemented yet.
-pub(super) fn snapshot(service: &RpcService, request: &[u8]) -> Vec<u8> {
-    let error = match SnapshotRequest::read(&mut Reader::new(request)) {
-        Ok(request) => snapshot_error(service, &request),
-        Err(error) => error.to_string(),
-    };
-    encode(&SnapshotReply {
-        error: Text::from(error),
-        ..SnapshotReply::default()
-    })
-}
-
-fn snapshot_error(service: &RpcService, request: &SnapshotRequest<'_>) -> String {
-    // As in Consul, the datacenter is checked before the operation.
-    if request.datacenter != service.api.datacenter().as_str() {
-        return MethodError::NoPathToDatacenter.to_string();
-    }
-    match request.operation {
-        SAVE | RESTORE => "snapshots are not available on this server".to_owned(),
-        other => format!("unrecognized snapshot op {}", quote_rune(other)),
-    }
-}
-
-/// Formats the number of an unknown snapshot operation as Consul does: as the quoted character with
-/// that code point.
-fn quote_rune(number: i64) -> String {
-    let character = u32::try_from(number).ok().and_then(char::from_u32);
-    let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
-    // These escapes match Go's `%q`.
-    let escaped = match character {
-        '\u{7}' => "\\a".to_owned(),
-        '\u{8}' => "\\b".to_owned(),
-        '\u{b}' => "\\v".to_owned(),
-        '\u{c}' => "\\f".to_owned(),
-        '\n' | '\r' | '\t' | '\\' | '\'' => character.escape_default().to_string(),
-        '\0'..='\u{1f}' | '\u{7f}' => format!("\\x{number:02x}"),
-        '\u{80}'..='\u{9f}' => format!("\\u{number:04x}"),
-        _ => character.to_string(),
-    };
-    format!("'{escaped}'")
 }
 
 #[cfg(test)]

@@ -5,9 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::methods::METHODS;
-use crate::methods::fixture::{
-    Fixture, from_msgpack, recorded_calls, recorded_snapshots, to_msgpack,
-};
+use crate::methods::fixture::{Fixture, recorded_calls};
 
 #[tokio::test]
 async fn unsupported_methods_fail_as_recorded() {
@@ -96,77 +94,5 @@ proptest! {
         prop_assert!(!text.contains(char::is_control), "{text:?}");
         // Allow 64 characters for the fixed text, and 8 for each escaped character of the name.
         prop_assert!(text.chars().count() <= 64 + MAX_NAME_CHARS * 8);
-    }
-}
-
-#[tokio::test]
-async fn snapshot_errors_match_the_recordings() {
-    let fixture = Fixture::new().await;
-    let mut compared = 0;
-    for (request, response) in recorded_snapshots("check_misc.json") {
-        let recorded: SnapshotReply<'_> = from_msgpack(&response);
-        // Skip the successful request, whose response is followed by an archive.
-        if !recorded.error.is_empty() {
-            assert_eq!(snapshot(&fixture.service, &request), response);
-            compared += 1;
-        }
-    }
-    assert_eq!(compared, 2);
-}
-
-#[tokio::test]
-async fn snapshot_save_and_restore_are_unavailable() {
-    let fixture = Fixture::new().await;
-    let error_message = |datacenter: &'static str, operation| {
-        let request = to_msgpack(&SnapshotRequest {
-            datacenter: datacenter.into(),
-            operation,
-            ..SnapshotRequest::default()
-        });
-        let response = snapshot(&fixture.service, &request);
-        from_msgpack::<SnapshotReply<'_>>(&response)
-            .error
-            .into_owned()
-    };
-    for operation in [SAVE, RESTORE] {
-        let text = "snapshots are not available on this server";
-        assert_eq!(error_message("dc1", operation), text);
-        assert_eq!(error_message("dc2", operation), "No path to datacenter");
-        assert_eq!(error_message("", operation), "No path to datacenter");
-    }
-    // The number is shown as a character, and 7 is the bell.
-    assert_eq!(error_message("dc1", 7), "unrecognized snapshot op '\\a'");
-}
-
-#[tokio::test]
-async fn malformed_snapshot_request_gets_an_error_response() {
-    let fixture = Fixture::new().await;
-    // No data, a number, negative numbers, and the header of a huge map without entries.
-    for request in [
-        &[][..],
-        &[0x01],
-        &[0xff; 9],
-        &[0xdf, 0xff, 0xff, 0xff, 0xff],
-    ] {
-        let response = snapshot(&fixture.service, request);
-        let reply: SnapshotReply<'_> = from_msgpack(&response);
-        assert!(reply.error.starts_with("codec.decoder: "), "{reply:?}");
-    }
-}
-
-#[test]
-fn operation_numbers_are_quoted_like_go_runes() {
-    for (number, shown) in [
-        (2, "'\\x02'"),
-        (7, "'\\a'"),
-        (9, "'\\t'"),
-        (39, "'\\''"),
-        (65, "'A'"),
-        (127, "'\\x7f'"),
-        (133, "'\\u0085'"),
-        (-1, "'\u{fffd}'"),
-        (i64::MAX, "'\u{fffd}'"),
-    ] {
-        assert_eq!(quote_rune(number), shown);
     }
 }

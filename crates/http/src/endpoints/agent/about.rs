@@ -1,4 +1,5 @@
-//! `/v1/agent/host` and `/v1/agent/version`: information about the host and the herald binary.
+//! `/v1/agent/host`, `version`, `diagnosis` and `activity`: information about the host, the herald
+//! binary and how the agent is doing.
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -17,6 +18,33 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/agent/host", host)
         .read("/v1/agent/version", version)
+        .read("/v1/agent/diagnosis", diagnosis)
+        .read("/v1/agent/activity", activity)
+}
+
+/// `GET /v1/agent/diagnosis`: Checks ports, clocks, descriptors, the disk, certificates, voters and
+/// backups.
+///
+/// Each finding has a `Check`, a `Status` (`ok`, `warning` or `failure`), a `Text` and, unless all is
+/// well, a `Cure`. The request pings other agents and syncs a file, which takes a few seconds at most.
+///
+/// Answer: list of object.
+async fn diagnosis(LocalCall(call): LocalCall) -> ApiResult<Json<serde_json::Value>> {
+    // The findings name members.
+    call.authorize(&[Resource::Operator.read(""), Resource::Node.read_all()])
+        .await?;
+    Ok(Json(call.app.control.diagnose(call.context).await))
+}
+
+/// `GET /v1/agent/activity`: Counts this agent's DNS queries and the catalog's changes in each minute
+/// of the last hour.
+///
+/// Each entry has `Queries` over UDP and, on a server, `Changes`. The last is the current minute.
+///
+/// Answer: list of object.
+async fn activity(LocalCall(call): LocalCall) -> ApiResult<Json<serde_json::Value>> {
+    call.authorize(&[Resource::Operator.read("")]).await?;
+    Ok(Json(call.app.control.activity()))
 }
 
 /// `GET /v1/agent/host`: Returns memory, CPU, operating system and disk information about the

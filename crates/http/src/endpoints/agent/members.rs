@@ -1,12 +1,14 @@
 //! `/v1/agent/members`, `join`, `leave` and `force-leave`: gossip pool membership.
 
-use axum::response::Response;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 
 use herald_acl::{Access, Resource};
 use herald_api::filter::{MemberRow, RowKind};
 use herald_api::multi_error;
-use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, Pool, PoolError};
+use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, PoolError};
 use herald_gossip::serf::SerfError;
+use herald_types::MemberStatus;
 
 use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
@@ -98,10 +100,17 @@ fn join_error(failed: &[(JoinTarget, JoinFailure)]) -> ApiError {
 
 /// `PUT /v1/agent/leave`: Makes the agent leave its gossip pools gracefully and stop.
 ///
+/// - `force`: Makes a server leave even if too few of the other voters are alive for a quorum.
+///
 /// # Errors
-/// 500: the agent could not leave and keeps running.
+/// 409: the other servers would have no quorum. 500: the agent could not leave and keeps running.
 async fn leave(LocalCall(call): LocalCall) -> ApiResult<()> {
     call.authorize_agent(Access::Write).await?;
+    if !call.query.flag("force")?
+        && let Some(objection) = call.app.api.objection_to_leave().await
+    {
+        return Err(ApiError::new(StatusCode::CONFLICT, objection));
+    }
     Ok(call.app.control.leave().await?)
 }
 
@@ -109,24 +118,45 @@ async fn leave(LocalCall(call): LocalCall) -> ApiResult<()> {
 ///
 /// If the agent is a server, it also marks the member in the WAN pool. With `wan`, the agent marks
 /// the member only in the WAN pool, and the name must include the datacenter, as in `s1.dc2`. A
-/// datacenter is forgotten once all its servers have left.
+/// datacenter is forgotten once all its servers have left. A member that responds is left alone,
+/// and the response says so.
 ///
 /// - `prune`: Also removes the member from the member list.
 ///
 /// # Errors
-/// 500: there is no such member, or the agent is stopping; nothing changed.
-async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<()> {
+/// 409: `prune` was given for a member that is alive. 500: there is no such member, or the agent is stopping; nothing changed.
+async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Operator.write("")]).await?;
     let (app, node) = (&call.app, &call.tail);
     let prune = call.query.has("prune");
     let membership = app.membership()?;
-    if is_wan(&call.query) {
+    let pool = if is_wan(&call.query) {
         let not_a_server = || ApiError::internal("Must be a server to change the WAN pool");
-        let wan = membership.wan.as_ref().ok_or_else(not_a_server)?;
-        return force_leave_pool(wan, node, prune).await;
+        membership.wan.as_ref().ok_or_else(not_a_server)?
+    } else {
+        &membership.lan
+    };
+    // A member that has just died is still listed as alive, so ask the member itself.
+    let members = pool.members();
+    if let Some(member) = members
+        .iter()
+        .find(|it| it.name == *node && it.status == MemberStatus::Alive)
+        && pool.responds_to_ping(member).await
+    {
+        let status = if prune {
+            StatusCode::CONFLICT
+        } else {
+            StatusCode::OK
+        };
+        let text = format!(
+            "{node} is alive, so nothing was changed: run `herald leave` there, or stop it first"
+        );
+        return Ok((status, text).into_response());
     }
-    force_leave_pool(&membership.lan, node, prune).await?;
-    if let Some(wan) = &membership.wan {
+    pool.force_leave(node, prune)
+        .await
+        .map_err(|error| force_leave_error(node, &error))?;
+    if let Some(wan) = membership.wan.as_ref().filter(|_| !is_wan(&call.query)) {
         // Members of the WAN pool are named `node.datacenter`.
         let name = format!("{node}.{}", app.control.description().datacenter);
         match wan.force_leave(&name, prune).await {
@@ -135,12 +165,7 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<()> {
             Err(error) => return Err(ApiError::internal(error.to_string())),
         }
     }
-    Ok(())
-}
-
-async fn force_leave_pool(pool: &Pool, node: &str, prune: bool) -> ApiResult<()> {
-    let result = pool.force_leave(node, prune).await;
-    result.map_err(|error| force_leave_error(node, &error))
+    Ok(().into_response())
 }
 
 fn force_leave_error(node: &str, error: &PoolError) -> ApiError {

@@ -168,9 +168,9 @@ fn dead_voters_are_removed_when_that_lowers_quorum() {
 
 #[test]
 fn dead_voters_stay_if_configured() {
-    let voters_after_two_failures = |min_voters, cleanup_dead_servers| {
+    let voters_after_two_failures = |min_quorum, cleanup_dead_servers| {
         let mut cluster = Cluster::new(5);
-        cluster.autopilot.min_voters = min_voters;
+        cluster.autopilot.min_quorum = min_quorum;
         cluster.autopilot.cleanup_dead_servers = cleanup_dead_servers;
         cluster.kill(&[5, 4])
     };

@@ -11,10 +11,10 @@ use std::time::Duration;
 use herald_raft::{ClusterRelation, Identity, Peer, Server, ServerId};
 use herald_types::{Member, MemberStatus};
 
-use super::super::Autopilot;
 use super::super::fixture::{as_consul, id, local_server, peer, server, with_status, with_tag};
 use super::plan::{DEAD_AFTER, Observation, Plan, ProbeResult, ProbeResults, plan};
 use super::*;
+use herald_store::cluster::Autopilot;
 
 mod lifecycle;
 

@@ -20,10 +20,6 @@ impl Service for NullService {
     fn call<'a>(&'a self, _: Call<'a>) -> BoxFuture<'a, CallResult> {
         Box::pin(async { Err(ServiceError::BadRequest("nothing".to_owned())) })
     }
-
-    fn snapshot<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        Box::pin(async { Vec::new() })
-    }
 }
 
 /// Starts the real listener, accepting only TLS.

@@ -60,9 +60,15 @@ impl Service for TestService {
         })
     }
 
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        // Responds with the msgpack array `[1, request]`.
-        Box::pin(async move { [b"\x92\x01", request].concat() })
+    fn snapshot<'a>(
+        &'a self,
+        call: Call<'a>,
+        _: crate::Upload<'a>,
+    ) -> BoxFuture<'a, (Vec<u8>, crate::Archive)> {
+        // Responds with the msgpack array `[1, request]`, whose last element takes the place of an
+        // archive.
+        let archive: crate::Archive = Box::new(std::io::Cursor::new(call.body.to_vec()));
+        Box::pin(async move { (b"\x92\x01".to_vec(), archive) })
     }
 }
 

@@ -1,5 +1,7 @@
 //! `herald status`: shows the overview page of the web console in a form for terminals and scripts.
 
+mod servers;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -10,7 +12,8 @@ use serde_json::Value;
 use herald_base::clock;
 use herald_client::http::{HttpClient, Method, RequestError};
 
-use super::connection::ConnectionFlags;
+use super::connection::{ConnectionFlags, FIRST_CLIENT};
+use super::flags::parse_duration;
 use super::interrupt::InterruptListener;
 use super::members::{self, Member};
 use super::table::{row, table};
@@ -30,7 +33,8 @@ const MAX_TLS_MISMATCHES: usize = 10;
 /// The exit code is 0 if everything is healthy, 1 if the agent or its servers cannot be queried, 2
 /// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
 /// that there is no leader, or that Raft has stopped on a server. Agents whose TLS settings keep
-/// them from calling a server are listed on standard error, and count as degraded. A notice
+/// them from calling a server are listed on standard error, and count as degraded, as do an overdue
+/// backup, a full disk and a server that is unhealthy or removed. A notice
 /// that the cluster is open goes there too, but does not change the exit code. With ACLs, the command
 /// needs `operator:read`.
 #[derive(Debug, clap::Parser)]
@@ -43,6 +47,13 @@ pub(super) struct Options {
     /// Print the status again on every change, until interrupted.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     watch: bool,
+    /// Wait until it is safe to stop a server: all are healthy, and one may fail. The exit code is then
+    /// 0, whatever the state of the services, or 1 after -timeout.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    wait: bool,
+    /// Maximum time for -wait. Default 5m.
+    #[arg(long, value_name = "time", default_value = "5m", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 #[derive(Deserialize)]
@@ -112,6 +123,12 @@ struct Service {
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
+    if options.wait {
+        return Ok(block_on(servers::wait_until_safe(
+            &client,
+            options.timeout,
+        ))??);
+    }
     if options.watch {
         return Ok(block_on(watch(&client, options.format))??);
     }
@@ -119,12 +136,33 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let has_mismatches = block_on(report_security(&client))?;
     let (_, response) =
         block_on(fetch_overview(&client, 0))?.context("Error reading the status")?;
-    let (overview, text) = describe(&response, options.format)?;
+    let summary = block_on(servers::fetch(&client))?;
+    let (overview, text) = describe(&response, &summary, options.format)?;
     print(&text);
     match overview.status.as_str() {
-        "passing" if !has_mismatches => Ok(()),
+        "passing" if !has_mismatches && !servers::is_degraded(&summary) => Ok(()),
         "passing" | "warning" => Err(Exit::Code(2)),
         _ => Err(Exit::Code(3)),
+    }
+}
+
+/// Prints which servers are missing and how to recover, after a command has failed for lack of a leader.
+pub(super) fn explain_missing_leader() {
+    let Some(client) = FIRST_CLIENT.get() else {
+        return;
+    };
+    let Ok(Ok((_, response))) = block_on(fetch_overview(client, 0)) else {
+        return;
+    };
+    match Overview::deserialize(response) {
+        Ok(it) if it.servers.is_empty() => eprintln!("{}", escape(&it.headline)),
+        Ok(it) if it.leader.is_empty() => eprintln!(
+            "Servers: {}.\nStart the missing servers. If they are lost for good, see `herald operator raft recover -h`.\n\
+             Reads and `snapshot save` still work with -stale.",
+            escape(&it.quorum())
+        ),
+        // The election is over, or the error came from another datacenter.
+        _ => {}
     }
 }
 
@@ -165,7 +203,10 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         let mut last_printed = String::new();
         loop {
             let (index, text) = match response {
-                Ok((index, response)) => (index, describe(&response, format)?.1),
+                Ok((index, response)) => (
+                    index,
+                    describe(&response, &servers::fetch(client).await, format)?.1,
+                ),
                 // Later errors are shown and retried. An index of 0 makes the next read
                 // non-blocking.
                 Err(error) => (0, describe_error(&error, format)),
@@ -197,8 +238,9 @@ fn describe_error(error: &RequestError, format: Format) -> String {
     }
 }
 
-/// Decodes the overview, and returns it together with its rendering in `format`.
-fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
+/// Decodes the overview, and returns it together with its rendering in `format`. The text also
+/// shows `summary`, which is about the servers.
+fn describe(response: &Value, summary: &Value, format: Format) -> Result<(Overview, String)> {
     let overview = Overview::deserialize(response).context("Error reading the status")?;
     let text = match format {
         // Until the cluster has been bootstrapped there is nothing to count.
@@ -207,7 +249,7 @@ fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
         }
         Format::Text => {
             let tables = [overview.causes(), overview.services(), overview.failovers()];
-            overview.summary() + &tables.concat()
+            overview.summary(summary) + &tables.concat()
         }
         Format::Json => format!("{response:#}\n"),
     };
@@ -215,7 +257,7 @@ fn describe(response: &Value, format: Format) -> Result<(Overview, String)> {
 }
 
 impl Overview {
-    fn summary(&self) -> String {
+    fn summary(&self, servers: &Value) -> String {
         let (services, instances, nodes) = (&self.services, &self.instances, &self.nodes);
         // Without a leader, the health of instances in the catalog cannot change. Whether a node is
         // up is still known from gossip.
@@ -239,6 +281,7 @@ impl Overview {
             row!["Instances:", instances_line],
             row!["Nodes:", format!("{nodes_up} of {} up", nodes.all)],
         ];
+        rows.extend(servers::rows(servers));
         if self.leader.is_empty() {
             let works = "DNS and stale reads, with the state shown here";
             let fails = "writes and other reads: catalog, keys, sessions, locks";

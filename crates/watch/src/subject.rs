@@ -17,22 +17,32 @@ const TYPES: &str = "key, keyprefix, services, service, nodes, checks or event";
 
 /// The type and filters of a watch, from flags or a file.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WatchOptions {
-    pub(crate) kind: Option<String>,
-    pub(crate) key: Option<String>,
-    pub(crate) prefix: Option<String>,
-    pub(crate) service: Option<String>,
-    pub(crate) tags: Vec<String>,
-    pub(crate) passing_only: Option<bool>,
-    pub(crate) state: Option<String>,
-    pub(crate) name: Option<String>,
-    pub(crate) datacenter: Option<String>,
-    pub(crate) stale: bool,
+pub struct WatchOptions {
+    /// The type of the watch, such as `key` or `service`.
+    pub kind: Option<String>,
+    /// The key, for the type `key`.
+    pub key: Option<String>,
+    /// The prefix, for the type `keyprefix`.
+    pub prefix: Option<String>,
+    /// The service, for the types `service` and `checks`.
+    pub service: Option<String>,
+    /// Tags that every instance must have.
+    pub tags: Vec<String>,
+    /// Whether to leave out instances that are not passing.
+    pub passing_only: Option<bool>,
+    /// The status, for the type `checks`.
+    pub state: Option<String>,
+    /// The name of the events.
+    pub name: Option<String>,
+    /// The datacenter to read. Default: the agent's own.
+    pub datacenter: Option<String>,
+    /// Whether any server may answer.
+    pub stale: bool,
 }
 
 /// The query that a watch repeats.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Subject {
+pub struct Subject {
     resource: Resource,
     parameters: Vec<String>,
 }
@@ -48,11 +58,14 @@ enum Resource {
 
 /// A read failed. Safe to retry.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReadError {
+pub enum ReadError {
+    /// The request failed.
     #[error(transparent)]
     Request(#[from] RequestError),
+    /// The response cannot be followed by a blocking query.
     #[error("the response has no X-Consul-Index")]
     MissingIndex,
+    /// The response cannot be decoded.
     #[error("the response is not the expected JSON: {0}")]
     Json(#[from] serde_json::Error),
 }
@@ -61,7 +74,10 @@ impl WatchOptions {
     /// Validates the options and builds the subject. In error messages, each option name is
     /// prefixed with `dash`, which is `-` for command-line flags and empty for fields of a
     /// configuration file.
-    pub(crate) fn validate(&self, dash: &str) -> Result<Subject, String> {
+    ///
+    /// # Errors
+    /// An option is missing, or does not fit the type.
+    pub fn validate(&self, dash: &str) -> Result<Subject, String> {
         let kind = self.kind.as_deref();
         let kind = kind.ok_or_else(|| format!("{dash}type is missing: {TYPES}"))?;
         let required = |name: &str, value: &Option<String>| {
@@ -139,7 +155,10 @@ impl WatchOptions {
 
 impl Subject {
     /// Reads the subject once, as indented JSON.
-    pub(crate) async fn read_pretty(mut self, client: &HttpClient) -> Result<String, ReadError> {
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub async fn read_pretty(mut self, client: &HttpClient) -> Result<String, ReadError> {
         self.parameters.push("pretty".to_owned());
         Ok(self.read(client, 0).await?.content)
     }
@@ -236,7 +255,10 @@ impl From<Entry> for HandlerKvEntry {
 }
 
 /// Formats JSON with four-space indentation, as agents do.
-pub(crate) fn to_pretty_json(value: &impl Serialize) -> serde_json::Result<String> {
+///
+/// # Errors
+/// `value` cannot be represented in JSON.
+pub fn to_pretty_json(value: &impl Serialize) -> serde_json::Result<String> {
     let mut writer = Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
     value.serialize(&mut writer)?;
     Ok(String::from_utf8_lossy(&writer.into_inner()).into_owned())

@@ -6,11 +6,9 @@ use procfs::{ProcResult, WithCurrentSystemInfo as _, ticks_per_second};
 
 use herald_base::metrics::Metrics;
 
-use super::{REVISION, VERSION};
-
 /// Registers all process metrics.
-pub(super) fn register(metrics: &Metrics) {
-    let build = [("version", VERSION), ("revision", REVISION)];
+pub fn register(metrics: &Metrics, version: &'static str, revision: &'static str) {
+    let build = [("version", version), ("revision", revision)];
     metrics.register_info("build", "Version and revision of this build", build);
     if Process::myself().is_err() {
         return;
@@ -91,7 +89,7 @@ mod tests {
     #[test]
     fn process_metrics_are_plausible() {
         let metrics = Metrics::new();
-        register(&metrics);
+        register(&metrics, env!("CARGO_PKG_VERSION"), "");
         for family in metrics.families() {
             for sample in &family.samples {
                 assert!(sample.value >= 0.0, "{} {}", family.name, sample.value);

@@ -42,7 +42,7 @@ struct RawHandler {
 
 impl WatchDefinition {
     /// Reads one definition or a list of them.
-    pub(crate) fn read_all(field: &mut Field<'_>) -> Option<Vec<Self>> {
+    pub fn read_all(field: &mut Field<'_>) -> Option<Vec<Self>> {
         let definitions = field.one_or_many(Self::read)?;
         let count = definitions.len();
         if count > MAX_WATCHES {

@@ -28,8 +28,8 @@ use herald_client::http::HttpClient;
 use herald_health::{CheckRunner, RunnerConfig};
 
 pub use definition::WatchDefinition;
-pub(crate) use subject::{ReadError, Subject, WatchOptions, to_pretty_json};
-pub(crate) use view::{INDEX_ENV_VAR, WatchUpdate, Watcher};
+pub use subject::{ReadError, Subject, WatchOptions, to_pretty_json};
+pub use view::{INDEX_ENV_VAR, WatchUpdate, Watcher};
 
 // Each row is `field: Type[labels] = "metric name", "help text"`.
 metrics! {

@@ -20,7 +20,7 @@ const KIB: u64 = 1_024;
 struct ReadErrors(Vec<String>);
 
 /// Describes the host and the file system that holds `directory`. Does blocking I/O on `/proc`.
-pub(super) fn describe(directory: Option<&Path>) -> Value {
+pub fn describe(directory: Option<&Path>) -> Value {
     let mut read_errors = ReadErrors::default();
     let memory = memory(&read_errors.read("/proc/meminfo"));
     let processors = processors(&read_errors.read("/proc/cpuinfo"));

@@ -10,7 +10,7 @@ use herald_client::kv::Indexed;
 use super::subject::{ReadError, Subject};
 
 /// The environment variable that passes the response's `X-Consul-Index` to a script handler.
-pub(crate) const INDEX_ENV_VAR: &str = "CONSUL_INDEX";
+pub const INDEX_ENV_VAR: &str = "CONSUL_INDEX";
 /// Backoff after the first failed read. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum backoff.
@@ -18,10 +18,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The input of one handler run: one newline-terminated line of JSON, and the `X-Consul-Index` of
 /// the response.
-pub(crate) type WatchUpdate = Indexed<String>;
+pub type WatchUpdate = Indexed<String>;
 
 /// Polls a subject, and remembers its last result.
-pub(crate) struct Watcher {
+pub struct Watcher {
     client: HttpClient,
     subject: Subject,
     /// Index of the last response. 0 before the first one, and after the index went backwards.
@@ -32,7 +32,7 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     /// Creates a watcher whose first change is the current state.
-    pub(crate) fn new(client: HttpClient, subject: Subject) -> Self {
+    pub fn new(client: HttpClient, subject: Subject) -> Self {
         Self {
             client,
             subject,
@@ -43,10 +43,7 @@ impl Watcher {
 
     /// Waits for the next change. Calls `on_error` for each failed read, with the backoff that
     /// follows.
-    pub(crate) async fn next_change(
-        &mut self,
-        on_error: impl Fn(&ReadError, Duration),
-    ) -> WatchUpdate {
+    pub async fn next_change(&mut self, on_error: impl Fn(&ReadError, Duration)) -> WatchUpdate {
         let mut failures = 0_u32;
         loop {
             match self.poll_once().await {
@@ -73,7 +70,10 @@ impl Watcher {
 
     /// Reads once, as a blocking query if there was an earlier response. Returns `None` if nothing
     /// changed.
-    pub(crate) async fn poll_once(&mut self) -> Result<Option<WatchUpdate>, ReadError> {
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub async fn poll_once(&mut self) -> Result<Option<WatchUpdate>, ReadError> {
         let read = Box::pin(self.subject.read(&self.client, self.index));
         let Indexed { index, content } = read.await?;
         let content = compact_json(&content);

@@ -1,0 +1,234 @@
+//! What each server reports about itself, and the summary of all servers for `status`, `doctor` and the
+//! console.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+use herald_base::clock;
+use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};
+
+use super::{ClusterHealth, GetHealth, GetUpgrade, Upgrade};
+use crate::forward::Forwarder;
+use crate::method::Lookup;
+use crate::methods::status::Leader;
+use crate::server::Server;
+use crate::wire::{decode, encode, record};
+use crate::{Api, MethodError, Permission, Resource};
+
+/// How long the summary waits for one server.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+record! {
+    /// The state of the servers. `Health` and `Upgrade` come from the leader, and are missing without
+    /// one.
+    Summary {
+        "Health" health: Option<ClusterHealth> => omit_zero,
+        "Upgrade" upgrade: Option<Upgrade> => omit_zero,
+        "Servers" servers: Vec<ServerReport>,
+    }
+
+    /// What a live server says about itself, or the `Error` with which asking it failed. `ClockOffset`
+    /// is the least that its clock is ahead of the asking agent's, in milliseconds. A server is
+    /// `Outside` if the leader's Raft configuration or its own lacks it.
+    ServerReport {
+        "Name" name: String,
+        "Address" address: String,
+        "Error" error: String => omit_zero,
+        "Time" time: u64 => time,
+        "ClockOffset" clock_offset: i64,
+        "DiskLow" is_disk_low: bool,
+        "Outside" is_outside: bool,
+        "Backup" backup: Option<Backup> => omit_zero,
+    }
+
+    /// The scheduled snapshots of a server. `Error` is that of the last attempt. They are `Overdue` if
+    /// none has succeeded for two intervals.
+    Backup {
+        "Interval" interval: i64 => duration,
+        "LastSuccess" last_success: u64 => time,
+        "Overdue" is_overdue: bool,
+        "Error" error: String => omit_zero,
+    }
+
+    /// The size of a datacenter's catalog. The billable instances exclude those of the servers.
+    Usage {
+        "Services" services: u64,
+        "ServiceInstances" instances: u64,
+        "BillableServiceInstances" billable_instances: u64,
+        "Nodes" nodes: u64,
+        "Index" index: u64 => hidden,
+    }
+}
+
+/// Returns a server's report about itself. Only herald has this method.
+#[derive(Debug)]
+pub struct GetReport;
+
+impl Lookup for GetReport {
+    const METHOD: &'static str = "Operator.ServerInfo";
+    const ROUTED_BY_DATACENTER: bool = false;
+    type Reply = ServerReport;
+
+    fn required_permission() -> Option<Permission<'static>> {
+        Some(Resource::Operator.read(""))
+    }
+
+    fn respond(server: &Server) -> ServerReport {
+        let (status, backup) = (
+            server.raft.status(),
+            server.unreplicated_state::<Mutex<Option<Backup>>>(),
+        );
+        let backup = backup.lock().clone();
+        ServerReport {
+            name: server
+                .membership
+                .as_ref()
+                .map(|it| it.lan.name().to_owned())
+                .unwrap_or_default(),
+            address: server.config.address.to_string(),
+            time: clock::timestamp().0,
+            is_disk_low: server.capacity.is_disk_low(),
+            is_outside: !status.servers.iter().any(|it| it.id == server.raft.id()),
+            backup,
+            ..ServerReport::default()
+        }
+    }
+}
+
+/// Counts what the catalog holds. Only herald has this method.
+#[derive(Debug)]
+pub struct GetUsage;
+
+impl Lookup for GetUsage {
+    const METHOD: &'static str = "Operator.CatalogUsage";
+    type Reply = Usage;
+
+    fn required_permission() -> Option<Permission<'static>> {
+        Some(Resource::Operator.read(""))
+    }
+
+    fn respond(server: &Server) -> Usage {
+        let state = server.reader.state();
+        let catalog = &state.catalog;
+        let own = SERVERS_SERVICE
+            .parse()
+            .ok()
+            .and_then(|name| catalog.service(&name));
+        Usage {
+            services: catalog.service_count() as u64,
+            instances: catalog.instance_count(),
+            billable_instances: catalog.instance_count() - own.map_or(0, |it| it.len() as u64),
+            nodes: catalog.node_count() as u64,
+            index: state.latest_index().0,
+        }
+    }
+}
+
+impl Api {
+    /// Sets what this server reports about its scheduled snapshots.
+    pub fn set_backup(&self, backup: Option<Backup>) {
+        if let Ok(server) = self.server() {
+            *server.unreplicated_state::<Mutex<Option<Backup>>>().lock() = backup;
+        }
+    }
+
+    /// Asks the leader and all live servers about their state. For another datacenter, only its leader
+    /// is asked.
+    ///
+    /// # Errors
+    /// The caller lacks `operator:read`.
+    pub async fn summary(&self, caller: &RequestContext) -> Result<Summary, MethodError> {
+        self.authorize(caller, &[Resource::Operator.read("")])
+            .await?;
+        let context = &RequestContext {
+            datacenter: caller.datacenter.clone(),
+            deadline: Some(TIMEOUT),
+            ..RequestContext::with_token(caller.token.clone())
+        };
+        let from_leader = async {
+            // Without a leader, the calls below would wait for an election.
+            self.lookup::<Leader>(context)
+                .await
+                .ok()
+                .filter(|it| !it.is_empty())?;
+            let health = self.on_leader(context, GetHealth::default()).await.ok();
+            Some((
+                health,
+                self.on_leader(context, GetUpgrade::default()).await.ok(),
+            ))
+        };
+        let (mut servers, mut calls) = (Vec::new(), Vec::new());
+        if !self.is_remote(context) {
+            servers.extend(self.server().map(GetReport::respond));
+            if let Some(others) = self.other_servers() {
+                calls.extend(
+                    others
+                        .addresses()
+                        .into_iter()
+                        .map(|it| fetch_report(others, it, context)),
+                );
+            }
+        }
+        let (from_leader, reports) = tokio::join!(
+            tokio::time::timeout(2 * TIMEOUT, from_leader),
+            join_all(calls)
+        );
+        let (health, upgrade) = from_leader.ok().flatten().unwrap_or_default();
+        servers.extend(reports.into_iter().flatten());
+        // A server with the log of another cluster believes that it is a member.
+        if let Some(health) = &health {
+            for report in servers.iter_mut().filter(|it| it.error.is_empty()) {
+                report.is_outside |= !health.servers.iter().any(|it| it.name == report.name);
+            }
+        }
+        servers.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(Summary {
+            health,
+            upgrade,
+            servers,
+        })
+    }
+}
+
+/// Asks one server for its report. Returns `None` if it runs Consul or an earlier release.
+async fn fetch_report(
+    servers: &Forwarder,
+    address: SocketAddr,
+    context: &RequestContext,
+) -> Option<ServerReport> {
+    let context = RequestContext {
+        consistency: Consistency::Stale,
+        ..context.clone()
+    };
+    let sent = clock::timestamp().0;
+    let reply = servers
+        .read_at(address, &context, GetReport::METHOD, &encode(&()))
+        .await;
+    let received = clock::timestamp().0.max(sent);
+    match reply.and_then(|it| Ok(decode::<ServerReport>(&it)?)) {
+        Ok(report) => {
+            // The server read its clock at some time between the two readings here.
+            let clock_offset = report
+                .time
+                .wrapping_sub(report.time.clamp(sent, received))
+                .cast_signed();
+            Some(ServerReport {
+                clock_offset,
+                ..report
+            })
+        }
+        Err(error) if error.is_unknown_method() => None,
+        Err(error) => {
+            let address = address.to_string();
+            Some(ServerReport {
+                name: address.clone(),
+                address,
+                error: error.to_string(),
+                ..ServerReport::default()
+            })
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Switches the cluster to the data format of a new release.
+//!
+//! An upgraded server writes only what the previous release can read, until the format is raised. That
+//! happens on request, or `upgrade.finalize_after` after the last server was upgraded.
+//!
+//! **Invariant**: the format is raised only to one that every server in the Raft configuration is
+//! known to read, including the dead ones.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use herald_acl::Access;
+use herald_base::clock;
+use herald_store::cluster::{Format, Operation};
+use herald_store::{Command, LATEST_KIND};
+use herald_types::RequestContext;
+
+use super::{LeaderCall, nanoseconds};
+use crate::MethodError;
+use crate::server::Server;
+use crate::wire::record;
+
+/// Delay between attempts to store the format of a new cluster.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+record! {
+    /// The progress of an upgrade. `Format` is the cluster's data format, `Release` the oldest release
+    /// known to read it, and `LatestFormat` that of the leader's release. `Outdated` names the servers
+    /// that are not known to read the latter. `FinalizeIn` is the time until the cluster switches to it
+    /// by itself.
+    Upgrade {
+        "Format" format: u16,
+        "Release" release: String => omit_zero,
+        "LatestFormat" latest_format: u16,
+        "CanGoBack" can_go_back: bool,
+        "Outdated" outdated: Vec<String> => omit_zero,
+        "FinalizeIn" finalize_in: i64 => duration,
+    }
+
+    /// Returns the progress of an upgrade.
+    GetUpgrade {
+        "Datacenter" datacenter: String,
+    }
+
+    /// Switches to the latest format.
+    FinalizeUpgrade {
+        "Datacenter" datacenter: String,
+    }
+}
+
+/// Since when this server has seen that the format could be raised.
+#[derive(Default)]
+struct UpgradedSince(Mutex<Option<Instant>>);
+
+impl LeaderCall for GetUpgrade {
+    const METHOD: &'static str = "Operator.UpgradeStatus";
+    const ACCESS: Access = Access::Read;
+    type Reply = Upgrade;
+
+    async fn run(self, leader: &Server, _: &RequestContext) -> Result<Upgrade, MethodError> {
+        let state = leader.reader.state();
+        Ok(Upgrade {
+            format: state.cluster.format_kind(),
+            release: state
+                .cluster
+                .format()
+                .map(|it| it.release.to_string())
+                .unwrap_or_default(),
+            latest_format: LATEST_KIND,
+            can_go_back: leader.has_old_format(),
+            outdated: leader.outdated_servers(),
+            finalize_in: leader
+                .time_until_finalized()
+                .map_or(0, |it| nanoseconds(Duration::from_secs(it.as_secs()))),
+        })
+    }
+}
+
+impl LeaderCall for FinalizeUpgrade {
+    const METHOD: &'static str = "Operator.UpgradeApply";
+    const ACCESS: Access = Access::Write;
+    type Reply = Upgrade;
+
+    async fn run(self, leader: &Server, context: &RequestContext) -> Result<Upgrade, MethodError> {
+        leader.finalize_upgrade().await?;
+        GetUpgrade::default().run(leader, context).await
+    }
+}
+
+impl Server {
+    fn has_old_format(&self) -> bool {
+        self.reader.peek(|state| state.cluster.format_kind()) < LATEST_KIND
+    }
+
+    /// Returns the names of the other servers that are not known to read the latest format.
+    fn outdated_servers(&self) -> Vec<String> {
+        let (status, gossip) = (self.raft.status(), self.gossip_servers());
+        let others = status.servers.iter().filter(|it| it.id != self.raft.id());
+        let outdated = others
+            .filter(|it| gossip.find(it.id).and_then(|it| it.max_command_kind) < Some(LATEST_KIND));
+        outdated.map(|it| it.peer.name.clone()).collect()
+    }
+
+    /// Returns the time until the format is due to be raised, or `None` if it is not going to be.
+    pub(super) fn time_until_finalized(&self) -> Option<Duration> {
+        let delay = self.config.finalize_after;
+        let is_ready = !delay.is_zero()
+            && self.has_old_format()
+            && self.raft.status().is_initialized()
+            && self.outdated_servers().is_empty();
+        let since = self.unreplicated_state::<UpgradedSince>();
+        let mut since = since.0.lock();
+        *since = is_ready.then(|| since.unwrap_or_else(clock::now));
+        since.map(|it| delay.saturating_sub(clock::now() - it))
+    }
+
+    /// Raises the format to the latest, unless it is that already.
+    pub(super) async fn finalize_upgrade(&self) -> Result<(), MethodError> {
+        if !self.has_old_format() {
+            return Ok(());
+        }
+        let outdated = self.outdated_servers().join(", ");
+        if !outdated.is_empty() {
+            return Err(MethodError::Invalid(format!(
+                "Invalid request: upgrade or remove {outdated} first, which may not read format {LATEST_KIND}"
+            )));
+        }
+        let format = Format {
+            kind: LATEST_KIND,
+            release: env!("CARGO_PKG_VERSION").into(),
+        };
+        // `Server::commit` would reject this operation, which is itself of the new format.
+        let command = Command::new(rand::random(), [Operation::SetFormat(format)]);
+        self.raft
+            .propose(&RequestContext::default(), command)
+            .await?;
+        if !self.raft.has_bootstrapped() {
+            tracing::info!(
+                "the cluster now has format {LATEST_KIND}, which earlier releases cannot read"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Gives a cluster that this server bootstraps the latest format, since it has no release to go back
+/// to.
+pub(super) async fn initialize_format(server: Server) {
+    let mut status = server.raft.subscribe_status();
+    if status
+        .wait_for(|it| it.leader.is_some() && it.is_initialized())
+        .await
+        .is_err()
+    {
+        return;
+    }
+    // A cluster that was bootstrapped together with older servers is in the middle of an upgrade.
+    while server.raft.has_bootstrapped()
+        && server.outdated_servers().is_empty()
+        && server.finalize_upgrade().await.is_err()
+    {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

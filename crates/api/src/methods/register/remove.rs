@@ -1,0 +1,116 @@
+//! `Catalog.Remove`: removes an instance by its ID, and keeps its agent from bringing it back.
+
+use itertools::Itertools as _;
+
+use herald_base::document::quote_truncated;
+use herald_store::catalog::Instance;
+use herald_store::{State, cluster};
+use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};
+
+use crate::method::Write;
+use crate::server::Server;
+use crate::wire::{encode, record};
+use crate::{MethodError, Permission, Resource};
+
+/// Maximum number of nodes that the error for an ambiguous ID names.
+const MAX_NAMED_NODES: usize = 5;
+
+record! {
+    /// Removes an instance, and returns the name of its node. `Node` may be empty if only one node
+    /// has an instance with this ID. Only herald has this method.
+    Remove {
+        "Node" node: String,
+        "ServiceID" id: String,
+    }
+}
+
+impl Remove {
+    fn find<'a>(&self, state: &'a State) -> Vec<&'a Instance> {
+        let Ok(id) = self.id.parse() else {
+            return Vec::new();
+        };
+        let nodes = state.catalog.nodes();
+        let nodes = nodes.filter(|it| {
+            self.node.is_empty() || it.node.name.as_str().eq_ignore_ascii_case(&self.node)
+        });
+        nodes
+            .filter_map(|it| it.instance(&id).map(AsRef::as_ref))
+            .collect()
+    }
+}
+
+impl Write for Remove {
+    const METHOD: &'static str = "Catalog.Remove";
+    type Request<'a> = Self;
+    type Reply = String;
+
+    fn new(request: Self) -> Result<Self, MethodError> {
+        Ok(request)
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
+        match self.find(state)[..] {
+            [it] => vec![
+                Resource::Service
+                    .write(it.service.name.as_str())
+                    .or_node(it.node.as_str()),
+            ],
+            // The error says where the ID occurs.
+            _ => vec![Resource::Service.read_all(), Resource::Node.read_all()],
+        }
+    }
+
+    fn subject(&self, _: &State) -> String {
+        format!("service {} on", self.id)
+    }
+
+    fn outcome(node: &String) -> Result<&str, String> {
+        Ok(node)
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
+        server.ensure_consistency(Consistency::Default).await?;
+        let (state, id) = (server.reader.state(), quote_truncated(&self.id));
+        let instance = match &self.find(&state)[..] {
+            [] => {
+                let place = if self.node.is_empty() {
+                    String::new()
+                } else {
+                    format!(" on node {}", quote_truncated(&self.node))
+                };
+                return Err(MethodError::NotFound(format!(
+                    "Cannot find an instance with the ID {id}{place} to delete"
+                )));
+            }
+            [it] if it.service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) => {
+                return Err(MethodError::invalid(
+                    "Invalid instance: the servers manage their own service",
+                ));
+            }
+            [it] => *it,
+            several => {
+                let nodes = several
+                    .iter()
+                    .take(MAX_NAMED_NODES)
+                    .map(|it| &it.node)
+                    .join(", ");
+                let count = several.len();
+                return Err(MethodError::Invalid(format!(
+                    "Invalid request: {count} nodes have an instance {id}; pass -node with one of them, such as {nodes}"
+                )));
+            }
+        };
+        // The instance may have appeared since the call was authorized.
+        server
+            .authorize(context, &self.required_permissions(&state))
+            .await?;
+        let operation =
+            cluster::Operation::Remove(instance.node.clone(), instance.service.id.clone());
+        server.commit(context, vec![operation]).await?;
+        Ok(instance.node.to_string())
+    }
+}

@@ -1,0 +1,353 @@
+//! Saves and restores snapshots, for HTTP and for snapshot connections on the server port.
+//!
+//! Any server saves from its own state, on a thread of its own. Only the leader restores: it verifies
+//! the whole archive, commits the encoded state in chunks, and then commits the one operation at which
+//! every server switches to it. Chunks that an interrupted restore leaves behind have no effect, and
+//! the leader discards them.
+//!
+//! **Invariant**: nothing of an archive enters the log before every record has been decoded.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{duplex, empty};
+use tokio::sync::{Mutex, Semaphore};
+use tokio_util::io::SyncIoBridge;
+
+use herald_archive::{self as archive, ArchiveError, Contents};
+use herald_raft::{FreshnessError, ProposeError};
+use herald_rpc::{Archive, Call, CallError, CallerError, Upload};
+use herald_store::State;
+use herald_store::cluster::{self, Operation};
+use herald_types::{Consistency, Index, RequestContext};
+
+use crate::call::{Route, describe};
+use crate::forward::Forwarder;
+use crate::rpc::RpcService;
+use crate::server::{ReadMeta, Server};
+use crate::wire::{SnapshotReply, SnapshotRequest, decode, encode};
+use crate::{Api, MethodError, Permission, RemoteError, Resource, TableFullError};
+
+/// The operation that saves an archive.
+const SAVE: i64 = 0;
+/// The operation that restores the archive following the request.
+const RESTORE: i64 = 1;
+/// Maximum number of concurrent saves. Each holds a thread and an old version of the state.
+const MAX_SAVES: usize = 4;
+/// The size of the buffer between the network and the thread that works on an archive.
+const PIPE_BYTES: usize = 256 << 10;
+/// The size of a chunk in the log. Other writes wait for at most one chunk.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The transfers in progress on a server.
+#[derive(smart_default::SmartDefault)]
+struct Transfers {
+    #[default(Arc::new(Semaphore::new(MAX_SAVES)))]
+    saves: Arc<Semaphore>,
+    restore: Mutex<()>,
+}
+
+/// An archive holds every token, and a restore replaces them.
+fn permissions() -> [Permission<'static>; 1] {
+    [Resource::Acl.write("")]
+}
+
+impl Api {
+    /// Starts to save a snapshot, and returns the stream of its archive. If saving fails later, the
+    /// stream ends early.
+    ///
+    /// # Errors
+    /// The caller lacks `acl:write`, no server can provide the requested consistency, or four saves
+    /// are in progress.
+    pub async fn save_snapshot(
+        &self,
+        context: &RequestContext,
+    ) -> Result<(ReadMeta, Archive), MethodError> {
+        let server = match self.route(context)? {
+            Route::Local(server) => server,
+            Route::Forward(servers) => {
+                return forward(&servers, None, context, (SAVE, &mut empty())).await;
+            }
+        };
+        let result = server.save(context).await;
+        server
+            .audit_snapshot(context, "Snapshot.Save", result.as_ref().err().cloned())
+            .await;
+        result
+    }
+
+    /// Replaces the state with that of the archive in `upload`.
+    ///
+    /// # Errors
+    /// The caller lacks `acl:write`, the archive is unusable, or there is no leader; nothing has
+    /// changed. After a timeout or a lost reply, the snapshot may have been restored.
+    pub async fn restore_snapshot(
+        &self,
+        context: &RequestContext,
+        upload: Upload<'_>,
+    ) -> Result<(), MethodError> {
+        if context.consistency == Consistency::Stale {
+            return Err(MethodError::InvalidAs500(
+                "stale not allowed for restore".to_owned(),
+            ));
+        }
+        let server = match self.route(context)? {
+            Route::Local(server) => server,
+            Route::Forward(servers) => {
+                return forward(&servers, None, context, (RESTORE, upload))
+                    .await
+                    .map(drop);
+            }
+        };
+        server.raft.wait_until_fresh(Consistency::Default).await?;
+        let status = server.raft.status();
+        if !status.is_leader() {
+            let (peers, leader) = server
+                .peers
+                .as_ref()
+                .zip(status.leader_address)
+                .ok_or(FreshnessError::NoLeader)?;
+            return forward(peers, Some(leader), context, (RESTORE, upload))
+                .await
+                .map(drop);
+        }
+        // Note the author now, because the restore may delete the token.
+        let mut context = context.clone();
+        let result = match server.authorize(&context, &permissions()).await {
+            Ok(permissions) => {
+                context.author.clone_from(&permissions.accessor);
+                server.restore(&context, upload).await
+            }
+            Err(refusal) => Err(refusal),
+        };
+        server
+            .audit_snapshot(&context, "Snapshot.Restore", result.clone().err())
+            .await;
+        result
+    }
+
+    /// Returns a server's state once it has caught up with the leader, and the Raft term. This is for
+    /// the server's own backups, so it needs no token.
+    ///
+    /// # Errors
+    /// There is no leader, or this is a client agent.
+    pub async fn state_for_backup(&self) -> Result<(Arc<State>, u64), MethodError> {
+        self.catch_up().await?;
+        let server = self.server()?;
+        Ok((server.reader.state(), server.raft.status().term))
+    }
+}
+
+impl Server {
+    async fn save(&self, context: &RequestContext) -> Result<(ReadMeta, Archive), MethodError> {
+        let meta = self.ensure_consistency(context.consistency).await?;
+        self.authorize(context, &permissions()).await?;
+        let saves = Arc::clone(&self.unreplicated_state::<Transfers>().saves);
+        let busy =
+            |_| MethodError::TooMany(format!("{MAX_SAVES} snapshots are being saved already"));
+        let permit = saves.try_acquire_owned().map_err(busy)?;
+        let (state, term) = (self.reader.state(), self.raft.status().term);
+        let index = state.latest_index().max(Index(1));
+        let (input, output) = duplex(PIPE_BYTES);
+        let input = SyncIoBridge::new(input);
+        let saving = archive::spawn(move || {
+            // Writing fails only if the caller has gone.
+            drop((archive::write(&state, term, input), permit));
+        });
+        drop(saving.map_err(internal)?);
+        Ok((ReadMeta { index, ..meta }, Box::new(output)))
+    }
+
+    async fn restore(
+        &self,
+        context: &RequestContext,
+        upload: Upload<'_>,
+    ) -> Result<(), MethodError> {
+        let transfers = self.unreplicated_state::<Transfers>();
+        let busy = |_| MethodError::TooMany("another snapshot is being restored".to_owned());
+        let _exclusive = transfers.restore.try_lock().map_err(busy)?;
+        // An encoded state is smaller than it is in memory, so anything larger could not be held.
+        let max_bytes = self
+            .capacity
+            .total_bytes()
+            .unwrap_or(u64::MAX)
+            .min(archive::MAX_STATE_BYTES);
+        let (contents, needed_format) = receive(upload, max_bytes).await?;
+        let (format, before) = self
+            .reader
+            .peek(|it| (it.cluster.format_kind(), it.cluster.restored_at()));
+        if format < needed_format.max(cluster::KIND) {
+            return Err(MethodError::FormatPending(format));
+        }
+        let (id, mut count) = (rand::random(), 0);
+        for chunk in contents.state.chunks(CHUNK_BYTES) {
+            if self.capacity.is_disk_low() {
+                return Err(TableFullError::Disk("snapshot".to_owned()).into());
+            }
+            let staged = self
+                .commit_cluster(context, Operation::Stage(id, count, chunk.into()))
+                .await;
+            staged.map_err(|error| {
+                internal(format!(
+                    "the restore was interrupted and changed nothing: {error}"
+                ))
+            })?;
+            count += 1;
+        }
+        // The log has a copy now, and the new state is about to need the memory.
+        let Contents { meta, state } = contents;
+        drop(state);
+        let mut result = self
+            .commit_cluster(context, Operation::Restore(id, count))
+            .await;
+        // Applying a large state can take longer than a write may. The log has the entry by then.
+        while matches!(
+            result,
+            Err(MethodError::Propose(ProposeError::Deadline { .. }))
+        ) && self.raft.status().is_leader()
+        {
+            match self
+                .reader
+                .peek(|it| (it.cluster.restored_at() > before, it.cluster.is_staging()))
+            {
+                (true, _) => result = Ok(()),
+                (false, true) => tokio::time::sleep(Duration::from_millis(100)).await,
+                (false, false) => break,
+            }
+        }
+        result.inspect(|()| {
+            tracing::warn!("restored snapshot {:?}, which replaces the state", meta.id);
+        })
+    }
+
+    /// Discards the chunks of a restore that is no longer in progress. Call this on the leader.
+    pub(super) async fn discard_staged(&self) {
+        let transfers = self.unreplicated_state::<Transfers>();
+        if self.reader.peek(|state| state.cluster.is_staging())
+            && let Ok(_exclusive) = transfers.restore.try_lock()
+        {
+            // After a failure, the next call tries again.
+            drop(
+                self.commit_cluster(&RequestContext::default(), Operation::Discard)
+                    .await,
+            );
+        }
+    }
+
+    async fn audit_snapshot(
+        &self,
+        context: &RequestContext,
+        operation: &str,
+        error: Option<MethodError>,
+    ) {
+        let error = error.map(|it| it.to_string());
+        self.audit(
+            context,
+            (operation, ""),
+            &describe(&permissions()),
+            error.as_deref(),
+        )
+        .await;
+    }
+}
+
+/// Reads and verifies an archive. Returns it with the format of its state.
+async fn receive(upload: Upload<'_>, max_bytes: u64) -> Result<(Contents, u16), MethodError> {
+    let (mut input, output) = duplex(PIPE_BYTES);
+    let output = SyncIoBridge::new(output);
+    let verified = archive::spawn(move || {
+        let contents = archive::read(output, max_bytes)?;
+        let format = contents.decode()?.cluster.format_kind();
+        Ok::<_, ArchiveError>((contents, format))
+    });
+    let mut verified = pin!(verified.map_err(internal)?);
+    // If the upload fails, the pipe closes, and the thread reports an archive that ends early.
+    let copied = async move { herald_rpc::copy(upload, &mut input).await };
+    let verified = tokio::select! {
+        result = &mut verified => result,
+        _ = copied => verified.await,
+    };
+    verified.map_err(internal)?.map_err(internal)
+}
+
+/// Consul answers an unusable archive with status 500.
+fn internal(error: impl std::fmt::Display) -> MethodError {
+    MethodError::InvalidAs500(error.to_string())
+}
+
+/// Passes an operation on to `target`, or else to the first of `servers` that accepts a connection.
+async fn forward(
+    servers: &Forwarder,
+    target: Option<SocketAddr>,
+    context: &RequestContext,
+    (operation, upload): (i64, Upload<'_>),
+) -> Result<(ReadMeta, Archive), MethodError> {
+    let request = encode(&SnapshotRequest {
+        operation,
+        ..SnapshotRequest::default()
+    });
+    let (client, request) = servers.dial_snapshot(target, context, &request).await?;
+    let exchanged = client.exchange(&request, upload).await;
+    let (reply, archive) =
+        exchanged.map_err(|error| CallerError::Call(CallError::Broken(error)))?;
+    let reply: SnapshotReply<'_> = decode(&reply)?;
+    match MethodError::from_server(&reply.error) {
+        _ if reply.error.is_empty() => Ok((reply.meta.into(), archive)),
+        // Unlike other calls, these report the server's message without a prefix.
+        MethodError::Remote(RemoteError::Failed(_)) => Err(internal(reply.error)),
+        error => Err(error),
+    }
+}
+
+/// Serves a snapshot connection.
+pub(super) async fn serve(
+    service: &RpcService,
+    call: Call<'_>,
+    upload: Upload<'_>,
+) -> (Vec<u8>, Archive) {
+    let result = async {
+        let request: SnapshotRequest<'_> = crate::rpc::decode(call)?;
+        // As in Consul, the datacenter is checked before the operation.
+        let context = service.context(call)?;
+        match request.operation {
+            SAVE => return Ok(Some(service.api.save_snapshot(&context).await?)),
+            RESTORE => service.api.restore_snapshot(&context, upload).await?,
+            other => Err(internal(format!(
+                "unrecognized snapshot op {}",
+                quote_rune(other)
+            )))?,
+        }
+        Ok::<_, herald_rpc::ServiceError>(None)
+    };
+    let (mut reply, mut archive) = (SnapshotReply::default(), Box::new(empty()) as Archive);
+    match result.await {
+        Ok(Some((meta, saved))) => (reply.meta, archive) = (meta.into(), saved),
+        Ok(None) => {}
+        Err(error) => reply.error = error.to_string().into(),
+    }
+    (encode(&reply), archive)
+}
+
+/// Formats the number of an unknown snapshot operation as Consul does: as the quoted character with
+/// that code point.
+fn quote_rune(number: i64) -> String {
+    let character = u32::try_from(number).ok().and_then(char::from_u32);
+    let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
+    // These escapes match Go's `%q`.
+    let escaped = match character {
+        '\u{7}' => "\\a".to_owned(),
+        '\u{8}' => "\\b".to_owned(),
+        '\u{b}' => "\\v".to_owned(),
+        '\u{c}' => "\\f".to_owned(),
+        '\n' | '\r' | '\t' | '\\' | '\'' => character.escape_default().to_string(),
+        '\0'..='\u{1f}' | '\u{7f}' => format!("\\x{number:02x}"),
+        '\u{80}'..='\u{9f}' => format!("\\u{number:04x}"),
+        _ => character.to_string(),
+    };
+    format!("'{escaped}'")
+}
+
+#[cfg(test)]
+mod tests;

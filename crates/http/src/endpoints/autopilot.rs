@@ -1,0 +1,169 @@
+//! `/v1/operator/autopilot`: the settings of autopilot, and the health of the servers.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use serde_json::{Map, Value, json};
+
+use herald_api::methods::operator::{
+    AutopilotChange, AutopilotConfig, GetAutopilot, GetHealth, SetAutopilot,
+};
+use herald_base::document::{Dialect, Field, Fields};
+
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{ApiBody, Call, RawBody, decode_body};
+use crate::json::Json;
+use crate::routes::Routes;
+
+/// Adds this group's routes.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    let both = get(configuration).put(set_configuration);
+    routes
+        .methods(
+            "/v1/operator/autopilot/configuration",
+            both,
+            "OPTIONS,GET,PUT",
+        )
+        .read("/v1/operator/autopilot/health", health)
+        .read("/v1/operator/autopilot/state", state)
+}
+
+/// `GET /v1/operator/autopilot/configuration?dc`: Returns the settings of autopilot.
+///
+/// Answer: `AutopilotConfig`.
+///
+/// # Errors
+/// 500: there is no leader.
+async fn configuration(call: Call) -> ApiResult<Json<AutopilotConfig>> {
+    Ok(Json(
+        call.app
+            .api
+            .on_leader(&call.context, GetAutopilot::default())
+            .await?,
+    ))
+}
+
+/// `PUT /v1/operator/autopilot/configuration?dc`: Changes the settings of autopilot.
+///
+/// A field that is missing or `null` keeps its value. From then on, the `autopilot` block of the
+/// servers' configuration has no effect.
+///
+/// - `cas`: Changes the settings only if this is their `ModifyIndex`, and otherwise returns `false`.
+///
+/// Body: `AutopilotBody`.
+/// Answer: boolean.
+///
+/// # Errors
+/// 400: a field is unknown or invalid. 500: there is no leader.
+async fn set_configuration(call: Call, RawBody(body): RawBody) -> ApiResult<Json<bool>> {
+    let mut change: AutopilotChange = decode_body(&body).map_err(|error| {
+        let reason = error.text().trim_start_matches("Request decode failed: ");
+        ApiError::bad_request(format!(
+            "Bad request: Error parsing autopilot config: {reason}"
+        ))
+    })?;
+    change.modify_index = call.query.number("cas")?;
+    let request = SetAutopilot {
+        change,
+        is_conditional: call.query.has("cas"),
+    };
+    Ok(Json(call.app.api.on_leader(&call.context, request).await?))
+}
+
+/// `GET /v1/operator/autopilot/health?dc`: Returns the health of each server, and how many may fail.
+///
+/// Answer: `ClusterHealth`.
+///
+/// # Errors
+/// 429: a server is unhealthy; the body is the same. 500: there is no leader.
+async fn health(call: Call) -> ApiResult<Response> {
+    let health = call
+        .app
+        .api
+        .on_leader(&call.context, GetHealth::default())
+        .await?;
+    let status = if health.is_healthy {
+        StatusCode::OK
+    } else {
+        StatusCode::TOO_MANY_REQUESTS
+    };
+    Ok((status, Json(health)).into_response())
+}
+
+/// `GET /v1/operator/autopilot/state?dc`: Returns the same as `health`, in the layout of newer Consul
+/// releases.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 500: there is no leader.
+async fn state(call: Call) -> ApiResult<Json<Value>> {
+    let health = call
+        .app
+        .api
+        .on_leader(&call.context, GetHealth::default())
+        .await?;
+    let mut servers = Map::new();
+    for server in &health.servers {
+        let mut row = json!(server);
+        row["NodeStatus"] = row["SerfStatus"].clone();
+        row["Status"] = json!(match (server.is_leader, server.is_voter) {
+            (true, _) => "leader",
+            (false, true) => "voter",
+            (false, false) => "non-voter",
+        });
+        (row["NodeType"], row["ReadReplica"], row["Meta"]) =
+            (json!("voter"), json!(false), json!({}));
+        servers.insert(server.id.clone(), row);
+    }
+    let voters: Vec<_> = health
+        .servers
+        .iter()
+        .filter(|it| it.is_voter)
+        .map(|it| &it.id)
+        .collect();
+    Ok(Json(json!({
+        "Healthy": health.is_healthy,
+        "FailureTolerance": health.failure_tolerance,
+        "OptimisticFailureTolerance": health.failure_tolerance,
+        "Servers": servers,
+        "Leader": health.servers.iter().find(|it| it.is_leader).map(|it| &it.id),
+        "Voters": voters,
+    })))
+}
+
+impl ApiBody for AutopilotChange {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| {
+        // Clients send back all that they have read.
+        fields.skip(&["CreateIndex", "ModifyIndex", "DisableUpgradeMigration"]);
+        fields.reject_unsupported(&["RedundancyZoneTag", "UpgradeVersionTag"]);
+        Self {
+            cleanup_dead_servers: fields
+                .take("CleanupDeadServers")
+                .and_then(|mut it| it.get()),
+            last_contact_threshold: fields.take("LastContactThreshold").and_then(|mut it| {
+                match nanoseconds(&mut it)? {
+                    0 => it.reject("must be above 0s, or no server would be healthy"),
+                    threshold => Some(threshold),
+                }
+            }),
+            max_trailing_logs: fields
+                .take("MaxTrailingLogs")
+                .and_then(|mut it| it.integer(1..=i64::MAX)),
+            min_quorum: fields
+                .take("MinQuorum")
+                .and_then(|mut it| it.integer(0..=63)),
+            stabilization_time: fields
+                .take("ServerStabilizationTime")
+                .and_then(|mut it| nanoseconds(&mut it)),
+            modify_index: 0,
+        }
+    };
+}
+
+fn nanoseconds(field: &mut Field<'_>) -> Option<u64> {
+    field.get::<Duration>()?.as_nanos().try_into().ok()
+}

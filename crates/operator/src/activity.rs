@@ -1,0 +1,87 @@
+//! Counts DNS queries and catalog changes per minute, for the last hour.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use herald_base::task::Tasks;
+
+const INTERVAL: Duration = Duration::from_secs(60);
+const MAX_SAMPLES: usize = 60;
+
+/// Numbers of events, either since the agent started or in one minute.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Counts {
+    /// DNS queries over UDP.
+    pub queries: u64,
+    /// Entries added to the history. `None` on a client agent, which has no history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub changes: Option<u64>,
+}
+
+/// The totals at the start of each recent minute.
+pub struct Activity {
+    totals: Box<dyn Fn() -> Counts + Send + Sync>,
+    samples: Mutex<VecDeque<Counts>>,
+}
+
+impl Activity {
+    /// Starts to sample `totals`.
+    pub fn start(totals: impl Fn() -> Counts + Send + Sync + 'static, tasks: &Tasks) -> Arc<Self> {
+        let samples = Mutex::new([totals()].into());
+        let activity = Arc::new(Self {
+            totals: Box::new(totals),
+            samples,
+        });
+        let shared = Arc::clone(&activity);
+        tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(INTERVAL).await;
+                let mut samples = shared.samples.lock();
+                samples.push_back((shared.totals)());
+                if samples.len() > MAX_SAMPLES {
+                    samples.pop_front();
+                }
+            }
+        });
+        activity
+    }
+
+    /// Returns the counts of up to 60 minutes, oldest first. The last minute is not over yet.
+    pub fn minutes(&self) -> Vec<Counts> {
+        let samples = self.samples.lock();
+        let totals = samples.iter().copied().chain([(self.totals)()]);
+        let difference = |(start, end): (Counts, Counts)| Counts {
+            queries: end.queries.saturating_sub(start.queries),
+            changes: end
+                .changes
+                .map(|it| it.saturating_sub(start.changes.unwrap_or(it))),
+        };
+        totals.tuple_windows().map(difference).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_base::clock;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_last_hour_is_kept() {
+        let start = clock::now();
+        let totals = move || Counts {
+            queries: (clock::now() - start).as_secs(),
+            changes: None,
+        };
+        let activity = Activity::start(totals, &Tasks::new());
+        tokio::time::sleep(Duration::from_secs(2 * 3_600 + 10)).await;
+        let queries: Vec<_> = activity.minutes().iter().map(|it| it.queries).collect();
+        assert_eq!(queries, [vec![60; 59], vec![10]].concat());
+    }
+}

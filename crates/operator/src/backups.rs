@@ -1,0 +1,250 @@
+//! Saves snapshots on a schedule, and deletes old ones.
+//!
+//! Every server that has a directory saves its own, so the backups do not move with the leadership.
+//! A file is named `NODE-TIME.snap`, and several servers may share a directory.
+//!
+//! **Invariant**: a file gets its name only once it is synced and has been read back, and an old file
+//! is deleted only after that. A server without a leader saves nothing, since outdated backups would
+//! replace good ones.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use herald_api::Api;
+use herald_api::methods::operator::Backup;
+use herald_archive as archive;
+use herald_base::clock::{self, Utc};
+use herald_base::document::keys;
+use herald_base::metrics::{Metrics, metrics};
+use herald_base::private_file;
+use herald_base::task::Tasks;
+use herald_store::State;
+
+use crate::blocking;
+
+/// Maximum delay before a failed snapshot is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+const EXTENSION: &str = ".snap";
+/// The length of a time such as `20270102T030405.678Z`.
+const TIME_LENGTH: usize = 20;
+
+keys! {
+    /// The schedule of a server's snapshots.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Config {
+        /// Directory in which a server saves snapshots on a schedule. They hold every token and key,
+        /// and `herald snapshot restore` reads them. Default: none are saved.
+        dir: Option<PathBuf> => key("snapshots.dir").reloads(),
+        /// Time between two scheduled snapshots.
+        interval: Duration = Duration::from_secs(3_600)
+            => duration_within("snapshots.interval", Duration::from_millis(100)..=Duration::from_secs(366 * 24 * 3_600)).reloads(),
+        /// Number of its scheduled snapshots that a server keeps.
+        retain: usize = 30 => integer("snapshots.retain", 1..=100_000).reloads(),
+    }
+}
+
+metrics! {
+    /// Metrics of scheduled snapshots.
+    struct BackupMetrics {
+        last_success: Gauge = "backup_last_success_timestamp_seconds",
+            "When this server last saved a scheduled snapshot, in seconds since the Unix epoch; 0 if never";
+        interval: Gauge = "backup_interval_seconds", "Time between scheduled snapshots; 0 if there are none";
+        failures: Counter = "backup_failures", "Scheduled snapshots that could not be saved";
+    }
+}
+
+/// Starts the schedule of the server `node`. Changes of `config` take effect at once.
+pub fn start(
+    mut config: watch::Receiver<Config>,
+    node: String,
+    api: Api,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) {
+    let metrics = BackupMetrics::new(metrics);
+    tasks.spawn(async move {
+        loop {
+            let current = config.borrow_and_update().clone();
+            api.set_backup(None);
+            metrics.interval.set(0);
+            tokio::select! {
+                () = run(&current, &node, &api, &metrics) => {}
+                Ok(()) = config.changed() => {}
+            }
+        }
+    });
+}
+
+/// Follows one configuration. Never returns.
+async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
+    let Some(path) = config.dir.clone() else {
+        return std::future::pending().await;
+    };
+    let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+    metrics.interval.set(seconds(config.interval).max(1));
+    // A node name may contain anything.
+    let prefix = node.replace(
+        |it: char| !it.is_ascii_alphanumeric() && !".-".contains(it),
+        "_",
+    ) + "-";
+    let (directory, started) = (Directory { path, prefix }, clock::since_epoch());
+    // The schedule continues across restarts, or a crash loop would rotate all old backups out.
+    let listed = directory.clone();
+    let mut last_success = blocking(move || listed.last_modified())
+        .await
+        .ok()
+        .map(|it| it.min(started));
+    let mut error = String::new();
+    loop {
+        let age = clock::since_epoch().saturating_sub(last_success.unwrap_or(started));
+        metrics.last_success.set(last_success.map_or(0, seconds));
+        api.set_backup(Some(Backup {
+            interval: config.interval.as_nanos().try_into().unwrap_or(i64::MAX),
+            last_success: last_success
+                .map_or(0, |it| it.as_millis().try_into().unwrap_or_default()),
+            is_overdue: age > 2 * config.interval,
+            error: error.clone(),
+        }));
+        tokio::time::sleep(match last_success {
+            _ if !error.is_empty() => RETRY_DELAY.min(config.interval),
+            Some(_) => config.interval.saturating_sub(age),
+            None => Duration::ZERO,
+        })
+        .await;
+        // A server that has just started has no leader yet, which is no failure.
+        let has_leader = async {
+            while !api.leader().is_ok_and(|it| it.is_some()) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        drop(timeout(RETRY_DELAY, has_leader).await);
+        match save(api, directory.clone(), config.retain).await {
+            Ok(path) => {
+                tracing::info!("saved snapshot {}", path.display());
+                (last_success, error) = (Some(clock::since_epoch()), String::new());
+            }
+            Err(failure) => {
+                metrics.failures.inc();
+                let text = format!(
+                    "cannot save a snapshot in {}: {failure}",
+                    directory.path.display()
+                );
+                if std::mem::replace(&mut error, text) != error {
+                    tracing::error!("{error}");
+                }
+            }
+        }
+    }
+}
+
+async fn save(api: &Api, directory: Directory, retain: usize) -> io::Result<PathBuf> {
+    let (state, term) = api.state_for_backup().await.map_err(io::Error::other)?;
+    archive::spawn(move || directory.save(&state, term, retain))?.await?
+}
+
+/// One server's files in a directory.
+#[derive(Clone)]
+struct Directory {
+    path: PathBuf,
+    prefix: String,
+}
+
+impl Directory {
+    fn save(&self, state: &State, term: u64, retain: usize) -> io::Result<PathBuf> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.path)?;
+        // A crash during a save leaves such a file.
+        self.list(&format!("{EXTENSION}.tmp"))?
+            .iter()
+            .try_for_each(fs::remove_file)?;
+        let time = Utc::new(clock::since_epoch())
+            .to_string()
+            .replace(['-', ':'], "");
+        let path = self.path.join(format!("{}{time}{EXTENSION}", self.prefix));
+        private_file::replace_with(&path, |file, temporary| {
+            archive::write(state, term, file)?;
+            // The records are not decoded, which would double the server's memory.
+            archive::verify_compression(File::open(temporary)?)
+        })?;
+        // The new file stays even if the clock has gone back, and it sorts before the others.
+        let older = self.list(EXTENSION)?.into_iter().filter(|it| *it != path);
+        older.rev().skip(retain - 1).try_for_each(fs::remove_file)?;
+        Ok(path)
+    }
+
+    /// Lists this server's files whose names end in `suffix`, oldest first.
+    fn list(&self, suffix: &str) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let name = entry?.file_name();
+            let time = name
+                .to_str()
+                .and_then(|it| it.strip_prefix(&self.prefix)?.strip_suffix(suffix));
+            // The prefix of `s1` is also that of `s1-b`, and operators keep files of their own here.
+            let is_time = |it: &str| {
+                it.len() == TIME_LENGTH
+                    && it
+                        .chars()
+                        .all(|it| it.is_ascii_digit() || "T.Z".contains(it))
+            };
+            if time.is_some_and(is_time) {
+                paths.push(self.path.join(name));
+            }
+        }
+        paths.sort();
+        Ok(paths)
+    }
+
+    /// Returns when the newest snapshot was saved, as the time since the Unix epoch.
+    fn last_modified(&self) -> io::Result<Duration> {
+        let newest = self.list(EXTENSION)?.pop().ok_or(io::ErrorKind::NotFound)?;
+        newest
+            .metadata()?
+            .modified()?
+            .duration_since(UNIX_EPOCH)
+            .map_err(io::Error::other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_this_servers_oldest_snapshots_are_deleted() {
+        let folder = herald_testkit::Directory::new();
+        let kept = [
+            "s1-20200103T000000.000Z.snap",
+            "s1-b-20200101T000000.000Z.snap",
+            "s1-before-upgrade.snap",
+        ];
+        let deleted = [
+            "s1-20200101T000000.000Z.snap",
+            "s1-20200104T000000.000Z.snap.tmp",
+        ];
+        for name in kept.iter().chain(&deleted) {
+            folder.write(name, "");
+        }
+        let directory = Directory {
+            path: folder.0.clone(),
+            prefix: "s1-".to_owned(),
+        };
+        let saved = directory.save(&State::default(), 1, 2).unwrap();
+        archive::read(File::open(saved).unwrap(), 1_000)
+            .unwrap()
+            .decode()
+            .unwrap();
+        assert!(kept.iter().all(|it| folder.0.join(it).exists()));
+        assert!(!deleted.iter().any(|it| folder.0.join(it).exists()));
+    }
+}

@@ -1,0 +1,27 @@
+//! What an agent does for its operators, beside serving requests.
+//!
+//! - [`backups`] saves snapshots on a schedule.
+//! - [`data_dir`] watches the free space of a server's disk, and records the format of its data.
+//! - [`recovery`] restores a lost quorum from `peers.json`.
+//! - [`doctor`] looks for common faults, and names their cures.
+//! - [`activity`] counts queries and changes for the console's chart.
+//! - [`host_info`] and [`process_metrics`] describe the machine and this process.
+//!
+//! The requests that change a cluster, such as a restore, are methods of `herald_api`.
+
+pub mod activity;
+pub mod backups;
+pub mod data_dir;
+pub mod doctor;
+pub mod host_info;
+pub mod process_metrics;
+pub mod recovery;
+
+use std::io;
+
+/// Runs file I/O on a thread that may block.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}

@@ -1,0 +1,238 @@
+//! Recovers from a lost quorum with `peers.json`, which an operator puts into the Raft directory of
+//! every surviving server.
+//!
+//! Each listed server announces in gossip where its log ends, and waits for all the others. The one
+//! with the most recent log then continues alone under a new cluster ID, as after
+//! `herald operator raft recover`. The others move their logs aside and join it as new servers.
+//!
+//! **Invariant**: no log changes before all listed servers have been heard, so all choose the same one.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use serde::Deserialize;
+
+use herald_base::task::Tasks;
+use herald_gossip::membership::Membership;
+use herald_gossip::tags;
+use herald_raft::{RecoverError, StoppedServer};
+use herald_types::{Member, MemberStatus, NodeId};
+
+const FILE: &str = "peers.json";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of polls between two attempts to join the missing servers.
+const POLLS_PER_JOIN: u32 = 25;
+/// How long a server still announces its position after it has chosen, for those that are slower.
+const ANNOUNCEMENT_GRACE: Duration = Duration::from_secs(60);
+
+/// The term and index of a log's last entry; zero without a log.
+type Position = (u64, u64);
+
+/// The recovery failed. `peers.json` stays, so the next start tries again.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    /// The file is unusable, for this reason.
+    #[error("recovery failed to parse {0}: {1}")]
+    File(PathBuf, String),
+    /// The log cannot be opened or changed.
+    #[error("recovery failed: {0}")]
+    Log(#[from] RecoverError),
+}
+
+/// An entry of the file.
+#[derive(Debug, Deserialize)]
+#[serde(expecting = "an object with id and address")]
+struct Entry {
+    id: String,
+    address: SocketAddr,
+    #[serde(default)]
+    non_voter: bool,
+}
+
+/// A recovery that an operator has asked for.
+#[derive(Debug)]
+pub struct Recovery {
+    directory: PathBuf,
+    own_id: NodeId,
+    peers: Vec<(NodeId, SocketAddr)>,
+}
+
+impl Recovery {
+    /// Returns whether a Raft directory has the file. This does blocking I/O.
+    pub fn is_requested(directory: &Path) -> bool {
+        directory.join(FILE).exists()
+    }
+
+    /// Reads the file in the Raft directory of the server `own_id`, if there is one. This does blocking
+    /// I/O.
+    ///
+    /// # Errors
+    /// [`RecoveryError::File`].
+    pub fn find(directory: &Path, own_id: NodeId) -> Result<Option<Self>, RecoveryError> {
+        let path = directory.join(FILE);
+        let peers = match std::fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read
+                .map_err(|it| it.to_string())
+                .and_then(|it| parse(&it, own_id)),
+        };
+        let peers = peers.map_err(|reason| RecoveryError::File(path, reason))?;
+        Ok(Some(Self {
+            directory: directory.to_owned(),
+            own_id,
+            peers,
+        }))
+    }
+
+    /// Agrees with the other listed servers on a log, prepares this server's directory, and deletes the
+    /// file. Waits for as long as a listed server is missing.
+    ///
+    /// # Errors
+    /// [`RecoveryError::Log`].
+    pub async fn run(self, membership: &Membership, tasks: &Tasks) -> Result<(), RecoveryError> {
+        tracing::warn!("found {FILE} file, recovering Raft configuration...");
+        let mut server = match StoppedServer::open(&self.directory).await {
+            Err(RecoverError::Missing(_) | RecoverError::NoMembership) => None,
+            opened => Some(opened?),
+        };
+        let position = server
+            .as_ref()
+            .map_or((0, 0), StoppedServer::last_term_and_index);
+        let ((term, index), survivor) = self.choose(membership, position).await;
+        // A later recovery must not take this position for a current one.
+        let pools = membership.clone();
+        tasks.spawn(async move {
+            tokio::time::sleep(ANNOUNCEMENT_GRACE).await;
+            drop(pools.set_tag(tags::RECOVERY, "").await);
+        });
+        let result = match &mut server {
+            _ if (term, index) == (0, 0) => Err(RecoverError::Missing(self.directory.clone())),
+            Some(server) if survivor == self.own_id => server
+                .force_new_cluster()
+                .await
+                .map(|_| self.directory.clone()),
+            Some(server) => server.move_aside(),
+            None => Ok(self.directory.clone()),
+        };
+        if let Some(server) = server {
+            server.close().await;
+        }
+        std::fs::remove_file(result?.join(FILE)).map_err(RecoverError::from)?;
+        tracing::warn!(
+            "deleted {FILE} file after successful recovery: the cluster continues from the log of server \
+             {survivor}, which ends in term {term} at index {index}"
+        );
+        Ok(())
+    }
+
+    /// Returns the position and the ID of the listed server with the most recent log.
+    async fn choose(&self, membership: &Membership, own: Position) -> (Position, NodeId) {
+        let lan = &membership.lan;
+        drop(
+            membership
+                .set_tag(tags::RECOVERY, &format!("{}:{}", own.0, own.1))
+                .await,
+        );
+        let mut polls = 0_u32;
+        loop {
+            let members = lan.members();
+            let position = |id| {
+                if id == self.own_id {
+                    Some(own)
+                } else {
+                    announced(&members, id)
+                }
+            };
+            let missing = self
+                .peers
+                .iter()
+                .filter(|(id, _)| position(*id).is_none())
+                .collect_vec();
+            if missing.is_empty() {
+                let candidates = self
+                    .peers
+                    .iter()
+                    .filter_map(|(id, _)| Some((position(*id)?, *id)));
+                return candidates
+                    .max_by_key(|(position, id)| (*position, id.as_u128()))
+                    .unwrap_or((own, self.own_id));
+            }
+            if polls.is_multiple_of(POLLS_PER_JOIN) {
+                let addresses = missing.iter().map(|(_, address)| address).join(", ");
+                tracing::warn!(
+                    "waiting for {addresses} to start with the same {FILE}; list only the servers that survive"
+                );
+                // The file has no gossip ports, but servers usually share theirs.
+                let targets = missing
+                    .iter()
+                    .map(|(_, it)| SocketAddr::new(it.ip(), lan.address().port()).to_string());
+                lan.join(&targets.collect_vec(), true).await;
+            }
+            polls = polls.wrapping_add(1);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the position that the live member with this ID announces.
+fn announced(members: &[Member], id: NodeId) -> Option<Position> {
+    let mut alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
+    let member = alive.find(|it| tags::node_id(it) == Some(id))?;
+    let (term, index) = member.tags.get(tags::RECOVERY)?.split_once(':')?;
+    Some((term.parse().ok()?, index.parse().ok()?))
+}
+
+fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<(NodeId, SocketAddr)>, String> {
+    let entries: Vec<Entry> = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    if entries.iter().all(|it| it.non_voter) {
+        return Err("Need at least one voter in configuration".to_owned());
+    }
+    let peer = |it: &Entry| {
+        Ok((
+            it.id
+                .parse()
+                .map_err(|_| format!("{:?} is not a node ID", it.id))?,
+            it.address,
+        ))
+    };
+    let peers = entries
+        .iter()
+        .map(peer)
+        .collect::<Result<Vec<(NodeId, _)>, String>>()?;
+    if !peers.iter().any(|(id, _)| *id == own_id) {
+        return Err(format!(
+            "it does not list this server, whose ID is {own_id}"
+        ));
+    }
+    Ok(peers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unusable_file_is_rejected_with_the_reason() {
+        let (own, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
+        let entry = |id: &dyn std::fmt::Display| {
+            format!(r#"[{{"id": "{id}", "address": "10.0.0.1:8300"}}]"#)
+        };
+        assert_eq!(parse(entry(&own).as_bytes(), own).unwrap().len(), 1);
+        for (text, reason) in [
+            ("garbage", "expected value at line 1"),
+            ("[]", "Need at least one voter"),
+            (
+                r#"["10.0.0.1:8300"]"#,
+                "expected an object with id and address",
+            ),
+            (&entry(&"s1"), r#""s1" is not a node ID"#),
+            (&entry(&other), "does not list this server"),
+        ] {
+            let error = parse(text.as_bytes(), own).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! What operators have decided about the cluster itself: its data format, the settings of
+//! autopilot, the instances that must stay away, and restores.
+//!
+//! **Invariant**: these tables stay empty until the format has been raised to [`KIND`], so a release
+//! that predates them can read the log and the snapshots.
+//!
+//! **Invariant**: the format never decreases.
+
+mod autopilot;
+mod restore;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use herald_types::{Index, NodeName, Service, ServiceId};
+
+pub use self::autopilot::Autopilot;
+use crate::catalog::{self, Deregistration};
+use crate::change::{ApplyContext, ApplyError, InvariantViolation, NameScope};
+use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
+use crate::table::{AnyTable, Row, Table, Value};
+use crate::{Changes, LATEST_KIND, State, StoreError};
+
+/// The kind of this module's operations, and the number of its first table.
+pub const KIND: u16 = 34;
+/// The format of a cluster that has never stored one.
+pub const BASE_FORMAT: u16 = KIND - 1;
+/// Maximum number of removed instances that are kept out. A new one evicts the oldest.
+const MAX_REMOVED: usize = 4_096;
+/// The end of the message of [`ClusterError::Removed`], by which agents recognise it.
+pub const REMOVED_SUFFIX: &str =
+    "was removed by an operator and stays away until it is registered anew";
+
+/// The tables. All but `removed` and `staged` have a single row, whose name is empty.
+#[derive(Clone, Debug, Default)]
+pub struct Cluster {
+    format: Table<KIND, Format>,
+    /// The settings, and the index at which they were first stored.
+    autopilot: Table<35, (Autopilot, Index)>,
+    /// The instances that their agents may not register again unchanged, by node and ID. Each has
+    /// the ID of its node, since a machine that is rebuilt under the same name is another one.
+    removed: Table<36, (Service, u128)>,
+    /// The chunks of the snapshot that is about to be restored, by upload and position.
+    staged: Table<37, Arc<[u8]>>,
+    /// The last restore. Its value is what is added to a log index to get a query index.
+    restored: Table<38, u64>,
+}
+
+/// The data format: the highest operation kind that servers may write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Format {
+    /// The highest kind.
+    pub kind: u16,
+    /// The release that raised the format, such as `0.2.0`.
+    pub release: Box<str>,
+}
+
+/// A change to these tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Raises the format. A lower or equal one is ignored.
+    SetFormat(Format),
+    /// Stores the settings of autopilot, provided that the stored ones were last changed at the
+    /// given index, which is 0 if there are none.
+    SetAutopilot(Autopilot, Index),
+    /// Deregisters an instance, and keeps its agent from registering it again.
+    Remove(NodeName, ServiceId),
+    /// Stores the chunk with this number of an upload. Chunk 0 discards all other uploads.
+    Stage(u128, u32, Arc<[u8]>),
+    /// Replaces the state with the snapshot that an upload of this many chunks holds.
+    Restore(u128, u32),
+    /// Discards all chunks.
+    Discard,
+}
+
+/// Why an operation was rejected. Sent between servers, so only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ClusterError {
+    /// The settings of autopilot have changed since they were read. Safe to retry.
+    #[error("the autopilot configuration was changed by another request")]
+    Conflict,
+    /// An operator has removed the instance with this ID.
+    #[error("failed inserting service: instance {0:?} {REMOVED_SUFFIX}")]
+    Removed(String),
+    /// The staged snapshot is incomplete or unusable, for this reason.
+    #[error("cannot restore the snapshot: {0}")]
+    Restore(String),
+}
+
+impl Cluster {
+    /// Returns the stored format, if there is one.
+    pub fn format(&self) -> Option<&Format> {
+        self.format.get("").map(|row| &row.value)
+    }
+
+    /// Returns the highest operation kind that servers may write.
+    pub fn format_kind(&self) -> u16 {
+        self.format().map_or(BASE_FORMAT, |it| it.kind)
+    }
+
+    /// Returns what to watch to see a change of the format.
+    pub fn format_scope() -> NameScope {
+        Table::<KIND, Format>::name_scope("")
+    }
+
+    /// Returns the stored settings of autopilot, and the index at which they were first stored.
+    pub fn autopilot(&self) -> Option<&Row<(Autopilot, Index)>> {
+        self.autopilot.get("")
+    }
+
+    /// Returns the stored settings of autopilot, or else `configured`.
+    pub fn autopilot_or(&self, configured: Autopilot) -> Autopilot {
+        self.autopilot().map_or(configured, |row| row.value.0)
+    }
+
+    /// Returns whether chunks of a snapshot are stored.
+    pub fn is_staging(&self) -> bool {
+        self.staged.count() > 0
+    }
+
+    /// Returns the query index of the last restore, or 0. No query index is lower.
+    pub fn restored_at(&self) -> Index {
+        self.restored.last_change
+    }
+
+    /// Returns what to watch to see a restore.
+    pub fn restore_scope() -> NameScope {
+        Table::<38, u64>::name_scope("")
+    }
+
+    pub(super) fn index_offset(&self) -> u64 {
+        self.restored.get("").map_or(0, |row| row.value)
+    }
+
+    pub(super) fn tables(&self) -> [&dyn AnyTable; 5] {
+        [
+            &self.format,
+            &self.autopilot,
+            &self.removed,
+            &self.staged,
+            &self.restored,
+        ]
+    }
+
+    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 5] {
+        [
+            &mut self.format,
+            &mut self.autopilot,
+            &mut self.removed,
+            &mut self.staged,
+            &mut self.restored,
+        ]
+    }
+
+    /// Rejects the unchanged registration of a removed instance.
+    pub(super) fn admit(&self, operation: &catalog::Operation) -> Result<(), ClusterError> {
+        if self.removed.count() > 0
+            && let catalog::Operation::Register(registration) = operation
+            && let Some(new) = &registration.service
+            && let Some(Row { value: (old, node_id), .. }) = self.removed.get(&key(&registration.node.name, &new.id))
+            && registration.node.id.is_none_or(|it| it.as_u128() == *node_id)
+            // The other fields can differ between an agent and the catalog, as overridden tags do.
+            && (&old.name, &old.address, old.port) == (&new.name, &new.address, new.port)
+        {
+            return Err(ClusterError::Removed(new.id.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Returns the row of `removed` that `operation` makes obsolete if it succeeds. An agent that
+    /// deregisters an instance has forgotten it, so the next registration is a new one.
+    pub(super) fn readmitted_by(&self, operation: &catalog::Operation) -> Option<String> {
+        match operation {
+            _ if self.removed.count() == 0 => None,
+            catalog::Operation::Register(it) => Some(key(&it.node.name, &it.service.as_ref()?.id)),
+            catalog::Operation::Deregister(Deregistration::Service(node, id)) => {
+                Some(key(node, id))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn readmit(&mut self, key: &str, ctx: &mut ApplyContext<'_>) {
+        self.removed.remove(key, ctx);
+    }
+
+    fn keep_out(&mut self, node: &NodeName, removed: (Service, u128), ctx: &mut ApplyContext<'_>) {
+        if self.removed.count() >= MAX_REMOVED {
+            let oldest = self
+                .removed
+                .list("")
+                .min_by_key(|(_, row)| row.modify_index);
+            if let Some(name) = oldest.map(|(name, _)| name.to_owned()) {
+                self.removed.remove(&name, ctx);
+            }
+        }
+        self.removed.put(&key(node, &removed.0.id), removed, ctx);
+    }
+}
+
+/// Returns the name of an instance's row. The length separates two names that may hold any
+/// character.
+fn key(node: &NodeName, id: &ServiceId) -> String {
+    format!("{}:{node}{id}", node.as_str().len()).to_ascii_lowercase()
+}
+
+pub(super) fn apply(
+    state: &mut State,
+    operation: Operation,
+    published: &State,
+    changes: &mut Changes,
+) -> Result<(), ApplyError<StoreError>> {
+    let ctx = &mut ApplyContext {
+        index: state.latest_index(),
+        changed: &mut changes.names,
+    };
+    let cluster = &mut state.cluster;
+    match operation {
+        // The leader raises the format only if all servers can read it, so this server was
+        // downgraded afterwards. The following entries would be unreadable too.
+        Operation::SetFormat(format) if format.kind > LATEST_KIND => {
+            return Err(
+                InvariantViolation("the cluster's format needs a later release of herald").into(),
+            );
+        }
+        Operation::SetFormat(format) if format.kind <= cluster.format_kind() => {}
+        Operation::SetFormat(format) => cluster.format.put("", format, ctx),
+        Operation::SetAutopilot(settings, expected) => {
+            let stored = cluster.autopilot();
+            if stored.map_or(Index::ZERO, |row| row.modify_index) != expected {
+                return Err(ApplyError::rejected(ClusterError::Conflict));
+            }
+            let created = stored.map_or(ctx.index, |row| row.value.1);
+            cluster.autopilot.put("", (settings, created), ctx);
+        }
+        Operation::Remove(node, id) => {
+            // Nothing brings back an instance of a node that never had an agent.
+            let entry = state
+                .catalog
+                .node(&node)
+                .filter(|it| restore::has_agent(it));
+            let service = entry.and_then(|it| {
+                Some((
+                    Service::clone(&it.instance(&id)?.service),
+                    it.node.id?.as_u128(),
+                ))
+            });
+            // A second removal must not lift the first, as a plain deregistration would.
+            let service =
+                service.or_else(|| Some(cluster.removed.get(&key(&node, &id))?.value.clone()));
+            let deregister =
+                catalog::Operation::Deregister(Deregistration::Service(node.clone(), id));
+            state.apply(deregister.into(), published, changes)?;
+            if let Some(service) = service {
+                let ctx = &mut ApplyContext {
+                    index: state.latest_index(),
+                    changed: &mut changes.names,
+                };
+                state.cluster.keep_out(&node, service, ctx);
+            }
+        }
+        Operation::Stage(upload, number, chunk) => {
+            if number == 0 {
+                cluster.staged = Table::default();
+            }
+            // The fixed width makes the rows sort by number.
+            cluster
+                .staged
+                .put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
+        }
+        Operation::Restore(upload, count) => {
+            *state = restore::restored(state, (upload, count), published)?;
+            changes.is_restore = true;
+        }
+        Operation::Discard => cluster.staged = Table::default(),
+    }
+    Ok(())
+}
+
+impl Value for Format {}
+impl Value for (Autopilot, Index) {}
+impl Value for (Service, u128) {}
+impl Value for u64 {}
+impl Value for Arc<[u8]> {}
+
+record!(Format, "bytes after the last field of a format" {
+    kind: required,
+    release: required,
+});
+numbered!(
+    Operation, "change of the cluster":
+    0 = SetFormat(format), 1 = SetAutopilot(settings, expected), 2 = Remove(node, id),
+    3 = Stage(upload, number, chunk), 4 = Restore(upload, count), 5 = Discard
+);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,260 @@
+use herald_types::{Check, CheckType, Node, NodeId, SERF_HEALTH, Status};
+
+use super::*;
+use crate::catalog::{Registration, WatchKey};
+use crate::zone::{Serial, Version};
+use crate::{Command, Outcome, Reader, Scope, Writer, open_server, snapshot, stored};
+
+/// A store whose commands pass through the encoding of the log.
+struct Store(Writer, Reader);
+
+impl Store {
+    fn new() -> Self {
+        let (writer, reader) = open_server();
+        Self(writer, reader)
+    }
+
+    fn apply(&mut self, operation: impl Into<crate::Operation>) -> Result<(), StoreError> {
+        let command = stored::decode(&stored::encode(&Command::new(0, [operation]))).unwrap();
+        let index = Index(self.0.applied().0 + 1);
+        match self.0.apply(vec![(index, command)]).unwrap().remove(0) {
+            Outcome::Applied { .. } => Ok(()),
+            Outcome::Refused(error) => Err(error),
+        }
+    }
+
+    /// Registers `service` on `node`, which has an agent unless `id` is 0.
+    fn register(
+        &mut self,
+        (node, id): (&str, u128),
+        service: &str,
+        port: u16,
+    ) -> Result<(), StoreError> {
+        let serf_health = Check {
+            id: SERF_HEALTH.parse().unwrap(),
+            name: "serf".into(),
+            status: Status::Passing,
+            notes: "".into(),
+            output: "".into(),
+            service_id: None,
+            check_type: CheckType::Unknown,
+            definition: None,
+            passthrough: None,
+        };
+        let address = std::net::IpAddr::from([10, 0, 0, 1]).into();
+        self.apply(catalog::Operation::from(Registration {
+            node: Node {
+                id: (id > 0).then(|| NodeId::from_u128(id)),
+                ..Node::new(node.parse().unwrap(), address)
+            },
+            skip_node_update: false,
+            service: Some(Service {
+                port,
+                ..Service::new(service.parse().unwrap(), service.parse().unwrap())
+            }),
+            checks: Vec::from_iter((id > 0).then_some(serf_health)),
+        }))
+    }
+
+    fn save(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        snapshot::write(&self.1.state(), &mut bytes).unwrap();
+        bytes
+    }
+
+    fn restore(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+        let mut count = 0;
+        for chunk in bytes.chunks(17) {
+            self.apply(Operation::Stage(7, count, chunk.into()))
+                .unwrap();
+            count += 1;
+        }
+        self.apply(Operation::Restore(7, count))
+    }
+
+    /// Lists the instances as `node/service`, and checks that DNS knows exactly their services.
+    fn instances(&self) -> Vec<String> {
+        let catalog = self.1.catalog();
+        for name in ["db", "new", "old", "web"] {
+            let is_in_dns = self
+                .1
+                .dns()
+                .service(name.as_bytes())
+                .is_some_and(|it| it.load().is_some());
+            assert_eq!(
+                is_in_dns,
+                catalog.service(&name.parse().unwrap()).is_some(),
+                "{name}"
+            );
+        }
+        let instances = catalog.nodes().flat_map(|it| it.instances());
+        instances
+            .map(|it| format!("{}/{}", it.node, it.service.id))
+            .collect()
+    }
+
+    fn index(&self, service: &str) -> Index {
+        self.1.state().index_of(&health_of(service))
+    }
+}
+
+fn health_of(service: &str) -> Scope {
+    WatchKey::ServiceHealth(service.parse().unwrap()).into()
+}
+
+#[test]
+fn restore_replaces_external_nodes_and_keeps_those_of_agents() {
+    let (mut old, mut new) = (Store::new(), Store::new());
+    for (node, service) in [
+        (("external", 0), "db"),
+        (("kept", 1), "old"),
+        (("rebuilt", 2), "old"),
+        (("gone", 3), "old"),
+        (("renamed", 4), "old"),
+    ] {
+        old.register(node, service, 80).unwrap();
+    }
+    for (node, service) in [
+        (("later", 0), "web"),
+        (("kept", 1), "new"),
+        (("rebuilt", 5), "new"),
+        (("z", 4), "new"),
+    ] {
+        new.register(node, service, 80).unwrap();
+    }
+    new.restore(&old.save()).unwrap();
+    assert_eq!(
+        new.instances(),
+        ["external/db", "kept/new", "rebuilt/new", "z/new"]
+    );
+    assert!(!new.1.state().cluster.is_staging());
+}
+
+#[test]
+fn indexes_rise_even_if_the_snapshot_is_ahead_of_the_log() {
+    let (mut old, mut new) = (Store::new(), Store::new());
+    for port in 1..=1_000 {
+        old.register(("a", 0), "db", port).unwrap();
+    }
+    new.restore(&old.save()).unwrap();
+    assert_eq!(
+        (new.index("db"), new.index("unknown")),
+        (Index(1_001), Index(1_001))
+    );
+    let catalog = new.1.catalog();
+    let instance = catalog.nodes().flat_map(|it| it.instances()).next();
+    assert_eq!(instance.unwrap().modify_index, Index(1_000));
+    new.register(("a", 0), "db", 80).unwrap();
+    assert_eq!(new.index("db"), Index(1_002));
+    // The offset survives a restart, and the restore of an older snapshot.
+    let read = snapshot::read(&mut &*new.save()).unwrap();
+    assert_eq!(
+        (read.latest_index(), read.digest()),
+        (Index(1_002), new.1.state().digest())
+    );
+    new.restore(&Store::new().save()).unwrap();
+    assert!(new.index("db") > Index(1_002));
+}
+
+#[test]
+fn restore_wakes_every_watcher_and_raises_the_serial() {
+    let mut store = Store::new();
+    let zone = Version {
+        serial: Serial(10),
+        settings: Arc::default(),
+    };
+    store.apply(crate::Operation::Zone(zone)).unwrap();
+    let saved = store.save();
+    store.register(("a", 0), "db", 80).unwrap();
+    let scopes = [
+        health_of("db"),
+        health_of("unknown"),
+        crate::Table::<16, ()>::prefix_scope("x").into(),
+    ];
+    let mut watchers = scopes.map(|it| store.1.watch(&it));
+    store.restore(&saved).unwrap();
+    for watcher in &mut watchers {
+        let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(std::pin::pin!(watcher.changed()).poll(context).is_ready());
+    }
+    let state = store.1.state();
+    assert_eq!(state.zone.version().unwrap().serial, Serial(12));
+    assert!(state.zone.since(Serial(11)).is_none());
+}
+
+#[test]
+fn damaged_or_incomplete_upload_changes_nothing() {
+    let mut store = Store::new();
+    let saved = store.save();
+    store.register(("a", 0), "db", 80).unwrap();
+    let error = store.restore(&saved[..saved.len() - 1]).unwrap_err();
+    assert!(error.to_string().contains("cut off"), "{error}");
+    store.apply(Operation::Stage(8, 0, saved.into())).unwrap();
+    for (upload, count) in [(7, 1), (8, 2)] {
+        let error = store.apply(Operation::Restore(upload, count)).unwrap_err();
+        assert!(error.to_string().ends_with("was interrupted"), "{error}");
+    }
+    assert_eq!(
+        (store.instances(), store.index("db")),
+        (vec!["a/db".to_owned()], Index(1))
+    );
+}
+
+#[test]
+fn removed_instance_returns_only_changed_or_after_a_deregistration() {
+    let mut store = Store::new();
+    let (node, id) = (
+        "a".parse::<NodeName>().unwrap(),
+        "db".parse::<ServiceId>().unwrap(),
+    );
+    let remove = Operation::Remove(node.clone(), id.clone());
+    let rejected = Err(ClusterError::Removed("db".to_owned()).into());
+    store.register(("a", 1), "db", 80).unwrap();
+    for _ in 0..2 {
+        store.apply(remove.clone()).unwrap();
+        assert_eq!(store.register(("A", 1), "db", 80), rejected);
+    }
+    assert!(store.instances().is_empty());
+    store.register(("a", 1), "db", 81).unwrap();
+    store.register(("a", 1), "db", 80).unwrap();
+    store.apply(remove).unwrap();
+    store
+        .apply(catalog::Operation::Deregister(Deregistration::Service(
+            node, id,
+        )))
+        .unwrap();
+    store.register(("a", 1), "db", 80).unwrap();
+}
+
+#[test]
+fn removal_does_not_concern_a_rebuilt_machine() {
+    let (mut store, node) = (Store::new(), "a".parse::<NodeName>().unwrap());
+    store.register(("a", 1), "db", 80).unwrap();
+    store
+        .apply(Operation::Remove(node.clone(), "db".parse().unwrap()))
+        .unwrap();
+    store
+        .apply(catalog::Operation::Deregister(Deregistration::Node(node)))
+        .unwrap();
+    store.register(("a", 1), "db", 80).unwrap_err();
+    store.register(("a", 2), "db", 80).unwrap();
+}
+
+#[test]
+fn format_only_rises_and_a_newer_one_stops_the_server() {
+    let mut store = Store::new();
+    let format = |kind| {
+        Operation::SetFormat(Format {
+            kind,
+            release: "1".into(),
+        })
+    };
+    assert_eq!(store.1.state().cluster.format_kind(), BASE_FORMAT);
+    store.apply(format(KIND)).unwrap();
+    store.apply(format(BASE_FORMAT)).unwrap();
+    store.restore(&Store::new().save()).unwrap();
+    assert_eq!(store.1.state().cluster.format_kind(), KIND);
+    let newer = Command::new(0, [format(LATEST_KIND + 1)]);
+    let error = store.0.apply(vec![(Index(1_000), newer)]).unwrap_err();
+    assert!(error.what.contains("later release"), "{error}");
+}

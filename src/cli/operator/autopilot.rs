@@ -1,0 +1,166 @@
+//! `herald operator autopilot`: the health of the servers, and the rules by which it is judged.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use itertools::Itertools as _;
+use serde_json::{Value, json};
+
+use herald_client::http::Method;
+use herald_types::duration;
+
+use super::Target;
+use crate::cli::flags::{parse_bool, parse_duration};
+use crate::cli::table::{row, table};
+use crate::cli::text::{Format, escape, plain};
+use crate::cli::{Command, commands, print};
+
+pub(super) const COMMANDS: [Command; 3] = commands! {
+    "get-config" => get_config(GetOptions): "Shows the settings of autopilot",
+    "set-config" => set_config(SetOptions): "Changes the settings of autopilot",
+    "state" => state(StateOptions): "Shows the health of each server",
+};
+
+const CONFIGURATION: &str = "autopilot/configuration";
+/// The settings, in the order in which Consul prints them.
+const SETTINGS: [&str; 8] = [
+    "CleanupDeadServers",
+    "LastContactThreshold",
+    "MaxTrailingLogs",
+    "MinQuorum",
+    "ServerStabilizationTime",
+    "RedundancyZoneTag",
+    "DisableUpgradeMigration",
+    "UpgradeVersionTag",
+];
+
+/// Shows the settings of autopilot.
+#[derive(Debug, clap::Parser)]
+struct GetOptions {
+    #[command(flatten)]
+    target: Target,
+}
+
+fn get_config(options: &GetOptions) -> Result<()> {
+    let settings = options
+        .target
+        .get(CONFIGURATION)
+        .context("Error querying Autopilot configuration")?;
+    for name in SETTINGS {
+        let value = &settings[name];
+        let text = if name.ends_with("Tag") {
+            value.to_string()
+        } else {
+            plain(value)
+        };
+        print(&format!("{name} = {}\n", escape(&text)));
+    }
+    Ok(())
+}
+
+/// Changes the given settings of autopilot on all servers. The others keep their values.
+#[derive(Debug, clap::Parser)]
+struct SetOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Whether dead servers are removed from the Raft configuration, where that makes the quorum smaller.
+    #[arg(long, value_name = "bool", value_parser = |it: &str| parse_bool(it).ok_or("expected true or false"))]
+    cleanup_dead_servers: Option<bool>,
+    /// How late a server's response to the leader may be before the server is unhealthy.
+    #[arg(long, value_name = "time", value_parser = parse_duration)]
+    last_contact_threshold: Option<Duration>,
+    /// Number of log entries by which a healthy server may trail the leader.
+    #[arg(long, value_name = "count")]
+    max_trailing_logs: Option<u64>,
+    /// Odd number of voters below which dead ones are not removed; 0 means 3.
+    #[arg(long, value_name = "count")]
+    min_quorum: Option<u16>,
+    /// How long a new server must be healthy before it votes.
+    #[arg(long, value_name = "time", value_parser = parse_duration)]
+    server_stabilization_time: Option<Duration>,
+}
+
+fn set_config(options: &SetOptions) -> Result<()> {
+    let values = [
+        json!(options.cleanup_dead_servers),
+        json!(options.last_contact_threshold.map(duration::format)),
+        json!(options.max_trailing_logs),
+        json!(options.min_quorum),
+        json!(options.server_stabilization_time.map(duration::format)),
+    ];
+    // Consul's servers reset what is left out, so send everything, on the condition that it is current.
+    let mut settings = options
+        .target
+        .get(CONFIGURATION)
+        .context("Error querying Autopilot configuration")?;
+    for (name, value) in SETTINGS
+        .into_iter()
+        .zip(values)
+        .filter(|(_, it)| !it.is_null())
+    {
+        settings[name] = value;
+    }
+    let condition = vec![format!("cas={}", settings["ModifyIndex"])];
+    let is_set = options
+        .target
+        .request(Method::PUT, CONFIGURATION, condition, &settings);
+    let is_set = is_set.context("Error setting Autopilot configuration")?;
+    anyhow::ensure!(
+        is_set == true,
+        "Configuration could not be atomically updated, please try again"
+    );
+    print("Configuration updated!\n");
+    Ok(())
+}
+
+/// Shows whether each server is healthy, why not, and how many servers may fail.
+#[derive(Debug, clap::Parser)]
+struct StateOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Output format: `text` or `json`.
+    #[arg(long, value_name = "format", default_value = "text")]
+    format: Format,
+}
+
+fn state(options: &StateOptions) -> Result<()> {
+    let state = options
+        .target
+        .get("autopilot/state")
+        .context("Error querying Autopilot state")?;
+    if options.format == Format::Json {
+        print(&format!("{state:#}\n"));
+        return Ok(());
+    }
+    let columns = [
+        "Name",
+        "Address",
+        "Status",
+        "Healthy",
+        "Version",
+        "LastContact",
+        "Lag",
+        "Problem",
+    ];
+    let servers = state["Servers"]
+        .as_object()
+        .into_iter()
+        .flat_map(|it| it.values());
+    let rows = servers
+        .map(|it: &Value| columns.map(|name| plain(&it[name])))
+        .sorted();
+    print(&table(&[
+        row!["Healthy:", state["Healthy"]],
+        row!["Failure Tolerance:", state["FailureTolerance"]],
+    ]));
+    print(&format!(
+        "\n{}",
+        table(
+            &[columns.map(str::to_owned)]
+                .into_iter()
+                .chain(rows)
+                .collect_vec()
+        )
+    ));
+    Ok(())
+}

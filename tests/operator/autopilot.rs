@@ -1,0 +1,290 @@
+//! Autopilot's settings and health, and the commands that move or remove servers.
+
+use herald_testkit::Signal;
+use serde_json::json;
+
+use super::*;
+use crate::support::cluster::TestCluster;
+use crate::support::load::Load;
+
+const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
+
+#[tokio::test]
+async fn settings_that_are_left_out_keep_their_values() {
+    let cluster = TestCluster::start(1).await;
+    let client = cluster.client("c1", 9);
+    wait_until(async || client.get(CONFIGURATION).await.is_ok()).await;
+    let put = async |query: &str, body: &str| {
+        call(&client, &format!("PUT {CONFIGURATION}{query}"), body).await
+    };
+    assert_eq!(
+        put(
+            "",
+            r#"{"MaxTrailingLogs": 7, "LastContactThreshold": null}"#
+        )
+        .await
+        .text(),
+        "true"
+    );
+    assert_eq!(
+        put("?cas=0", r#"{"MaxTrailingLogs": 8}"#).await.text(),
+        "false"
+    );
+    for (body, reason) in [
+        ("", "EOF"),
+        (r#"{"Bogus": 1}"#, "Bogus"),
+        (r#"{"LastContactThreshold": "abc"}"#, "abc"),
+        (r#"{"ServerStabilizationTime": "-1s"}"#, "below zero"),
+        (r#"{"MinQuorum": 4}"#, "even"),
+        (r#"{"MinQuorum": 9}"#, "known servers"),
+    ] {
+        let reply = put("", body).await;
+        assert!(
+            reply.status == 400 && reply.text().contains(reason),
+            "{body}: {}",
+            reply.text()
+        );
+    }
+    let updated = succeeds(
+        &client,
+        "operator autopilot set-config -cleanup-dead-servers false",
+    )
+    .await;
+    assert_eq!(updated, "Configuration updated!\n");
+    assert_eq!(
+        succeeds(&client, "operator autopilot get-config").await,
+        "CleanupDeadServers = false\nLastContactThreshold = 200ms\nMaxTrailingLogs = 7\nMinQuorum = 0\n\
+         ServerStabilizationTime = 1s\nRedundancyZoneTag = \"\"\nDisableUpgradeMigration = false\nUpgradeVersionTag = \"\"\n"
+    );
+    wait_for_output(
+        &client,
+        "operator usage instances",
+        "dc1         2      1         1",
+    )
+    .await;
+    wait_for_output(
+        &client,
+        "operator upgrade status",
+        "not possible, the data needs herald",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
+    let mut cluster = TestCluster::start(3).await;
+    succeeds(&cluster.servers[0], "status -wait").await;
+    cluster.servers[2].kill();
+    // Gossip has not noticed yet.
+    fails(&cluster.servers[0], "leave", "which is no quorum").await;
+    cluster.wait_for_leader().await;
+    let first = &cluster.servers[0];
+    wait_for_output(
+        first,
+        "status",
+        "2 of 3 servers, none may fail; s3: it has failed",
+    )
+    .await;
+    wait_until(async || {
+        call(first, "GET /v1/operator/autopilot/health", "")
+            .await
+            .status
+            == 429
+    })
+    .await;
+    wait_for_output(first, "operator autopilot state", "Failure Tolerance:  0").await;
+    let peers = wait_for_output(first, "operator raft list-peers", "Trails Leader By")
+        .await
+        .out;
+    assert!(
+        peers
+            .lines()
+            .any(|it| it.starts_with("s3") && it.contains(" failed ")),
+        "{peers}"
+    );
+    fails(
+        first,
+        "status -wait -timeout=0s",
+        "It is not safe to stop a server",
+    )
+    .await;
+    fails(
+        first,
+        "leave",
+        "which is no quorum; bring back or remove s3 first",
+    )
+    .await;
+
+    cluster.servers[1].kill();
+    let first = &cluster.servers[0];
+    wait_until(async || {
+        cli(first, "kv put a b")
+            .await
+            .err
+            .contains("not alive: s2, s3.\nStart the missing servers")
+    })
+    .await;
+    succeeds(
+        first,
+        &format!("snapshot save -stale {}", file(first, "a.snap")),
+    )
+    .await;
+    // The server that died first has kept its vote.
+    cluster.servers[2].start();
+    cluster.wait_for_leader().await;
+    cluster.servers[1].start();
+    succeeds(&cluster.servers[1], "status -wait").await;
+}
+
+#[tokio::test]
+async fn leadership_moves_without_a_failed_write() {
+    let cluster = TestCluster::start(3).await;
+    let load = Load::start_for_restarts(&cluster).await;
+    for next in [0, 1, 2] {
+        let line = format!(
+            "operator raft transfer-leader -id={}",
+            node_id(&cluster.servers[next])
+        );
+        wait_for_output(
+            &cluster.servers[0],
+            &line,
+            &format!("the leader is s{}", next + 1),
+        )
+        .await;
+        load.wait_for_progress(&[0, 1, 2]).await;
+    }
+    load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn live_server_is_removed_only_by_force_and_then_returns() {
+    let cluster = TestCluster::start(3).await;
+    succeeds(&cluster.servers[0], "status -wait").await;
+    let leader = cluster.wait_for_leader().await;
+    let (asked, target) = (
+        &cluster.servers[(leader + 1) % 3],
+        &cluster.servers[(leader + 2) % 3],
+    );
+    for (query, status, text) in [
+        ("", 400, "Must specify either ?id"),
+        (
+            "id=a&address=b",
+            400,
+            "Must specify only one of ?id or ?address",
+        ),
+        (
+            "address=x",
+            500,
+            r#"address "x" was not found in the Raft configuration"#,
+        ),
+        (
+            "id=x",
+            500,
+            r#"id "x" was not found in the Raft configuration"#,
+        ),
+    ] {
+        let reply = call(asked, &format!("DELETE /v1/operator/raft/peer?{query}"), "").await;
+        assert!(
+            reply.status == status && reply.text().contains(text),
+            "{query}: {}",
+            reply.text()
+        );
+    }
+    let notice = cli(asked, &format!("force-leave {}", target.name)).await;
+    assert!(
+        notice.code == 0 && notice.err.contains("is alive, so nothing was changed"),
+        "{notice:?}"
+    );
+    fails(
+        asked,
+        &format!("force-leave -prune {}", target.name),
+        "is alive",
+    )
+    .await;
+    let line = format!("operator raft remove-peer -id={}", target.name);
+    fails(asked, &line, "run `herald leave` there, or pass -force").await;
+    assert!(
+        succeeds(asked, &format!("{line} -force"))
+            .await
+            .starts_with("Removed peer with id ")
+    );
+    cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+}
+
+#[tokio::test]
+async fn health_names_the_threshold_that_a_server_misses() {
+    let cluster = TestCluster::with_slow_suspicion().await;
+    let leader = cluster.wait_for_leader().await;
+    cluster.servers[(leader + 1) % 3].signal(Signal::SIGSTOP);
+    wait_for_output(
+        &cluster.servers[leader],
+        "operator autopilot state",
+        "it has not responded",
+    )
+    .await;
+    cluster.servers[(leader + 1) % 3].signal(Signal::SIGCONT);
+    let path = "/v1/operator/autopilot/health";
+    wait_until(async || {
+        cluster.servers[leader]
+            .get(path)
+            .await
+            .is_ok_and(|it| it["FailureTolerance"] == 1)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn renamed_server_keeps_its_vote() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.servers[2].kill();
+    cluster.servers[2].add_flag("-node=s9");
+    cluster.servers[2].start();
+    cluster.wait_for_voters(&["s1", "s2", "s9"]).await;
+    register_at(&cluster.servers[2], &json!({"Name": "web"})).await;
+    succeeds(&cluster.servers[2], "status -wait").await;
+}
+
+#[tokio::test]
+async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
+    let mut cluster = TestCluster::start(5).await;
+    cluster.servers[0].kill();
+    wait_until(async || cluster.servers[1].register("web", WEB).await.is_ok()).await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    for server in &mut cluster.servers[1..] {
+        server.kill();
+    }
+    let mut forgotten = cluster.servers.swap_remove(2);
+    cluster.servers.truncate(2);
+    let entry = |it: &Server| json!({"id": node_id(it), "address": format!("{}:8300", it.ip), "non_voter": false});
+    let peers: Value = cluster.servers.iter().map(entry).collect();
+
+    let first = &mut cluster.servers[0];
+    let path = file(first, "data/raft/peers.json");
+    std::fs::write(&path, "[]").unwrap();
+    first.start();
+    first.wait_for_exit().await;
+    assert!(first.log().contains("Need at least one voter") && std::fs::exists(&path).unwrap());
+
+    // A server that waits for the other says so, and can be stopped.
+    std::fs::write(&path, peers.to_string()).unwrap();
+    first.start();
+    wait_until(async || first.log().contains("to start with the same peers.json")).await;
+    first.terminate().await;
+
+    for server in &mut cluster.servers {
+        std::fs::write(file(server, "data/raft/peers.json"), peers.to_string()).unwrap();
+        server.start();
+    }
+    wait_until(async || cluster.servers[0].register("more", WEB).await.is_ok()).await;
+    cluster.wait_for_addresses("web", &[WEB]).await;
+    cluster.wait_for_addresses("more", &[WEB]).await;
+    assert!(!std::fs::exists(path).unwrap());
+    fails(&cluster.servers[1], "leave", "this is the only voter").await;
+    forgotten.start();
+    wait_for_output(
+        &cluster.servers[1],
+        "status",
+        "s3: not in the Raft configuration",
+    )
+    .await;
+}

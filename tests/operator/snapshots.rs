@@ -1,0 +1,350 @@
+//! Saving and restoring snapshots, by hand and on a schedule.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use futures_util::future::join_all;
+use serde_json::json;
+
+use super::*;
+use crate::acl::{ROOT, acl_flag};
+use crate::support::cluster::TestCluster;
+use crate::support::load::Load;
+
+async fn serial(server: &Server) -> u32 {
+    server.query("consul SOA").await.serial().unwrap()
+}
+
+/// Saves and checks the snapshot of a cluster that has one key.
+async fn save_one_key(agent: &Server, path: &str) {
+    let saved = succeeds(agent, &format!("snapshot save {path}")).await;
+    assert!(
+        saved.starts_with("Saved and verified snapshot to index "),
+        "{saved}"
+    );
+    assert_eq!(
+        fs::metadata(path).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
+    assert!(
+        succeeds(agent, &format!("snapshot inspect {path}"))
+            .await
+            .contains("\nVersion      1\n")
+    );
+    assert!(
+        succeeds(agent, &format!("snapshot verify {path}"))
+            .await
+            .contains("Keys              1\n")
+    );
+}
+
+#[tokio::test]
+async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
+    let cluster = TestCluster::start(3).await;
+    let (client, server) = (cluster.client("c1", 9), &cluster.servers[0]);
+    register_at(&client, &json!({"Name": "before"})).await;
+    server.register("web", WEB).await.unwrap();
+    succeeds(server, "kv put a old").await;
+    let modified = server.get("/v1/kv/a").await.unwrap()[0]["ModifyIndex"].clone();
+    let path = file(&client, "a.snap");
+    save_one_key(&client, &path).await;
+
+    succeeds(server, "kv put a new").await;
+    server.register("later", WEB).await.unwrap();
+    register_at(
+        &client,
+        &json!({"Name": "after", "Meta": {"dns-failover": "dc2"}}),
+    )
+    .await;
+    succeeds(&client, "services deregister -id=before").await;
+    cluster.wait_for_addresses("before", &[]).await;
+    let old_serial = serial(server).await;
+
+    // Most of these results are the same before and after.
+    let reads = [
+        "kv/a",
+        "kv/missing",
+        "health/service/web",
+        "catalog/nodes",
+        "session/list",
+        "query",
+    ];
+    let agents = || cluster.servers.iter().chain([&client]);
+    let mut blocked = Vec::new();
+    for (agent, read) in agents().flat_map(|agent| reads.map(|read| (agent, read))) {
+        let index = call(agent, &format!("GET /v1/{read}"), "").await.index();
+        blocked.push(async move {
+            let woken = call(agent, &format!("GET /v1/{read}?index={index}&wait=5m"), "").await;
+            assert!(woken.index() > index, "{} {read}", agent.name);
+        });
+    }
+    let restore = async {
+        for agent in agents() {
+            wait_until(async || {
+                agent.metric("herald_http_blocking_queries").await == Some(reads.len() as u64)
+            })
+            .await;
+        }
+        assert_eq!(
+            succeeds(&client, &format!("snapshot restore {path}")).await,
+            "Restored snapshot\n"
+        );
+    };
+    tokio::join!(join_all(blocked), restore);
+
+    for agent in agents() {
+        assert_eq!(succeeds(agent, "kv get a").await, "old\n");
+        assert_eq!(
+            agent.get("/v1/kv/a").await.unwrap()[0]["ModifyIndex"],
+            modified
+        );
+        // The agent's services never pass through their old state.
+        let services = agent.get("/v1/catalog/services").await.unwrap();
+        assert_eq!(services, json!({"after": [], "consul": [], "web": []}));
+    }
+    cluster.wait_for_addresses("later", &[]).await;
+    // The failover policy of an agent's instance stays with it.
+    succeeds(&client, "services deregister -id=after").await;
+    wait_for_output(server, "status", "Failing over").await;
+    cluster.wait_for_same_catalog().await;
+    assert!(serial(server).await >= old_serial);
+}
+
+#[tokio::test]
+async fn restore_into_servers_with_the_same_names_keeps_their_nodes_and_raises_indexes() {
+    let mut old = TestCluster::start(1).await;
+    for number in 0..50 {
+        old.servers[0]
+            .put("/v1/kv/a", &json!(number))
+            .await
+            .unwrap();
+    }
+    let (path, index) = (
+        file(&old.servers[0], "a.snap"),
+        call(&old.servers[0], "GET /v1/kv/a", "").await.index(),
+    );
+    succeeds(&old.servers[0], &format!("snapshot save {path}")).await;
+    old.servers[0].kill();
+
+    let mut new = TestCluster::empty();
+    new.add_named("s1", 2, &["-bootstrap"]);
+    new.wait_for_addresses("consul", &[new.servers[0].ip]).await;
+    succeeds(&new.servers[0], &format!("snapshot restore {path}")).await;
+    let server = &mut new.servers[0];
+    assert_eq!(server.addresses("consul").await, [server.ip.to_string()]);
+    register_at(server, &json!({"Name": "own"})).await;
+    let restored = call(server, "GET /v1/kv/a", "").await.index();
+    assert!(restored > index);
+    server.kill();
+    server.start();
+    wait_until(async || server.put("/v1/kv/a", &json!("next")).await.is_ok()).await;
+    assert!(call(server, "GET /v1/kv/a", "").await.index() > restored);
+}
+
+#[tokio::test]
+async fn unusable_archive_is_refused_and_changes_nothing() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    let path = file(server, "a.snap");
+    succeeds(server, &format!("snapshot save {path}")).await;
+    succeeds(server, "kv put a kept").await;
+    let good = fs::read(&path).unwrap();
+    let mut altered = good.clone();
+    altered[good.len() / 2] ^= 0x10;
+    for (bytes, reason) in [
+        (Vec::new(), "failed to decompress snapshot: EOF"),
+        (vec![b'x'; 8 << 20], "gzip: invalid header"),
+        (good[..good.len() / 2].to_vec(), "unexpected EOF"),
+        (altered, "failed to read snapshot file"),
+    ] {
+        fs::write(&path, bytes).unwrap();
+        for command in ["restore", "verify", "inspect"] {
+            fails(server, &format!("snapshot {command} {path}"), reason).await;
+        }
+    }
+    assert_eq!(succeeds(server, "kv get a").await, "kept\n");
+    fails(server, "snapshot save", "Missing FILE argument").await;
+    fails(
+        server,
+        &format!("snapshot save {}", file(server, "data")),
+        "is not a regular file",
+    )
+    .await;
+    fails(
+        server,
+        "snapshot save /missing/a.snap",
+        "Error writing unverified snapshot file",
+    )
+    .await;
+    fails(
+        server,
+        "snapshot restore /missing/a.snap",
+        "Error opening snapshot file",
+    )
+    .await;
+    fails(
+        server,
+        &format!("snapshot save -datacenter=dc9 {path}"),
+        "No path to datacenter",
+    )
+    .await;
+    assert_eq!(
+        call(server, "PUT /v1/snapshot?stale", "").await.text(),
+        "stale not allowed for restore"
+    );
+}
+
+#[tokio::test]
+async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
+    let mut cluster = TestCluster::start(3).await;
+    let load = Load::start(&cluster).await;
+    let path = file(&cluster.servers[0], "a.snap");
+    // The state needs several log entries, between which a server can die.
+    for number in 0..12 {
+        let value = json!("x".repeat(400_000));
+        wait_until(async || {
+            cluster.servers[0]
+                .put(&format!("/v1/kv/large/{number}"), &value)
+                .await
+                .is_ok()
+        })
+        .await;
+    }
+    succeeds(&cluster.servers[0], "kv put a saved").await;
+    succeeds(&cluster.servers[0], &format!("snapshot save {path}")).await;
+    for kills_leader in [false, true] {
+        let leader = cluster.wait_for_leader().await;
+        let (victim, witness) = (
+            if kills_leader {
+                leader
+            } else {
+                (leader + 1) % 3
+            },
+            (leader + 2) % 3,
+        );
+        let [victim, witness] = cluster.servers.get_disjoint_mut([victim, witness]).unwrap();
+        succeeds(witness, "kv put a changed").await;
+        let index = call(witness, "GET /v1/kv/a", "").await.index();
+        let line = format!("snapshot restore {path}");
+        let kill = async {
+            wait_until(async || {
+                victim.metric("herald_restore_staged").await == Some(1)
+                    || cli(witness, "kv get a").await.out == "saved\n"
+            })
+            .await;
+            victim.kill();
+        };
+        let restore = async {
+            // A restore that loses its leader has happened completely or not at all.
+            wait_until(async || cli(witness, &line).await.code == 0).await;
+        };
+        let watch = wait_until(async || {
+            let woken = witness
+                .get(&format!("/v1/kv/a?index={index}&wait=5m"))
+                .await;
+            assert!(
+                !matches!(woken, Err(herald_client::http::RequestError::Timeout(..)))
+                    || cli(witness, "kv get a").await.out != "saved\n"
+            );
+            woken.is_ok_and(|it| it[0]["Value"] == "c2F2ZWQ=")
+        });
+        tokio::join!(kill, restore, watch);
+        victim.start();
+        load.wait_for_progress(&[0, 1, 2]).await;
+    }
+    load.finish_after_restore(&cluster).await;
+    for server in &cluster.servers {
+        assert_eq!(succeeds(server, "kv get -stale a").await, "saved\n");
+        wait_until(async || server.metric("herald_restore_staged").await == Some(0)).await;
+    }
+}
+
+#[tokio::test]
+async fn snapshots_need_a_management_token_and_the_restore_names_the_one_that_will_work() {
+    let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let server = &cluster.servers[0];
+    let path = file(server, "a.snap");
+    wait_until(async || {
+        cli(server, &format!("snapshot save -token={ROOT} {path}"))
+            .await
+            .code
+            == 0
+    })
+    .await;
+    for command in ["save", "restore"] {
+        fails(
+            server,
+            &format!("snapshot {command} {path}"),
+            "lacks permission 'acl:write'",
+        )
+        .await;
+    }
+    let created = succeeds(
+        server,
+        &format!("acl token create -token={ROOT} -policy-name=global-management -format=json"),
+    )
+    .await;
+    let created: Value = serde_json::from_str(&created).unwrap();
+    let secret = created["SecretID"].as_str().unwrap();
+    let restored = cli(server, &format!("snapshot restore -token={secret} {path}")).await;
+    assert!(
+        restored.err.contains("Use the secret of one of these") && !restored.err.contains(ROOT),
+        "{restored:?}"
+    );
+    fails(
+        server,
+        &format!("kv put -token={secret} a b"),
+        "ACL not found",
+    )
+    .await;
+    succeeds(server, &format!("kv put -token={ROOT} a b")).await;
+}
+
+#[tokio::test]
+async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
+    let flag = r#"-hcl=snapshots { dir = "backups" interval = "300ms" retain = 2 }"#;
+    let cluster = TestCluster::start_with(1, &[flag]).await;
+    let server = &cluster.servers[0];
+    let directory = file(server, "backups");
+    wait_until(async || server.log().matches("saved snapshot").count() >= 4).await;
+    let mut names = Vec::new();
+    wait_until(async || {
+        names = fs::read_dir(&directory)
+            .unwrap()
+            .map(|it| it.unwrap().path())
+            .collect();
+        names.len() == 2
+            && cli(server, &format!("snapshot verify {}", names[1].display()))
+                .await
+                .code
+                == 0
+    })
+    .await;
+    assert!(
+        server
+            .metric("herald_backup_last_success_timestamp_seconds")
+            .await
+            > Some(0)
+    );
+    wait_for_output(server, "status", "saved by s1 at 2").await;
+
+    // A file takes the directory's place.
+    wait_until(async || {
+        drop(fs::remove_dir_all(&directory));
+        fs::write(&directory, "").is_ok()
+    })
+    .await;
+    assert_eq!(
+        wait_for_output(server, "status", "; overdue; cannot save")
+            .await
+            .code,
+        2
+    );
+    assert_eq!(
+        wait_for_output(server, "doctor", "make sure that snapshots.dir is writable")
+            .await
+            .code,
+        3
+    );
+    assert!(server.metric("herald_backup_failures_total").await > Some(0));
+}

@@ -1,0 +1,89 @@
+//! A server's data directory: its size, its reserve and its format.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::*;
+use crate::support::cluster::TestCluster;
+
+#[tokio::test]
+async fn log_file_shrinks_after_compaction() {
+    let cluster = TestCluster::start_with(
+        1,
+        &["-hcl=raft_snapshot_threshold = 60 raft_trailing_logs = 1"],
+    )
+    .await;
+    let server = &cluster.servers[0];
+    let size = || {
+        let entries = fs::read_dir(file(server, "data/raft")).unwrap();
+        entries
+            .filter_map(|it| Some(it.ok()?.metadata().ok()?.len()))
+            .sum::<u64>()
+    };
+    for _ in 0..40 {
+        server
+            .put("/v1/kv/a", &json!("x".repeat(400_000)))
+            .await
+            .unwrap();
+    }
+    assert!(size() > 16_000_000, "{}", size());
+    for _ in 0..200 {
+        server.put("/v1/kv/a", &json!("x")).await.unwrap();
+    }
+    wait_until(async || size() < 4_000_000).await;
+    succeeds(server, "kv put a b").await;
+}
+
+#[tokio::test]
+async fn below_the_reserve_only_new_data_is_refused() {
+    let mut cluster = TestCluster::start(1).await;
+    let server = &mut cluster.servers[0];
+    register_at(
+        server,
+        &json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}),
+    )
+    .await;
+    succeeds(server, "kv put a b").await;
+    server.terminate().await;
+    server.add_flag("-hcl=limits { disk_reserve_bytes = 1000000000000000000 }");
+    server.start();
+    wait_for_output(server, "status", "s1: new data is rejected").await;
+    wait_until(async || cli(server, "status").await.code == 2).await;
+    wait_for_output(server, "doctor", "only the reserve is left on s1").await;
+    fails(server, "kv put c d", "limits.disk_reserve_bytes").await;
+    let path = file(server, "a.snap");
+    succeeds(server, &format!("snapshot save {path}")).await;
+    fails(
+        server,
+        &format!("snapshot restore {path}"),
+        "limits.disk_reserve_bytes",
+    )
+    .await;
+    succeeds(server, "kv delete a").await;
+    server
+        .put("/v1/agent/check/fail/service:web", &Value::Null)
+        .await
+        .unwrap();
+    cluster.wait_for_addresses("web", &[]).await;
+}
+
+#[tokio::test]
+async fn data_of_a_later_release_is_refused_with_the_version_it_needs() {
+    let mut cluster = TestCluster::start(1).await;
+    let server = &mut cluster.servers[0];
+    let path = file(server, "data/raft/format");
+    wait_until(async || {
+        fs::read_to_string(&path).is_ok_and(|it| it.contains(env!("CARGO_PKG_VERSION")))
+    })
+    .await;
+    server.kill();
+    fs::write(path, "60000 9.1.0\n").unwrap();
+    server.start();
+    server.wait_for_exit().await;
+    assert!(
+        server
+            .log()
+            .contains("has format 60000 and needs herald 9.1.0 or later")
+    );
+}
