@@ -82,7 +82,7 @@ def start(binary, work):
     """Starts and fills the cluster. Returns its running agents by name."""
     agents = {}
     for name, address in {**SERVERS, **CLIENTS}.items():
-        role = ["-server", "-bootstrap-expect=3"] if name in SERVERS else []
+        role = ["-server", "-bootstrap-expect=3", f'-hcl=snapshots {{ dir = "{work}/backups" }}'] if name in SERVERS else []
         agents[name] = Agent(binary, work, name, address, *role, f"-retry-join={SERVERS['s1']}")
     first, dying = agents["s1"], agents.pop("db-07")
     eventually("all agents are in the catalog", lambda: len(first.get("health/state/passing")) == 5)
@@ -102,6 +102,8 @@ def start(binary, work):
                 failing.append(instance(service, number, node, status, output, Tags=tags))
     for key, value in KEYS.items():
         first.put(f"kv/{key}", value)
+    query = {"Name": "stable-api", "Service": {"Service": "api", "Tags": ["!canary"]}}
+    urlopen(f"{first.url}/v1/query", json.dumps(query).encode(), timeout=30)
     session = first.put("session/create", {"Name": "nightly-report", "TTL": "1h"})["ID"]
     first.put(f"kv/shop/locks/report?acquire={session}", "s1")
     eventually("the dead agent has failed", lambda: first.get("health/state/critical"))

@@ -48,6 +48,7 @@ macro_rules! embed {
 const FILES: &[(&str, &str)] = embed!(
     "console.css" "main.js" "api.js" "dom.js" "visit.js" "widgets.js" "controls.js"
     "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js" "pages/access.js"
+    "pages/queries.js"
 );
 
 /// The pages that Consul's UI also has. In Consul's UI, their paths start with a datacenter name,

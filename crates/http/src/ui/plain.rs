@@ -92,7 +92,7 @@ impl Page {
              placeholder=\"part of a name\" aria-label=\"part of a name\"> \
              <button>show</button></form></header>\n<main>\n{services}{nodes}{members}</main>\n\
              </body>\n</html>\n",
-            index = self.state.applied(),
+            index = self.state.latest_index(),
             wanted = escape_html(&self.name_filter),
             services = self.services(),
             nodes = self.nodes(),

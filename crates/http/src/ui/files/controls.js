@@ -5,7 +5,17 @@ import { h, render } from "./dom.js";
 import { button, copy, facts, href, notify, refusal, route } from "./widgets.js";
 
 /** The pages opened by `g` followed by a letter. */
-const JUMPS = { o: "", s: "services", n: "nodes", c: "cluster", d: "dns", k: "kv", l: "sessions", h: "history" };
+const JUMPS = {
+  o: "",
+  s: "services",
+  n: "nodes",
+  c: "cluster",
+  d: "dns",
+  q: "queries",
+  k: "kv",
+  l: "sessions",
+  h: "history",
+};
 
 const FOCUSABLE = "summary, a, button";
 

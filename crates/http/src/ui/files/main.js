@@ -16,6 +16,7 @@ const PAGES = new Map([
   ["nodes", ["Nodes", "catalog"]],
   ["cluster", ["Cluster", "agent"]],
   ["dns", ["DNS", "agent"]],
+  ["queries", ["Queries", "queries"]],
   ["kv", ["Key/Value", "keys"]],
   ["sessions", ["Sessions", "keys"]],
   ["history", ["History", "overview"]],

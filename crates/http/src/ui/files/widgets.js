@@ -3,7 +3,7 @@
 import { segment, settings, token, withQuery } from "./api.js";
 import { h, render } from "./dom.js";
 
-const SIGNS = { passing: "✓", warning: "!", critical: "✕" };
+const SIGNS = { passing: "✓", warning: "!", critical: "✕", planned: "◆" };
 /** Rows drawn above and below the viewport, so that scrolling shows no gap. */
 const SPARE_ROWS = 20;
 /** The accessor ID of requests without a token. */
@@ -106,6 +106,13 @@ export async function copy(text) {
   notify("Copied.");
 }
 
+/** Offers `content`, a blob or its part, as a file. */
+export function download(name, content) {
+  const address = URL.createObjectURL(new Blob([content]));
+  Object.assign(document.createElement("a"), { href: address, download: name }).click();
+  URL.revokeObjectURL(address);
+}
+
 export const button = (text, onclick, attributes = {}) => h("button", { type: "button", onclick, ...attributes }, text);
 
 /** Shows text with a copy button. */
@@ -142,6 +149,9 @@ export const facts = (pairs) =>
     pairs.filter(([, value]) => value || value === 0).map(([term, value]) => [h("dt", term), h("dd", value)]),
   );
 
+/** Lists metadata as `key=value` strings. */
+export const pairs = (meta) => Object.entries(meta ?? {}).map((pair) => pair.join("="));
+
 /** Shows metadata. Only HTTP(S) URLs become links. */
 export const metadata = (pairs) =>
   joined(
@@ -153,8 +163,31 @@ export const metadata = (pairs) =>
       ]),
   );
 
+/** The column headings of each kind of list. */
+const HEADINGS = {
+  services: ["Service", "State", "Instances", "Since", "Reason, or tags"],
+  causes: ["Status", "Affects", "Cause", "Since", "Services"],
+  nodes: ["Node", "State", "Address", "Instances", "Since, or RTT", "Reason, or metadata"],
+  instances: ["Instance", "Status", "Node or service", "Address", "DNS", "Since", "Reason, or tags"],
+  changes: ["Time", "Change", "From → to", "Output"],
+  servers: ["Server", "Health", "Role", "Address", "Trails leader by", "Version"],
+  answers: ["Client", "Status", "Answer", "Notes"],
+  reports: ["Name", "Status", "Node", "Since", "Reason"],
+  objects: ["Name", "ID", "Details"],
+  queries: ["Query", "Service", "Details"],
+};
+
+// A screen reader would read the headings only once, far from the rows, which make sense without them.
+const headings = (kind) =>
+  HEADINGS[kind] &&
+  h(
+    `div.head.of-${kind}`,
+    { key: "head", "aria-hidden": "true" },
+    HEADINGS[kind].map((it) => h("span", it)),
+  );
+
 /** Makes a list of rows; `kind` is its CSS class. */
-export const rows = (kind, items) => items.length > 0 && h(`ul.rows.${kind}`, items);
+export const rows = (kind, items) => items.length > 0 && [headings(kind), h(`ul.rows.${kind}`, items)];
 
 /** Draws only the rows near the viewport. Rows must be of equal height. Use once per page. */
 export function longRows(kind, items, draw) {
@@ -169,7 +202,7 @@ export function longRows(kind, items, draw) {
     paddingTop: `${first * height}px`,
     paddingBottom: `${(items.length - first - drawn.length) * height}px`,
   };
-  return h(`ul.rows.long.${kind}`, { key: "long", style }, drawn.map(draw));
+  return [headings(kind), h(`ul.rows.long.${kind}`, { key: "long", style }, drawn.map(draw))];
 }
 
 /** Makes a list of the first 100 rows, with a button for more. */
@@ -222,27 +255,34 @@ export const contains = (wanted = "", ...texts) =>
   texts.some((text) => text?.toLowerCase().includes(wanted.toLowerCase()));
 
 /** Draws a service's row. */
-export function serviceRow({ Name, Status, Up, All, Since, Output, Count, Tags = [] }) {
-  const word = { critical: "down", warning: "degraded", passing: "well" }[Status];
+export function serviceRow({ Name, Status, Up, All, Since, Output, Count, Maintenance, Meta, Tags = [] }) {
+  const status = Maintenance > 0 && Maintenance === All - Up ? "planned" : Status;
+  const word = { critical: "down", warning: "degraded", passing: "well", planned: "maintenance" }[status];
   return h(
-    `li.is-${Status}`,
+    `li.is-${status}`,
     { key: Name },
     h("span.name", link("services", Name)),
-    mark(Status, word),
+    mark(status, word),
     h("span", `${Up} of ${All} up`),
     since(Since),
-    h("span.why", Output ? [Count > 1 && `${Count} × `, h("code", Output)] : Tags.join(", ")),
+    h("span.why", Meta ? h("code", Meta) : Output ? [Count > 1 && `${Count} × `, h("code", Output)] : Tags.join(", ")),
   );
 }
 
-/** Draws a node's row. A passing node also shows `more`. */
-export function nodeRow({ Name, Address, Status, HasAgent, Up, All, Since, Output, Meta }, more) {
-  const word = Status === "passing" ? (HasAgent ? "alive" : "no agent") : Status;
+/** Returns the status of a node, which is a warning if only its instances are down. */
+export const statusOfNode = ({ Status, Maintenance, Up, All }) =>
+  Maintenance ? "planned" : Status === "passing" && Up < All ? "warning" : Status;
+
+/** Draws a node's row. A passing node also shows `more`, and a server its `role`. */
+export function nodeRow(node, more, role) {
+  const { Name, Address, Status, HasAgent, Up, All, Since, Output, Meta } = node;
+  const status = statusOfNode(node);
+  const healthy = Up < All ? `${All - Up} down` : HasAgent ? "alive" : "no agent";
   return h(
-    `li.is-${Status}`,
+    `li.is-${status}`,
     { key: Name },
-    h("span.name", link("nodes", Name)),
-    mark(Status, word),
+    h("span.name", link("nodes", Name), role && h("small.dim", ` ${role}`)),
+    mark(status, node.Maintenance ? "maintenance" : Status === "passing" ? healthy : Status),
     h("span", Address),
     h("span", `${Up} of ${All} up`),
     Status === "passing" ? h("span.dim", more) : since(Since),
@@ -255,7 +295,7 @@ const authorOf = (id) => h("span.dim", " by ", link("tokens", id, id === ANONYMO
 
 /** Draws a history entry, linked to its service, or else to its node. */
 export function changeRow({ ID, Time, Kind, Text, Service, Node, From, To, Output, Author }) {
-  const status = { failed: "critical", doubted: "warning", maintenance: "warning", alive: "passing" }[To] ?? To;
+  const status = { failed: "critical", doubted: "warning", maintenance: "planned", alive: "passing" }[To] ?? To;
   const isMove = Kind !== "leadership" || From;
   return h(
     "li",

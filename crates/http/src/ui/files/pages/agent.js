@@ -1,12 +1,15 @@
 // The cluster and DNS pages, with this agent's metrics. Nothing here needs a leader.
 
 import { dig, herald, nameOf, operand, send, withQuery } from "../api.js";
+import { attempt } from "../controls.js";
 import { h } from "../dom.js";
 import { SAMPLE_SECONDS } from "../visit.js";
 import {
+  age,
   button,
   choice,
   copyable,
+  download,
   facts,
   field,
   firstLine,
@@ -33,6 +36,7 @@ export function clusterPage(visit) {
   const members = visit.every(2 * SAMPLE_SECONDS, "agent/members");
   const agent = visit.every(2 * SAMPLE_SECONDS, "agent/self");
   const datacenters = visit.every(60, "coordinate/datacenters");
+  const summary = visit.every(2 * SAMPLE_SECONDS, "operator/summary");
   const metrics = readMetrics(visit);
   const log = logOf(visit);
 
@@ -47,6 +51,7 @@ export function clusterPage(visit) {
           name,
           known.find((it) => it.Name === name),
           overview.value,
+          summary.value?.Health?.Servers.find((it) => it.Name === name),
         ),
       ),
     );
@@ -64,7 +69,8 @@ export function clusterPage(visit) {
     ...quorum(overview.value),
     body: [
       overview.value === undefined && shown(overview),
-      section("Servers", shown(members, servers)),
+      section("Servers", shown(members, servers), summary.value && operations(summary.value)),
+      section("Backups", shown(summary, backups)),
       section("Clients", shown(members, clients)),
       section("This agent", shown(agent, own), log()),
     ],
@@ -83,7 +89,56 @@ function quorum(overview) {
   return { title: `${Alive} of ${All} servers vote: ${outlook}`, status };
 }
 
-function serverRow(Name, member, overview) {
+/** Shows autopilot's verdict, the progress of an upgrade, and servers that need attention. */
+function operations({ Health, Upgrade, Servers }) {
+  const problem = (names, text) => names?.length > 0 && h("span.problem", `${names.join(", ")}: ${text}`);
+  const flagged = (flag) => Servers.filter((it) => it[flag]).map((it) => it.Name);
+  return facts([
+    [
+      "Autopilot",
+      Health &&
+        `${Health.Healthy ? "all servers are healthy" : "a server is unhealthy"}; ${Health.FailureTolerance || "none"} may fail`,
+    ],
+    [
+      "Rollback",
+      Upgrade &&
+        (Upgrade.CanGoBack
+          ? ["possible until ", copyable(herald("operator upgrade finalize"))]
+          : `not possible, the data needs herald ${Upgrade.Release} or later`),
+    ],
+    ["Disk full", problem(flagged("DiskLow"), "new data is rejected")],
+    ["Outside", problem(flagged("Outside"), "in no Raft configuration")],
+    ["Removed", problem(Health?.Removed, "dead, and no longer a voter")],
+  ]);
+}
+
+function backups({ Servers }) {
+  const schedules = Servers.filter((it) => it.Backup).map(
+    ({ Name, Backup: { LastSuccess, Interval, Overdue, Error } }) => [
+      Name,
+      h(
+        Overdue || Error ? "span.problem" : "span",
+        joined([LastSuccess ? `saved ${age(LastSuccess)} ago` : "none saved yet", `every ${Interval}`, Error], "; "),
+      ),
+    ],
+  );
+  const save = async () => {
+    const response = await send("snapshot");
+    download(`herald-${response.headers.get("X-Consul-Index")}.snap`, await response.blob());
+  };
+  return [
+    schedules.length
+      ? facts(schedules)
+      : h("p", "No server saves snapshots on a schedule. To start, set ", h("code", "snapshots.dir"), "."),
+    h(
+      "p",
+      button("Download a snapshot", () => attempt(save)),
+      h("span.dim", " It holds every token and key."),
+    ),
+  ];
+}
+
+function serverRow(Name, member, overview, health) {
   const voter = overview?.Servers.find((it) => it.Name === Name);
   const address = voter?.Address ?? `${member.Addr}:${member.Tags.port}`;
   // The overview is newer than the list of members.
@@ -97,10 +152,14 @@ function serverRow(Name, member, overview) {
     "li",
     { key: Name },
     h("span.name", link("nodes", Name)),
-    mark(state === "alive" ? "passing" : voter ? "critical" : "warning", state),
+    state === "alive" && health?.Problem
+      ? mark("warning", "unhealthy")
+      : mark(state === "alive" ? "passing" : voter ? "critical" : "warning", state),
     h("span", role),
     h("span", address),
+    h("span", health && !health.Leader && several(health.Lag, "commit")),
     h("span.dim", member && versionOf(member)),
+    state === "alive" && health?.Problem && h("span.whole", `Unhealthy, because ${health.Problem}.`),
     voter && state !== "alive" && h("span.whole", advice),
   );
 }

@@ -1,7 +1,7 @@
 // The service and node pages, with their instances and checks.
 //
-// An agent reverts changes that others make to its node's entries. So the console
-// writes only to the node of its own agent, and to nodes that have none.
+// An agent reverts changes that others make to its node's entries. The exceptions are a removal for good
+// and maintenance in the catalog, which is therefore all that the console offers for the nodes of other agents.
 
 import { curl, dig, herald, nameOf, operand, put, segment, settings, shell, withQuery } from "../api.js";
 import { ask, done, writeButton } from "../controls.js";
@@ -21,6 +21,7 @@ import {
   mark,
   metadata,
   nodeRow,
+  pairs,
   remembered,
   rows,
   section,
@@ -29,6 +30,7 @@ import {
   shown,
   since,
   someRows,
+  statusOfNode,
 } from "../widgets.js";
 import { answerRows, roundTrip, ttlOf, versionOf } from "./agent.js";
 
@@ -182,12 +184,9 @@ const LEFT = 3;
 
 const selectNodes = remembered((nodes, { find, show }) =>
   nodes
-    .filter((it) => show !== "troubled" || it.Status !== "passing" || it.Up < it.All)
-    .filter(
-      (it) =>
-        !find || contains(find, it.Name, it.Address, ...Object.entries(it.Meta ?? {}).map((pair) => pair.join("="))),
-    )
-    .sort((a, b) => rank(a) - rank(b)),
+    .filter((it) => show !== "troubled" || statusOfNode(it) !== "passing")
+    .filter((it) => !find || contains(find, it.Name, it.Address, ...pairs(it.Meta)))
+    .sort((a, b) => STATUSES.indexOf(statusOfNode(a)) - STATUSES.indexOf(statusOfNode(b))),
 );
 
 const byNode = remembered((coordinates) => new Map(coordinates?.map(({ Node, Coord }) => [Node, Coord])));
@@ -199,8 +198,13 @@ function allNodes(visit) {
   const agent = visit.once("agent/self");
   const coordinates = visit.every(60, "coordinate/nodes");
   const members = visit.along(() => showsLeft() && !visit.isForeign && "agent/members");
+  const raft = visit.every(10, "operator/raft/configuration");
 
-  const row = (node) => nodeRow(node, roundTrip(agent.value?.Coord, byNode(coordinates.value ?? null).get(node.Name)));
+  const row = (node) => {
+    const server = raft.value?.Servers?.find((it) => it.Node === node.Name);
+    const time = roundTrip(agent.value?.Coord, byNode(coordinates.value ?? null).get(node.Name));
+    return nodeRow(node, time, server && (server.Leader ? "leader" : "server"));
+  };
   const left = (all) => {
     const gone = all.filter(({ Status, Name, Addr }) => Status === LEFT && contains(visit.query.find, Name, Addr));
     const draw = ({ Name, Addr }) => h("li", { key: Name }, h("span.name", Name), h("span", "left"), h("span", Addr));
@@ -286,7 +290,7 @@ function oneNode(visit) {
   });
 }
 
-const STATUSES = ["critical", "warning", "passing"];
+const STATUSES = ["critical", "warning", "planned", "passing"];
 
 const isMaintenance = ({ CheckID }) => /^_(node_maintenance$|service_(maintenance|drain):)/.test(CheckID);
 const reason = (check) => (isMaintenance(check) ? `in maintenance: ${check.Notes}` : check.Output);
@@ -315,7 +319,7 @@ const checkRows = (checks) =>
       return h(
         "li",
         { key: check.CheckID },
-        mark(check.Status),
+        isMaintenance(check) ? mark("planned") : mark(check.Status),
         h("span.text", check.Name || check.CheckID, " ", h("span.dim", how.filter(Boolean).join(" · "))),
         check.Output && h("pre", check.Output),
       );
@@ -330,7 +334,7 @@ const checkRows = (checks) =>
 function instanceRow(visit, agent, instance, { other, report = undefined, time }) {
   const { Node, Service, Checks } = instance;
   const fault = worst(Checks);
-  const status = fault?.Status ?? "passing";
+  const status = fault && isMaintenance(fault) ? "planned" : (fault?.Status ?? "passing");
   const address = hostPort(Service.Address || Node.Address, Service.Port);
   const key = JSON.stringify([Node.Node, Service.ID]);
   visit.opened ??= new Set();
@@ -346,7 +350,7 @@ function instanceRow(visit, agent, instance, { other, report = undefined, time }
   const summary = h(
     "summary",
     h("span.name", Service.ID),
-    mark(status),
+    mark(status, status === "planned" ? "maintenance" : status),
     h("span", other.children),
     h("span", address),
     h("span", report && (report.Included ? "in DNS" : "not in DNS")),
@@ -378,10 +382,14 @@ function instanceRow(visit, agent, instance, { other, report = undefined, time }
 function actions(visit, agent, { Node, Service = undefined, Checks }) {
   const held = Checks.find((check) => isMaintenance(check) && check.ServiceID === (Service?.ID ?? ""));
   const name = Service?.ID ?? Node.Node;
+  const isInCatalog = held?.Name === CATALOG_MAINTENANCE;
+  const inCatalog = (!held || isInCatalog) && catalogMaintenance(visit, { Node, Service }, held);
   if (!Checks.some((check) => check.CheckID === "serfHealth")) {
     return h(
       "p",
       "No agent runs on this node. ",
+      inCatalog,
+      " ",
       writeButton(`Deregister ${name}`, () => remove(visit, { Node, Service, Checks })),
     );
   }
@@ -391,8 +399,26 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
     const maintain = isDrained
       ? shell("herald", "services", "drain", there, "-undo", operand(name))
       : shell("herald", "maint", there, held ? "-disable" : "-enable", Service && `-service=${name}`);
+    const isRemovable = Service && Service.ID !== "consul";
     return [
-      h("p", `Only the agent of ${Node.Node} can change this for good. Ask it, if it takes HTTP at this address:`),
+      h(
+        "p.buttons",
+        inCatalog,
+        isRemovable && writeButton(`Remove ${name} for good`, () => removeGhost(visit, Node.Node, name)),
+      ),
+      h(
+        "p",
+        `A drain, and maintenance that the agent of ${Node.Node} keeps itself, need that agent. If it takes HTTP at this address, use `,
+        h(
+          "a",
+          {
+            href: `${location.protocol}//${hostPort(Node.Address, 8500)}/ui/${href("nodes", Node.Node)}`,
+            rel: "noreferrer",
+          },
+          "its console",
+        ),
+        ", or:",
+      ),
       h("p", copyable(maintain)),
       Service && h("p", copyable(shell("herald", "services", "deregister", there, `-id=${name}`))),
     ];
@@ -409,6 +435,13 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
     if (text === null) return;
     await maintain(true, text);
     done(`${name} is out of service.`, () => maintain(false));
+  };
+  const drain = async () => {
+    const text = "This instance leaves the answers until you end that, or until it is registered again.";
+    if ((await ask(`Drain ${name}`, text)) === null) return;
+    const set = (enable) => put(withQuery(`agent/service/drain/${segment(name)}`, { enable: `${enable}` }));
+    await set(true);
+    done(`${name} is drained.`, () => set(false));
   };
   const end = async () => {
     if (
@@ -429,9 +462,43 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
   };
   return h(
     "p.buttons",
-    held ? writeButton(`Put ${name} back into service`, end) : writeButton(`Take ${name} out of service`, begin),
+    isInCatalog
+      ? inCatalog
+      : held
+        ? writeButton(`Put ${name} back into service`, end)
+        : writeButton(`Take ${name} out of service`, begin),
+    Service && !held && writeButton(`Drain ${name}`, drain),
     Service && writeButton(`Deregister ${name}`, deregister),
   );
+}
+
+/** The name of a maintenance check that herald's agents leave in the catalog, although it is not theirs. */
+const CATALOG_MAINTENANCE = "Catalog Maintenance Mode";
+
+/** Makes the button that starts maintenance in the catalog, or ends that of the check `held`. */
+function catalogMaintenance(visit, { Node: { Node, Address }, Service }, held) {
+  const [name, CheckID] = Service ? [Service.ID, `_service_maintenance:${Service.ID}`] : [Node, "_node_maintenance"];
+  const check = { CheckID, Name: CATALOG_MAINTENANCE, ServiceID: Service?.ID, Status: "critical" };
+  const begin = (Notes) =>
+    put(visit.here("catalog/register"), { Node, Address, SkipNodeUpdate: true, Check: { ...check, Notes } });
+  const end = () => put(visit.here("catalog/deregister"), { Node, CheckID });
+  const verb = held ? `Put ${name} back into service` : `Take ${name} out of service`;
+  return writeButton(verb, async () => {
+    const what = Service ? "this instance" : "all instances on this node";
+    const text = `The servers leave ${what} out of the answers until you end that here. An agent that runs Consul ends it within minutes.`;
+    const reason = await (held ? ask(verb, "The checks decide again.") : ask(verb, text, { label: "Reason" }));
+    if (reason === null) return;
+    await (held ? end() : begin(reason));
+    done(`${name} is ${held ? "back in" : "out of"} service.`, held ? () => begin(held.Notes) : end);
+  });
+}
+
+/** Removes an instance of another agent, which may be gone. */
+async function removeGhost(visit, node, id) {
+  const text = `The servers remove this instance, and the agent of ${node} does not bring it back. It stays away until it is registered anew.`;
+  if ((await ask(`Remove ${id} for good`, text)) === null) return;
+  await put(visit.here(withQuery(`catalog/remove/${segment(id)}`, { node })));
+  done(`${id} is removed.`);
 }
 
 /** Removes from the catalog an entry that no agent owns. */

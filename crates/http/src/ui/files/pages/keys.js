@@ -23,6 +23,7 @@ import {
   contains,
   copy,
   copyable,
+  download,
   facts,
   field,
   href,
@@ -68,13 +69,12 @@ export function kvPage(visit) {
       ),
     );
   const list = (all) => longRows("names", select(all, folder, visit.query.find ?? ""), row) || h("p", "No keys.");
-  const create = async () => {
-    const name = await ask("Name the new key", "Slashes make folders. Nothing is written until you save.", {
-      label: "Key",
-      value: folder,
-      required: true,
-    });
-    if (name !== null) location.hash = href("kv", name.replace(/^\/+|\/+$/g, ""));
+  // The draft of a new key belongs to the folder's page, and has a name.
+  const create = () => {
+    if (!drafts.has(href("kv", folder))) drafts.set(href("kv", folder), { name: folder, text: "", isChanged: false });
+    location.hash = href("kv", folder);
+    visit.redraw();
+    requestAnimationFrame(() => /** @type {HTMLElement} */ (document.querySelector(".value input"))?.focus());
   };
   return () => ({
     title: visit.name || "Key/Value",
@@ -87,6 +87,7 @@ export function kvPage(visit) {
           { key: "value" },
           shown(entry, (found) => keyView(visit, key, found?.[0])),
         ),
+      !key && drafts.has(href("kv", folder)) && h("div.value", { key: "new" }, editor(visit, folder)),
       h(
         "div.folder",
         { key: "folder" },
@@ -132,6 +133,7 @@ function keyView(visit, key, entry) {
     h(
       "p.buttons",
       text !== null && [writeButton("Edit", edit), button("Copy value", () => copy(text))],
+      button("Download value", () => download(key.split("/").pop(), bytesOf(entry.Value))),
       writeButton("Delete", remove),
     ),
     facts([
@@ -163,33 +165,61 @@ function formatted(text) {
   return [/^(---|[\w.-]+:( |$))/m.test(text) ? "YAML" : "Text", text];
 }
 
-function editor(visit, key, entry) {
-  const page = href("kv", key);
+/** Returns why `text` is not JSON, if it starts as JSON does. */
+function jsonError(text) {
+  // A section of an INI or TOML file starts with a bracket too.
+  if (!/^\s*[{[]/.test(text) || /^\s*\[+[a-z][\w. "-]*\]+\s*$/im.test(text.split("\n")[0])) return "";
+  try {
+    JSON.parse(text);
+    return "";
+  } catch (error) {
+    return error.message;
+  }
+}
+
+/** Edits the key at `path`, or a new one if that is a folder. */
+function editor(visit, path, entry = undefined) {
+  const page = href("kv", path);
   const draft = drafts.get(page);
+  const isNew = "name" in draft;
   const close = () => {
     drafts.delete(page);
     visit.redraw();
   };
   const saveOver = (base) => async () => {
-    const typed = draft.text;
+    const [typed, key] = [draft.text, isNew ? draft.name.replace(/^\/+/, "") : path];
+    if (!/[^/]$/.test(key)) throw new Error("Give the key a name that does not end with a slash.");
+    const error = jsonError(typed);
+    if (error && (await ask("Save anyway", `This looks like JSON, but is not valid: ${error}`)) === null) return;
     // A text area converts all line endings to LF.
     const text = textOf(base?.Value)?.includes("\r\n") ? typed.replace(/\r?\n/g, "\r\n") : typed;
     const [saved] = await transact(visit, [
       write(key, { Value: valueOf(text), Flags: base?.Flags }, base?.ModifyIndex ?? 0),
     ]);
     // The write may be slow. Keep any text typed meanwhile as a draft.
-    if (draft.text === typed) close();
-    else draft.base = { ...saved, Value: valueOf(text) };
+    close();
+    if (draft.text !== typed)
+      drafts.set(href("kv", key), { base: { ...saved, Value: valueOf(text) }, text: draft.text, isChanged: true });
+    if (isNew && !visit.ended.aborted) location.hash = href("kv", key);
     done(`Saved ${key}.`, () => transact(visit, [base ? write(key, base, saved.ModifyIndex) : erase(saved)]));
   };
   const oninput = ({ target }) => Object.assign(draft, { text: target.value, isChanged: true });
   const isOvertaken = entry?.ModifyIndex !== draft.base?.ModifyIndex;
+  const rename = ({ target }) => (draft.name = target.value);
   return [
+    isNew &&
+      h(
+        "label",
+        { key: "name" },
+        "Key, in which slashes make folders",
+        h("input", { value: draft.name, autocomplete: "off", oninput: rename }),
+      ),
     h("label", "Your value", h("textarea", { rows: 14, spellcheck: "false", value: draft.text, oninput })),
     h("p.dim", "The servers keep it. Programs that watch this key see it at once."),
     h(
       "p.buttons",
-      !isOvertaken && writeButton(`Save ${key}`, saveOver(draft.base)),
+      // The button stays after a conflict, or a click that was meant for it would discard the draft.
+      button(`Save ${isNew ? "the new key" : path}`, () => attempt(saveOver(draft.base)), { disabled: isOvertaken }),
       button("Discard", close, { key: "discard" }),
     ),
     isOvertaken &&
@@ -250,18 +280,13 @@ function folderButtons(visit, folder) {
   const read = async (how, prefix = folder) => (await get(visit.here(`kv/${segment(prefix)}?${how}`))).value ?? [];
   const everywhere = "The servers keep that; programs that watch these keys see it at once.";
 
-  const download = async () => {
+  const exportKeys = async () => {
     const entries = (await read("recurse&stale")).map(({ Key, Flags, Value }) => ({
       key: Key,
       flags: Flags,
       value: Value ?? "",
     }));
-    const address = URL.createObjectURL(new Blob([stringify(entries, "\t")]));
-    Object.assign(document.createElement("a"), {
-      href: address,
-      download: `${folder.slice(0, -1) || "keys"}.json`,
-    }).click();
-    URL.revokeObjectURL(address);
+    download(`${folder.slice(0, -1) || "keys"}.json`, stringify(entries, "\t"));
   };
   const upload = async () => {
     const text = "The file is one of Download or `herald kv export`. Its keys get the names that they have in it.";
@@ -314,7 +339,7 @@ function folderButtons(visit, folder) {
   };
   return h(
     "p.buttons",
-    button("Download", () => attempt(download)),
+    button("Download", () => attempt(exportKeys)),
     writeButton("Upload", upload),
     folder && [
       writeButton("Copy", transfer("Copy")),

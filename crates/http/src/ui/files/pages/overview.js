@@ -16,6 +16,7 @@ import {
   longRows,
   mark,
   nodeRow,
+  pairs,
   rows,
   section,
   serviceRow,
@@ -28,13 +29,40 @@ import {
 export function overviewPage(visit) {
   // Without a leader the index never changes, so poll for server changes.
   const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 55 : 3));
+  const activity = visit.every(60, () => !visit.isForeign && "agent/activity");
   return () => ({
     title: overview.value?.Headline ?? "Overview",
-    status: overview.value?.Status,
+    status: overview.value && (isPlanned(overview.value) ? "planned" : overview.value.Status),
     below: overview.value && summary(overview.value),
-    body: shown(overview, body),
+    body: [shown(overview, body), activity.value?.length > 0 && lastHour(activity.value)],
     command: herald("status"),
   });
+}
+
+/** Whether maintenance is all that is wrong. */
+const isPlanned = ({ Voters, Leader, Causes, CauseCount }) =>
+  Leader &&
+  Voters.Alive === Voters.All &&
+  CauseCount > 0 &&
+  Causes.filter((it) => it.Maintenance).length === CauseCount;
+
+const MINUTES = 60;
+
+/** Charts the agent's DNS queries and the catalog's changes, with one bar for each minute. */
+function lastHour(minutes) {
+  const chart = (name, noun) => {
+    const counts = [...Array(MINUTES - minutes.length).fill(0), ...minutes.map((it) => it[name] ?? 0)];
+    const [total, peak] = [counts.reduce((a, b) => a + b), Math.max(...counts)];
+    const text = `${noun}: ${grouped(total)}, at most ${grouped(peak)} a minute`;
+    const bar = (count) => h("span", { style: { height: `${Math.ceil((100 * count) / (peak || 1))}%` } });
+    return h("figure", h("div.chart", { "aria-hidden": "true" }, counts.map(bar)), h("figcaption", text));
+  };
+  // A client agent has no history.
+  const hasChanges = minutes.some((it) => "Changes" in it);
+  return section(
+    "Last hour",
+    h("div.charts", chart("Queries", "DNS queries to this agent"), hasChanges && chart("Changes", "Changes")),
+  );
 }
 
 const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
@@ -52,20 +80,31 @@ const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
     " · ",
   );
 
-function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, FailingOver, Recent, Hidden }) {
+function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Recent, Hidden }) {
   const more = (listed, all, text) => all > listed && h("p", link("services", "", `${all - listed} more ${text}`));
-  const services = (title, all, status) => {
-    const listed = Troubled.filter(({ Status }) => Status === status);
-    return (
-      all > 0 &&
-      section(`${title} · ${all}`, rows("services", listed.map(serviceRow)), more(listed.length, all, "services"))
+  const down = Troubled.filter(({ Status }) => Status === "critical");
+  // The row of a service that is down has its reason, so a cause is listed only if it adds something.
+  const rowOf = ({ Text }, { Name }) => Troubled.find((it) => it.Name === Name && isMaskedAs(it.Output, Text));
+  const others = Causes.map((cause) => {
+    const rest = cause.Services.filter((it) => rowOf(cause, it)?.Status !== "critical");
+    const Instances = cause.Services.reduce(
+      (left, it) => (rest.includes(it) ? left : left - it.Instances),
+      cause.Instances,
     );
-  };
+    // The row of a service keeps the address of a single instance.
+    const exact = Instances === 1 && rest.length === 1 && rowOf(cause, rest[0])?.Output;
+    return { ...cause, Services: rest, Instances, Text: exact || cause.Text };
+  }).filter((it) => it.Instances > 0 || it.Node);
   const hello = curl("agent/service/register", "-X", "PUT", "-d", '{"Name": "hello", "Port": 8080}');
   return [
     Hidden > 0 && h("p.problem", `Your token may not read ${several(Hidden, "row")} of this page.`),
     Empty && section("Register a service", h("p", "This page changes the moment you run:"), h("p", copyable(hello))),
-    services("Down", Services.Down, "critical"),
+    Services.Down > 0 &&
+      section(
+        `Down · ${Services.Down}`,
+        rows("services", down.map(serviceRow)),
+        more(down.length, Services.Down, "services"),
+      ),
     FailingOver &&
       section(
         "Failing over",
@@ -76,24 +115,29 @@ function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, Failin
           ),
         ),
       ),
-    CauseCount > 0 &&
+    (others.length > 0 || CauseCount > Causes.length) &&
       section(
-        `Why · ${several(CauseCount, "cause")} for ${several(Instances.Troubled, "instance")}`,
-        rows("causes", Causes.map(causeRow)),
+        Services.Degraded > 0 ? `Degraded · ${Services.Degraded}` : "Other problems",
+        rows("causes", others.map(causeRow)),
         more(Causes.length, CauseCount, "causes"),
       ),
-    services("Degraded", Services.Degraded, "warning"),
     Recent.length > 0 &&
       section("Just now", rows("changes", Recent.map(changeRow)), h("p", link("history", "", "The whole history"))),
   ];
 }
 
-function causeRow({ Node, Text, Status, Instances, Since, Services, More }) {
+/** Returns whether `masked` is `text`, with `…` for its addresses. */
+function isMaskedAs(text = "", masked) {
+  const [words, patterns] = [text.split(" "), masked.split(" ")];
+  return words.length === patterns.length && patterns.every((it, place) => it.includes("…") || it === words[place]);
+}
+
+function causeRow({ Node, Text, Status, Maintenance, Instances, Since, Services, More }) {
   const named = Services.map(({ Name, Instances: count }) => [link("services", Name), count > 1 && ` (${count})`]);
   return h(
     "li",
     { key: Status + Text },
-    mark(Status),
+    Maintenance ? mark("planned", "maintenance") : mark(Status),
     h("span", several(Instances, "instance")),
     h("span.why", h("code", Node ? link("nodes", Node, Text) : Text)),
     since(Since),
@@ -167,13 +211,14 @@ const RESULTS_MAX = 20;
 /** Shorter searches are not sent to the servers: they would match nearly everything. */
 const CHARACTERS_MIN = 3;
 
-/** Searches pages, services, tags, nodes, addresses, failing checks' output, and keys. */
+/** Searches pages, services, tags, metadata, nodes, addresses, failing checks' output, and keys. */
 export function searchPage(visit, menu) {
   const wanted = () => visit.query.q?.trim() ?? "";
   const isLong = () => wanted().length >= CHARACTERS_MIN;
   const isAddress = () => /^(\d+\.){2}[\d.]*$|^[\da-f]*:[\da-f:]+$/i.test(wanted());
   const services = visit.follow("internal/ui/overview/services");
   const nodes = visit.along("internal/ui/overview/nodes");
+  const withMeta = visit.every(60, () => isLong() && withQuery("internal/ui/overview/services", { meta: wanted() }));
   const keys = visit.every(60, () => isLong() && "kv/?keys");
   const atAddress = visit.every(60, () => {
     const filter = ["Service", "Node"].map((owner) => `${owner}.Address contains "${wanted()}"`).join(" or ");
@@ -229,11 +274,12 @@ export function searchPage(visit, menu) {
     const pages = { path: "menu", value: menu() };
     const body = wanted() && [
       results("Services", "services", services, findServices, serviceRow),
+      results("Service metadata", "services", withMeta, (all) => all.filter((it) => it.Meta), serviceRow),
       results(
         "Nodes",
         "nodes",
         nodes,
-        (all) => exactFirst(all.filter(({ Name, Address }) => contains(wanted(), Name, Address))),
+        (all) => exactFirst(all.filter(({ Name, Address, Meta }) => contains(wanted(), Name, Address, ...pairs(Meta)))),
         nodeRow,
       ),
       results("Failing checks", "reports", checks, (all) => all, checkRow),
@@ -258,7 +304,7 @@ export function searchPage(visit, menu) {
     }
     const hint = wanted()
       ? "Nothing has this text."
-      : "Type a service, tag, node, address, output of a check, key or page.";
+      : "Type a service, tag, metadata, node, address, output of a check, key or page.";
     return {
       title: "Search",
       body: body && body.some(Boolean) ? body : h("p", hint),
