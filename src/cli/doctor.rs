@@ -18,7 +18,7 @@ use super::{Exit, block_on, print};
 /// How long this host's resolver may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks what goes wrong in practice, and prints the cure for each fault: the ports between the agent
+/// Checks what goes wrong in practice, and prints the fix for each fault: the ports between the agent
 /// and the others over UDP and TCP, the number and health of voters, clocks, disk space, the age of the
 /// backup, file descriptors, the time of an fsync, certificates, and whether this host's resolver reaches
 /// herald's domain. Run it on each host.
@@ -44,7 +44,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let mut rows = Vec::new();
     for it in &findings {
         rows.push(row![it.status, it.check, it.text]);
-        rows.extend((!it.cure.is_empty()).then(|| row!["", "", format!("Fix: {}", it.cure)]));
+        rows.extend((!it.fix.is_empty()).then(|| row!["", "", format!("Fix: {}", it.fix)]));
     }
     print(&match options.format {
         Format::Text => table(&rows),

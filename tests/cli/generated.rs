@@ -62,7 +62,10 @@ async fn fish_completes_single_dash_flags() {
     let script = herald(&["completion", "fish"]).await.out;
     let completion_call =
         script + "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";
-    let finished = finish(command("fish".as_ref(), &["-c", &completion_call])).await;
+    // The script is longer than one argument may be.
+    let directory = Directory::new();
+    let path = directory.write("complete.fish", &completion_call);
+    let finished = finish(command("fish".as_ref(), &[path.to_str().unwrap()])).await;
     finished.assert_output(
         0,
         "-wan\tList the servers of all datacenters\nnodes\tLists the nodes of a datacenter\n",

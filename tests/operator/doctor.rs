@@ -17,7 +17,7 @@ async fn wait_for_finding(agent: &Server, (check, status): (&str, &str), text: &
     wait_until(async || {
         let findings = agent.get("/v1/agent/diagnosis").await.unwrap_or(json!([]));
         findings.as_array().unwrap().iter().any(|it| {
-            assert_eq!(it["Status"] == "ok", it["Cure"].is_null(), "{it}");
+            assert_eq!(it["Status"] == "ok", it["Fix"].is_null(), "{it}");
             it["Check"] == check
                 && it["Status"] == status
                 && it["Text"].as_str().unwrap().contains(text)

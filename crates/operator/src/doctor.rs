@@ -45,7 +45,7 @@ pub struct Finding {
     pub text: String,
     /// What to do about it; empty if nothing is wrong.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub cure: String,
+    pub fix: String,
 }
 
 /// How serious a finding is.
@@ -65,12 +65,12 @@ pub enum Status {
 
 impl Status {
     /// Creates a finding with this status.
-    pub fn finding(self, check: &str, text: impl Into<String>, cure: impl Into<String>) -> Finding {
+    pub fn finding(self, check: &str, text: impl Into<String>, fix: impl Into<String>) -> Finding {
         Finding {
             check: check.to_owned(),
             status: self,
             text: text.into(),
-            cure: cure.into(),
+            fix: fix.into(),
         }
     }
 }
@@ -207,8 +207,8 @@ fn check_rpc(reached: &[&ServerReport], unreached: &[&ServerReport]) -> Finding 
 fn check_voters(summary: &Summary) -> Finding {
     const CHECK: &str = "voters";
     let Some(health) = &summary.health else {
-        let cure = "start the servers that `herald status` misses; if they are lost, see `herald operator raft recover -h`";
-        return Status::Failure.finding(CHECK, "no leader responds", cure);
+        let fix = "start the servers that `herald status` misses; if they are lost, see `herald operator raft recover -h`";
+        return Status::Failure.finding(CHECK, "no leader responds", fix);
     };
     let (voters, spare) = (
         health.servers.iter().filter(|it| it.is_voter).count(),
@@ -216,9 +216,9 @@ fn check_voters(summary: &Summary) -> Finding {
     );
     let unhealthy = health.servers.iter().filter(|it| !it.is_healthy);
     if let Some(names) = list(unhealthy.map(|it| format!("{}: {}", it.name, it.problem))) {
-        let cure =
+        let fix =
             "bring the server back, or start a replacement and `herald force-leave` the old one";
-        Status::Warning.finding(CHECK, format!("{names}; {spare} more may fail"), cure)
+        Status::Warning.finding(CHECK, format!("{names}; {spare} more may fail"), fix)
     } else if voters.is_multiple_of(2) {
         let text = format!(
             "{voters} voters survive no more failures than {}",
@@ -290,9 +290,9 @@ fn check_backups(servers: &[&ServerReport]) -> Finding {
             .filter_map(|it| Some((&it.name, it.backup.as_ref()?)))
     };
     let Some((name, newest)) = backups().max_by_key(|(_, it)| it.last_success) else {
-        let cure =
+        let fix =
             "set snapshots { dir = \"…\" } on a server, unless a job runs `herald snapshot save`";
-        return Status::Warning.finding(CHECK, "no server saves snapshots on a schedule", cure);
+        return Status::Warning.finding(CHECK, "no server saves snapshots on a schedule", fix);
     };
     let last = Utc::from_timestamp(Timestamp(newest.last_success));
     let text = last.map_or("none has been saved yet".to_owned(), |it| {
@@ -365,11 +365,11 @@ fn check_sync(time: io::Result<Duration>) -> Finding {
 fn check_certificate((protocol, expiry): (Protocol, i64)) -> Finding {
     let check = format!("certificate for {}", <&str>::from(protocol));
     let seconds = expiry.saturating_sub_unsigned(clock::since_epoch().as_secs());
-    let cure = "replace its files; the agent loads them without a restart";
+    let fix = "replace its files; the agent loads them without a restart";
     match seconds / (24 * 3_600) {
-        _ if seconds <= 0 => Status::Failure.finding(&check, "it has expired", cure),
+        _ if seconds <= 0 => Status::Failure.finding(&check, "it has expired", fix),
         days @ ..EXPIRY_WARNING_DAYS => {
-            Status::Warning.finding(&check, format!("it expires within {} days", days + 1), cure)
+            Status::Warning.finding(&check, format!("it expires within {} days", days + 1), fix)
         }
         days => Status::Ok.finding(&check, format!("it is valid for {days} more days"), ""),
     }

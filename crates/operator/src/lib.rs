@@ -3,7 +3,7 @@
 //! - [`backups`] saves snapshots on a schedule.
 //! - [`data_dir`] watches the free space of a server's disk, and records the format of its data.
 //! - [`recovery`] restores a lost quorum from `peers.json`.
-//! - [`doctor`] looks for common faults, and names their cures.
+//! - [`doctor`] looks for common faults, and names their fixes.
 //! - [`activity`] counts queries and changes for the console's chart.
 //! - [`host_info`] and [`process_metrics`] describe the machine and this process.
 //!

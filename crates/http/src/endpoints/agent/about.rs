@@ -26,7 +26,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// backups.
 ///
 /// Each finding has a `Check`, a `Status` (`ok`, `warning` or `failure`), a `Text` and, unless all is
-/// well, a `Cure`. The request pings other agents and syncs a file, which takes a few seconds at most.
+/// well, a `Fix`. The request pings other agents and syncs a file, which takes a few seconds at most.
 ///
 /// Answer: list of object.
 async fn diagnosis(LocalCall(call): LocalCall) -> ApiResult<Json<serde_json::Value>> {
