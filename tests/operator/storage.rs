@@ -8,12 +8,8 @@ use super::*;
 use crate::support::cluster::TestCluster;
 
 #[tokio::test]
-async fn log_file_shrinks_after_compaction() {
-    let cluster = TestCluster::start_with(
-        1,
-        &["-hcl=raft_snapshot_threshold = 60 raft_trailing_logs = 1"],
-    )
-    .await;
+async fn large_log_file_shrinks_once_the_server_is_idle() {
+    let cluster = TestCluster::start(1).await;
     let server = &cluster.servers[0];
     let size = || {
         let entries = fs::read_dir(file(server, "data/raft")).unwrap();
@@ -21,17 +17,15 @@ async fn log_file_shrinks_after_compaction() {
             .filter_map(|it| Some(it.ok()?.metadata().ok()?.len()))
             .sum::<u64>()
     };
-    for _ in 0..40 {
+    for _ in 0..50 {
         server
             .put("/v1/kv/a", &json!("x".repeat(400_000)))
             .await
             .unwrap();
     }
     assert!(size() > 16_000_000, "{}", size());
-    for _ in 0..200 {
-        server.put("/v1/kv/a", &json!("x")).await.unwrap();
-    }
-    wait_until(async || size() < 4_000_000).await;
+    // A file below 8 MiB is left as it is.
+    wait_until(async || size() < 9_000_000).await;
     succeeds(server, "kv put a b").await;
 }
 

@@ -23,6 +23,11 @@ use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
 use crate::types::Types;
 
+/// How long a large log must be nearly idle before it is emptied.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+/// How long the snapshot for that may take.
+const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
+
 /// Spawns the tasks that publish the status, compact the log, and step down on a full disk. They
 /// run on openraft's thread and end with it.
 pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
@@ -66,11 +71,25 @@ async fn step_down_while_disk_full(core: Core) {
 }
 
 /// Triggers snapshots and log purges based on the number of bytes applied. openraft itself triggers
-/// them only based on the number of entries.
+/// them only based on the number of entries. Also empties a large log once it is idle.
 async fn compact_by_size(core: Core, progress: ApplyProgress) {
     let raft = &core.openraft;
     loop {
-        progress.compaction_check.notified().await;
+        let (total, checked) = (
+            progress.applied_bytes().total_if_large(),
+            progress.compaction_check.notified(),
+        );
+        if let Some(total) = total {
+            let has_waited = tokio::time::timeout(IDLE_TIME, checked).await.is_err();
+            let idle_index = has_waited
+                .then(|| progress.applied_bytes().take_idle_index(total))
+                .flatten();
+            if let Some(index) = idle_index {
+                purge_all(&core, index).await;
+            }
+        } else {
+            checked.await;
+        }
         // A trigger fails only once openraft has stopped.
         if progress.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
             return;
@@ -82,6 +101,25 @@ async fn compact_by_size(core: Core, progress: ApplyProgress) {
         {
             return;
         }
+    }
+}
+
+/// Takes a snapshot, and then purges the log up to `index`. Otherwise the entries that the log retains
+/// would occupy the disk for as long as the cluster is quiet.
+async fn purge_all(core: &Core, index: Index) {
+    let raft = &core.openraft;
+    // After any failure, the usual compaction purges these entries later.
+    drop(raft.trigger().snapshot().await);
+    let wait = raft.wait(Some(SNAPSHOT_WAIT));
+    if wait
+        .metrics(
+            |it| it.snapshot.as_ref().is_some_and(|it| it.index() >= index.0),
+            "snapshot",
+        )
+        .await
+        .is_ok()
+    {
+        drop(raft.trigger().purge_log(index.0).await);
     }
 }
 

@@ -20,6 +20,10 @@ pub(crate) struct AppliedBytes {
     total: u64,
     /// The total when the last snapshot was taken.
     at_snapshot: u64,
+    /// The total when the whole log was last purged.
+    at_full_purge: u64,
+    /// The last applied index.
+    last: Index,
     /// Samples taken once per `step` bytes, oldest first. Each of these marks is a log index and
     /// the total bytes applied up to it.
     marks: VecDeque<(Index, u64)>,
@@ -38,6 +42,8 @@ impl AppliedBytes {
             step: threshold / 8,
             total: 0,
             at_snapshot: 0,
+            at_full_purge: 0,
+            last: Index::ZERO,
             marks: VecDeque::new(),
         }
     }
@@ -45,6 +51,7 @@ impl AppliedBytes {
     /// Records bytes applied up to `index`. Returns whether it is time to check for compaction.
     pub(super) fn add(&mut self, index: Index, bytes: u64) -> bool {
         self.total += bytes;
+        self.last = index;
         let total_at_last_mark = self.marks.back().map_or(0, |(_, total)| *total);
         // Add a mark only once per `step` bytes, which bounds both the number of marks and the
         // number of compaction checks.
@@ -71,6 +78,20 @@ impl AppliedBytes {
         self.total - self.at_snapshot >= self.threshold
     }
 
+    /// Returns the total, if the log has grown by enough to be worth emptying once it is idle.
+    pub(crate) fn total_if_large(&self) -> Option<u64> {
+        (self.total - self.at_full_purge >= self.threshold / 4).then_some(self.total)
+    }
+
+    /// Returns the last applied index if hardly anything was applied since the total was `earlier`, and
+    /// records that the log is purged up to there.
+    pub(crate) fn take_idle_index(&mut self, earlier: u64) -> Option<Index> {
+        (self.total - earlier <= self.threshold / 1_024).then(|| {
+            self.at_full_purge = self.total;
+            self.last
+        })
+    }
+
     /// Returns the index up to which the log can be purged. Enough entries remain after it for a
     /// server that was briefly offline to catch up without a snapshot.
     pub(crate) fn purge_index(&self) -> Option<Index> {
@@ -82,6 +103,18 @@ impl AppliedBytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_log_is_purged_once_and_only_when_idle() {
+        let mut applied = AppliedBytes::new(4_096);
+        applied.add(Index(1), 1_000);
+        assert_eq!(applied.total_if_large(), None);
+        applied.add(Index(2), 100);
+        assert_eq!(applied.total_if_large(), Some(1_100));
+        assert_eq!(applied.take_idle_index(1_000), None);
+        assert_eq!(applied.take_idle_index(1_098), Some(Index(2)));
+        assert_eq!(applied.total_if_large(), None);
+    }
 
     #[test]
     fn snapshot_is_due_from_the_threshold_until_it_is_taken() {
