@@ -128,7 +128,7 @@ fn meta_parameters(conditions: &[String]) -> Result<Vec<String>> {
 }
 
 /// Removes an instance from the catalog, through any agent. Its own agent may be gone, or may keep
-/// syncing it: the instance stays away until it is registered anew.
+/// syncing it: the instance stays away until it is re-registered.
 #[derive(Debug, clap::Parser)]
 struct RemoveOptions {
     #[command(flatten)]
@@ -157,7 +157,7 @@ fn remove(options: &RemoveOptions) -> Result<()> {
     let (_, node): (_, String) = block_on(client.send_and_decode(Method::PUT, &path, ""))?
         .context("Error removing the instance")?;
     print_lines([format!(
-        "Removed {id} from {node}. It stays away until it is registered anew."
+        "Removed {id} from {node}. It stays away until it is re-registered."
     )]);
     Ok(())
 }

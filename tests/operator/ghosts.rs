@@ -7,7 +7,7 @@ use crate::acl::{ROOT, acl_flag, grant};
 use crate::support::cluster::TestCluster;
 
 #[tokio::test]
-async fn removed_instance_stays_away_until_it_is_registered_anew() {
+async fn removed_instance_stays_away_until_it_is_reregistered() {
     let cluster = TestCluster::start(1).await;
     let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});

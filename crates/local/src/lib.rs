@@ -60,7 +60,6 @@ mod sync;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TrySendError;
@@ -240,14 +239,10 @@ impl Local {
     ) -> Result<(), ChangeError<RegisterError>> {
         let id = definition.service.id.clone();
         // Note this first, because the sync starts as soon as the change is applied.
-        let number = self
-            .shared
-            .registration_count
-            .fetch_add(1, Ordering::SeqCst)
-            + 1;
+        let number = self.shared.next_registration_number();
         let is_noted = self
             .shared
-            .registered_anew
+            .new_registrations
             .lock()
             .insert(id.clone(), number)
             .is_none();
@@ -257,7 +252,7 @@ impl Local {
         };
         let result = self.commit(change).await;
         if result.is_err() && is_noted {
-            self.shared.registered_anew.lock().remove(&id);
+            self.shared.new_registrations.lock().remove(&id);
         }
         result
     }

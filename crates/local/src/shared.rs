@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -55,9 +55,9 @@ pub(super) struct Shared {
     /// The services that have been registered since the catalog last accepted them. Unlike a mere
     /// sync, such a registration overrides an operator's removal. Each has the number of its latest
     /// registration.
-    pub(super) registered_anew: Mutex<BTreeMap<ServiceId, u64>>,
+    pub(super) new_registrations: Mutex<BTreeMap<ServiceId, u64>>,
     /// Numbers the registrations of services.
-    pub(super) registration_count: AtomicU64,
+    registration_count: AtomicU64,
     metrics: LocalMetrics,
 }
 
@@ -80,10 +80,15 @@ impl Shared {
             synced: watch::Sender::new(0),
             persisted_states: watch::Sender::new(0),
             services_changed: watch::Sender::new(0),
-            registered_anew: Mutex::default(),
+            new_registrations: Mutex::default(),
             registration_count: AtomicU64::new(0),
             metrics: LocalMetrics::new(metrics),
         }
+    }
+
+    /// Returns a number above all those in `new_registrations`.
+    pub(super) fn next_registration_number(&self) -> u64 {
+        self.registration_count.fetch_add(1, Ordering::SeqCst)
     }
 
     pub(super) fn core(&self) -> MutexGuard<'_, Core> {

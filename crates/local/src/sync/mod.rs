@@ -22,7 +22,6 @@ mod plan;
 mod schedule;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use deferred::{CapacityEvent, DeferredEntries};
@@ -179,7 +178,7 @@ impl Syncer {
         let is_full_sync =
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
         // A registration that arrives during this round still has its own sync ahead.
-        let registrations = self.shared.registration_count.load(Ordering::SeqCst);
+        let round_start = self.shared.next_registration_number();
         let (work, state, generation) = self.collect_work(is_full_sync).await?;
         let tokens = self.shared.core().tokens_of(&work);
         match self
@@ -189,9 +188,9 @@ impl Syncer {
             Ok(all_accepted) => {
                 self.shared.core().forget_removed_tokens(&work);
                 self.shared
-                    .registered_anew
+                    .new_registrations
                     .lock()
-                    .retain(|id, number| !work.services.contains(id) || *number > registrations);
+                    .retain(|id, number| !work.services.contains(id) || *number > round_start);
                 // Release the callers that wait for this generation (the sequence number of their
                 // change), even if some entries were rejected.
                 self.shared.synced.send_replace(generation);
@@ -317,18 +316,14 @@ impl Syncer {
     fn keep_as_new(&self, operation: &Operation) {
         if let Operation::Register(registration) = operation
             && let Some(service) = &registration.service
-            && let Some(number) = self.shared.registered_anew.lock().get_mut(&service.id)
+            && let Some(number) = self.shared.new_registrations.lock().get_mut(&service.id)
         {
-            *number = self
-                .shared
-                .registration_count
-                .fetch_add(1, Ordering::SeqCst)
-                + 1;
+            *number = self.shared.next_registration_number();
         }
     }
 
     /// Handles a registration that the catalog rejected because an operator has removed the instance.
-    /// The more recent of the two wishes wins.
+    /// A registration that is newer than the removal wins; otherwise the agent drops the service.
     async fn resolve_removal(
         &self,
         operation: &Operation,
@@ -340,7 +335,7 @@ impl Syncer {
         let Some(id) = registration.service.as_ref().map(|it| &it.id) else {
             return Ok(());
         };
-        if self.shared.registered_anew.lock().contains_key(id) {
+        if self.shared.new_registrations.lock().contains_key(id) {
             // A deregistration makes the catalog forget the removal.
             let forget = Deregistration::Service(registration.node.name.clone(), id.clone());
             self.write_alone(&Operation::Deregister(forget), tokens)

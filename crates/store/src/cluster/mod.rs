@@ -30,7 +30,7 @@ pub const BASE_FORMAT: u16 = KIND - 1;
 const MAX_REMOVED: usize = 4_096;
 /// The end of the message of [`ClusterError::Removed`], by which agents recognise it.
 pub const REMOVED_SUFFIX: &str =
-    "was removed by an operator and stays away until it is registered anew";
+    "was removed by an operator and stays away until it is re-registered";
 
 /// The tables. All but `removed` and `staged` have a single row, whose name is empty.
 #[derive(Clone, Debug, Default)]

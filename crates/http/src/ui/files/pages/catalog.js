@@ -495,7 +495,7 @@ function catalogMaintenance(visit, { Node: { Node, Address }, Service }, held) {
 
 /** Removes an instance of another agent, which may be gone. */
 async function removeGhost(visit, node, id) {
-  const text = `The servers remove this instance, and the agent of ${node} does not bring it back. It stays away until it is registered anew.`;
+  const text = `The servers remove this instance, and the agent of ${node} does not bring it back. It stays away until it is re-registered.`;
   if ((await ask(`Remove ${id} for good`, text)) === null) return;
   await put(visit.here(withQuery(`catalog/remove/${segment(id)}`, { node })));
   done(`${id} is removed.`);
