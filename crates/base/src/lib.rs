@@ -21,5 +21,6 @@ pub mod metrics;
 pub mod msgpack;
 pub mod private_file;
 pub mod rate_limit;
+pub mod sort;
 pub mod task;
 pub mod tls;

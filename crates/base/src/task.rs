@@ -1,6 +1,7 @@
 //! Spawns, cancels and joins tasks and threads, so that none is left running after a component has
 //! stopped.
 
+use std::any::Any;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
@@ -8,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -55,6 +57,10 @@ impl Tasks {
     /// # Errors
     /// The OS cannot create the thread.
     pub fn spawn_thread(&self, name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        self.spawn_boxed_thread(name, Box::new(body))
+    }
+
+    fn spawn_boxed_thread(&self, name: &str, body: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         let builder = std::thread::Builder::new().name(name.to_owned());
         let thread = builder.spawn(body)?;
         self.threads.lock().push(thread);
@@ -94,10 +100,33 @@ impl Tasks {
         let finished = async {
             self.tracker.wait().await;
             let wait = move || spawned.is_ok() && join_result.recv_timeout(limit).unwrap_or(false);
-            tokio::task::spawn_blocking(wait).await.unwrap_or(false)
+            spawn_blocking(wait).await.unwrap_or(false)
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)
     }
+}
+
+/// Like [`tokio::task::spawn_blocking`], but tokio's task code is compiled once rather than for each
+/// closure.
+///
+/// # Errors
+/// `work` has panicked, or the runtime has shut down before it started.
+#[expect(clippy::missing_panics_doc, reason = "the downcast cannot fail")]
+pub fn spawn_blocking<T, F>(
+    work: F,
+) -> impl Future<Output = Result<T, JoinError>> + Send + use<T, F>
+where
+    T: Send + 'static,
+    F: FnOnce() -> T + Send + 'static,
+{
+    let task = spawn_erased(Box::new(|| Box::new(work())));
+    async { Ok(*task.await?.downcast().expect("the output has this type")) }
+}
+
+type AnyOutput = Box<dyn Any + Send>;
+
+fn spawn_erased(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> tokio::task::JoinHandle<AnyOutput> {
+    tokio::task::spawn_blocking(work)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Datacenter, Index};
 
 /// The consistency mode of a read: the default, `?consistent` or `?stale`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Consistency {
     /// Served by the leader, which relies on its lease to know that it still leads.
     #[default]

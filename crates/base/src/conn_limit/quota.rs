@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -45,6 +46,58 @@ pub struct Quota {
 pub struct Reservation {
     total: OwnedSemaphorePermit,
     per_source: Option<OwnedSemaphorePermit>,
+}
+
+/// Bytes that several responses send. They occupy memory once, so they are charged once to the total,
+/// and once to each address to which they are being sent.
+#[derive(Clone, Debug, Default)]
+pub struct SharedBytes {
+    /// The content.
+    pub bytes: Bytes,
+    /// The permits that senders hold, by the memory address of their semaphore.
+    permits: Arc<Mutex<HashMap<usize, Weak<OwnedSemaphorePermit>>>>,
+}
+
+/// One sender's share of the capacity for [`SharedBytes`], which the last sender releases on drop.
+#[derive(Debug)]
+pub struct SharedReservation {
+    _total: Arc<OwnedSemaphorePermit>,
+    _per_source: Option<Arc<OwnedSemaphorePermit>>,
+}
+
+impl SharedBytes {
+    /// Wraps `bytes`, which are not charged yet.
+    pub fn new(bytes: impl Into<Bytes>) -> Self {
+        Self {
+            bytes: bytes.into(),
+            permits: Arc::default(),
+        }
+    }
+
+    /// Reserves `units` of `quota` if they are available now, as far as no other sender has done so.
+    pub fn try_reserve(&self, quota: &Quota, units: usize) -> Option<SharedReservation> {
+        let units = u32::try_from(units).ok()?;
+        let mut permits = self.permits.lock();
+        // Forget the released permits before the map would grow.
+        if permits.len() == permits.capacity() {
+            permits.retain(|_, permit| permit.strong_count() > 0);
+        }
+        let mut share = |semaphore: &Arc<Semaphore>| {
+            let held = permits.entry(Arc::as_ptr(semaphore).addr()).or_default();
+            let take = || Arc::clone(semaphore).try_acquire_many_owned(units).ok();
+            let permit = held.upgrade().or_else(|| take().map(Arc::new))?;
+            *held = Arc::downgrade(&permit);
+            Some(permit)
+        };
+        let per_source = match &quota.per_source {
+            Some(semaphore) => Some(share(semaphore)?),
+            None => None,
+        };
+        Some(SharedReservation {
+            _total: share(&quota.total)?,
+            _per_source: per_source,
+        })
+    }
 }
 
 impl QuotaPool {
@@ -148,6 +201,27 @@ impl Reservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shared_bytes_are_charged_until_their_last_sender_is_done() {
+        let (quota, shared) = (Quota::new(10), SharedBytes::new("body"));
+        let [first, second] = [(); 2].map(|()| shared.clone().try_reserve(&quota, 10).unwrap());
+        drop(first);
+        assert!(SharedBytes::new("other").try_reserve(&quota, 1).is_none());
+        drop(second);
+        assert!(quota.try_reserve(10).is_some());
+    }
+
+    #[test]
+    fn each_address_is_charged_for_shared_bytes_only_while_it_receives_them() {
+        let (pool, shared) = (QuotaPool::new(20, 10), SharedBytes::new("body"));
+        let [quick, slow] = [1, 2].map(|last| pool.for_address(address(last)));
+        let sent = shared.try_reserve(&quick, 10).unwrap();
+        let _stalled = shared.try_reserve(&slow, 10).unwrap();
+        drop(sent);
+        assert!(slow.try_reserve(1).is_none());
+        assert!(quick.try_reserve(10).is_some());
+    }
 
     fn address(last: u8) -> IpAddr {
         [127, 0, 0, last].into()
