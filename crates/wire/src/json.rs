@@ -15,8 +15,29 @@ use herald_base::clock::Utc;
 use herald_base::msgpack::{ReadError, Reader, Writer};
 use herald_types::Timestamp;
 
-use super::record::is_zero;
-use super::value::{Blob, Map, Raw, RawStruct};
+use super::value::{Blob, Encode, Map, Raw, RawStruct};
+
+/// A record whose JSON keys are quoted at compile time. Serde checks each key for characters to
+/// escape, which takes half of the time for a row of small values.
+pub trait JsonRecord {
+    /// Passes the fields that are not omitted to `out`.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    fn write_fields<W: FieldWriter>(&self, out: &mut W) -> Result<(), W::Error>;
+}
+
+/// Receives the fields of a [`JsonRecord`].
+pub trait FieldWriter {
+    /// A value cannot be written.
+    type Error;
+
+    /// Writes one field. `prefix` is a comma, the quoted key and a colon.
+    ///
+    /// # Errors
+    /// `value` cannot be serialized.
+    fn field(&mut self, prefix: &str, value: &impl Serialize) -> Result<(), Self::Error>;
+}
 
 /// Omits a field that only the agent RPC has.
 pub fn hidden<T>(_: &T) -> Option<()> {
@@ -24,8 +45,8 @@ pub fn hidden<T>(_: &T) -> Option<()> {
 }
 
 /// Omits a zero value.
-pub fn omit_zero<T: Default + PartialEq>(value: &T) -> Option<&T> {
-    (!is_zero(value)).then_some(value)
+pub fn omit_zero<T: Encode + Default + PartialEq>(value: &T) -> Option<&T> {
+    (!value.is_zero()).then_some(value)
 }
 
 /// Omits a map that is nil or empty.
@@ -61,7 +82,7 @@ pub fn time(milliseconds: &u64) -> Option<String> {
 }
 
 /// Serializes the fields of a mesh proxy that are set.
-pub fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+pub fn proxy(proxy: &(impl Encode + Serialize + Default + PartialEq)) -> Option<ProxyFields> {
     let value = omit_zero(proxy).and_then(|proxy| serde_json::to_value(proxy).ok());
     let mut others = match value.map(without_zeros) {
         Some(Value::Object(fields)) => fields,
@@ -77,7 +98,9 @@ pub fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFiel
 }
 
 /// Serializes a mesh proxy only if at least one of its fields is set.
-pub fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+pub fn filled_proxy(
+    fields: &(impl Encode + Serialize + Default + PartialEq),
+) -> Option<ProxyFields> {
     // `proxy(&())` is the form of a proxy with no field set.
     proxy(fields).filter(|serialized| Some(serialized) != proxy(&()).as_ref())
 }
@@ -135,7 +158,7 @@ impl Serialize for Blob<'_> {
 
 impl Serialize for Raw<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let value = omit_zero(&self.0).map(|bytes| read(&mut Reader::new(bytes)));
+        let value = (!self.0.is_empty()).then(|| read(&mut Reader::new(&self.0)));
         value.transpose().map_err(S::Error::custom)?.serialize(out)
     }
 }

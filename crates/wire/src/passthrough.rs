@@ -6,7 +6,6 @@
 
 use herald_types::PassthroughFields;
 
-use super::record::is_zero;
 use super::{
     Decode, Encode, HealthCheckDefinition, Locality, Map, Proxy, ServiceConnect, Text, decode,
     encode, record,
@@ -47,7 +46,7 @@ pub(super) trait PassthroughRecord<'a>: Decode<'a> + Encode + Default + PartialE
 
     /// Encodes the record for storage, or returns `None` if all of its fields are zero.
     fn to_stored(&self) -> Option<PassthroughFields> {
-        PassthroughFields::new((!is_zero(self)).then(|| encode(self))?)
+        PassthroughFields::new((!self.is_zero()).then(|| encode(self))?)
     }
 }
 

@@ -95,6 +95,10 @@ macro_rules! record {
         $($key:literal $field:ident [$($marker:ident)?] [$($rule:ident)?])*
     ) => {
         impl $(<$life>)? Encode for $name $(<$life>)? {
+            fn is_zero(&self) -> bool {
+                true $(&& Encode::is_zero(&self.$field))*
+            }
+
             fn write(&self, writer: &mut Writer<'_>) {
                 const KEYS: &[&str] = &[$($key),*];
                 // One local per field, named after it, says whether the field is sent.
@@ -121,9 +125,18 @@ macro_rules! record {
                 map.end()
             }
         }
+
+        impl $(<$life>)? $crate::json::JsonRecord for $name $(<$life>)? {
+            fn write_fields<W: $crate::json::FieldWriter>(&self, out: &mut W) -> Result<(), W::Error> {
+                $(if let Some(shown) = record!(@shown self.$field, $($rule)?) {
+                    out.field(concat!(",\"", $key, "\":"), &shown)?;
+                })*
+                Ok(())
+            }
+        }
     };
     (@is_sent $value:expr,) => { true };
-    (@is_sent $value:expr, rpc_omit_zero) => { !record::is_zero(&$value) };
+    (@is_sent $value:expr, rpc_omit_zero) => { !Encode::is_zero(&$value) };
     (@shown $value:expr,) => { Some(&$value) };
     (@shown $value:expr, $rule:ident) => { $crate::json::$rule(&$value) };
 }
@@ -142,11 +155,6 @@ pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, Deco
         }
     }
     Ok(fields)
-}
-
-/// Returns whether a field has its type's zero value, which Go writes for unset fields.
-pub fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 /// Encodes a record that embeds others as one map with sorted keys.

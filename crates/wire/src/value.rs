@@ -2,9 +2,8 @@
 
 use std::borrow::Cow;
 
-use itertools::Itertools as _;
-
 use herald_base::msgpack::{ReadError, Reader, Writer};
+use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, MAX_WEIGHT};
 
 /// Maximum number of entries in a list or map of a request. Some records are a hundred times larger
@@ -144,6 +143,16 @@ pub trait Decode<'a>: Sized {
 pub trait Encode {
     /// Appends one value.
     fn write(&self, writer: &mut Writer<'_>);
+
+    /// Returns whether this is the type's zero value. Strings and records override this, because
+    /// comparing with a default calls `memcmp` for each string, which took a fifth of the time of
+    /// encoding an instance.
+    fn is_zero(&self) -> bool
+    where
+        Self: Default + PartialEq + Sized,
+    {
+        *self == Self::default()
+    }
 }
 
 /// A record whose fields are encoded as map entries.
@@ -166,6 +175,10 @@ impl<'a> Decode<'a> for Text<'a> {
 }
 
 impl Encode for Text<'_> {
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+
     fn write(&self, writer: &mut Writer<'_>) {
         writer.string(self);
     }
@@ -191,6 +204,10 @@ impl Decode<'_> for String {
 }
 
 impl Encode for String {
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+
     fn write(&self, writer: &mut Writer<'_>) {
         writer.string(self);
     }
@@ -327,10 +344,10 @@ impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
         let pairs = (0..check_length::<T>(reader.map()?, reader)?)
             .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
         let mut pairs = pairs.collect::<Result<Vec<_>, DecodeError>>()?;
-        if reader.entry_budget.is_some() {
+        if reader.entry_budget.is_some() && !pairs.is_sorted_by_key(|(key, _)| key) {
             // Only readers of responses have a budget. Go writes maps in random order, so sort the
             // keys: equal responses must produce equal JSON.
-            pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
+            pairs.order_by(|(one, _), (other, _)| one.cmp(other));
         }
         Ok(Self(pairs))
     }
@@ -347,7 +364,10 @@ impl<T: Encode> Encode for Map<'_, T> {
         if self.0.is_sorted_by_key(|(key, _)| key) {
             self.0.iter().for_each(write);
         } else {
-            self.0.iter().sorted_by_key(|(key, _)| key).for_each(write);
+            self.0
+                .iter()
+                .ordered_by_key(|&(key, _)| key)
+                .for_each(write);
         }
     }
 }

@@ -6,8 +6,7 @@ use herald_types::{
 };
 
 use super::model::{RegisterError, parse_non_empty};
-use super::record::is_zero;
-use super::{DeregisterRequest, HealthCheck, Node, NodeService, RegisterRequest};
+use super::{DeregisterRequest, Encode as _, HealthCheck, Node, NodeService, RegisterRequest};
 
 impl RegisterRequest<'_> {
     /// Validates the request. Returns the datacenter, if one is named, and the registration.
@@ -77,7 +76,7 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
         return Err(RegisterError::ServiceAddress);
     }
     // Go clients send zeros for weights that were not set.
-    if let Some(weights) = row.weights.as_ref().filter(|it| !is_zero(*it)) {
+    if let Some(weights) = row.weights.as_ref().filter(|it| !it.is_zero()) {
         Weights::validated(weights.passing, weights.warning)?;
     }
     let service = row.into_model()?;
