@@ -55,6 +55,7 @@ mod version;
 mod watch;
 
 use std::io::Write as _;
+use std::pin::{Pin, pin};
 
 use anyhow::anyhow;
 
@@ -312,10 +313,15 @@ fn print(text: &str) {
 
 /// Runs the future of a command that talks to an agent, on a single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    Ok(runtime.block_on(future))
+    // Without the future's type, the runtime's code is compiled once rather than for each command.
+    fn run(future: Pin<&mut dyn Future<Output = ()>>) -> std::io::Result<()> {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build()?.block_on(future);
+        Ok(())
+    }
+    let mut output = None;
+    run(pin!(async { output = Some(future.await) }))?;
+    Ok(output.expect("the future has completed"))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
 
+use herald_base::sort::OrderIterator as _;
 use herald_types as types;
 
 /// One address of one interface.
@@ -56,7 +57,7 @@ pub(super) fn networks() -> Vec<types::Network> {
         0 => IpNet::from(interface.address),
         _ => interface.network(),
     };
-    let networks = all().into_iter().map(network).sorted().dedup();
+    let networks = all().into_iter().map(network).ordered().dedup();
     networks.map(types::Network::from).collect()
 }
 

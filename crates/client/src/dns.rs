@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use herald_base::clock;
+use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 
 use super::address::connect_udp;
 use super::{Transport, dig};
@@ -116,7 +117,7 @@ impl Answer {
         let records = self.message.answers.iter();
         let records = records.filter(|record| Some(record.record_type()) == query_type);
         let data = records.map(|it| dig::format_rdata(&it.data));
-        data.sorted().collect()
+        data.ordered().collect()
     }
 
     fn srv_records(&self) -> impl Iterator<Item = &SRV> {
@@ -128,7 +129,7 @@ impl Answer {
 
     /// Returns the ports of the SRV records in the answer section, sorted.
     pub fn ports(&self) -> Vec<u16> {
-        self.srv_records().map(|srv| srv.port).sorted().collect()
+        self.srv_records().map(|srv| srv.port).ordered().collect()
     }
 
     /// Returns the targets of the SRV records in the answer section, in message order.
@@ -254,7 +255,7 @@ pub async fn send_pipelined(
     let to_answer = |it: &Vec<u8>| decode(server, Transport::Tcp, it, started.elapsed());
     let mut answers: Vec<_> = messages.iter().map(to_answer).try_collect()?;
     // The server may answer out of order.
-    answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
+    answers.order_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
     Ok(answers)
 }
 

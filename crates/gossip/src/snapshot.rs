@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
 use super::swim::Name;
+use herald_base::task::spawn_blocking;
 
 /// A file that is smaller than this is never compacted.
 const MIN_COMPACT_BYTES: u64 = 128 * 1_024;
@@ -298,7 +299,7 @@ impl Snapshot {
             let pending = std::mem::take(&mut *self.pending.lock());
             // The write syncs to disk, so the file moves to a blocking thread and back.
             let write = move || (snapshot_file.append(&pending), snapshot_file);
-            let Ok((result, returned_file)) = tokio::task::spawn_blocking(write).await else {
+            let Ok((result, returned_file)) = spawn_blocking(write).await else {
                 return; // The runtime is shutting down.
             };
             match result {

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use herald_base::clock;
 use herald_base::conn_limit::quota::Reservation;
 use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 
 use super::Shared;
 use super::change::{Change, Rejection};
@@ -235,7 +235,7 @@ impl JournalWriter {
         write: impl FnOnce(&mut JournalFiles) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), String> {
         let files = Arc::clone(&self.files);
-        let task = tokio::task::spawn_blocking(move || write(&mut files.lock()));
+        let task = spawn_blocking(move || write(&mut files.lock()));
         let written = task.await.map_err(|error| error.to_string())?;
         written.map_err(|error| error.to_string())
     }

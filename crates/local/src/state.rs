@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use herald_base::sort::OrderSlice as _;
 use herald_health::CheckResult;
 use herald_types::{Check, CheckId, Service, ServiceId, ServiceName, Status};
 
@@ -90,7 +91,7 @@ impl LocalState {
             .chain(ids_of_node)
             .flatten()
             .collect();
-        ids.sort();
+        ids.order();
         let checks = ids.into_iter().filter_map(|id| self.checks.get(id));
         checks.collect()
     }

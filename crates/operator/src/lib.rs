@@ -19,9 +19,11 @@ pub mod recovery;
 
 use std::io;
 
+use herald_base::task::spawn_blocking;
+
 /// Runs file I/O on a thread that may block.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    spawn_blocking(work).await?
 }

@@ -8,6 +8,7 @@ use itertools::Itertools as _;
 use serde::Deserialize;
 
 use herald_base::document::parse_domain;
+use herald_base::sort::OrderIterator as _;
 use herald_client::http::HttpAddress;
 
 use crate::cli::block_on;
@@ -89,7 +90,7 @@ impl AgentSelf {
             );
         }
         let with_dns_port = |peer: &SocketAddr| SocketAddr::new(peer.ip(), listener.port());
-        Ok(peers.iter().map(with_dns_port).sorted().collect())
+        Ok(peers.iter().map(with_dns_port).ordered().collect())
     }
 
     /// Returns `domain`, and `alt_domain` if it is set.

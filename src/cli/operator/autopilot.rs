@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
 
+use herald_base::sort::OrderIterator as _;
 use herald_client::http::Method;
 use herald_types::duration;
 
@@ -148,7 +149,7 @@ fn state(options: &StateOptions) -> Result<()> {
         .flat_map(|it| it.values());
     let rows = servers
         .map(|it: &Value| columns.map(|name| plain(&it[name])))
-        .sorted();
+        .ordered();
     print(&table(&[
         row!["Healthy:", state["Healthy"]],
         row!["Failure Tolerance:", state["FailureTolerance"]],

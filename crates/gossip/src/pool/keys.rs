@@ -11,6 +11,8 @@ use tokio::sync::mpsc;
 use super::shared::{QueryResponses, Shared};
 use crate::keyring::{Key, Keyring, KeyringError};
 use crate::serf::{Input, KeyOperation, KeyResponse, QueryId};
+use herald_base::sort::OrderSlice as _;
+use herald_base::task::spawn_blocking;
 
 /// The response to a keyring change when encryption is disabled. Other agents send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
@@ -43,7 +45,7 @@ pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
             (from.to_string(), response)
         })
         .collect();
-    responses.sort_by(|(left, _), (right, _)| left.cmp(right));
+    responses.order_by(|(left, _), (right, _)| left.cmp(right));
     KeyReport {
         members: collected.members,
         responses,
@@ -111,7 +113,7 @@ async fn perform(
     if let Some(file) = file.cloned() {
         let to_save = Arc::clone(&updated);
         // Saving syncs to disk, so it runs on a blocking thread.
-        let saved = tokio::task::spawn_blocking(move || to_save.save(&file)).await;
+        let saved = spawn_blocking(move || to_save.save(&file)).await;
         let saved = saved.map_err(|_| "the agent is stopping".to_owned());
         if let Err(message) = saved.and_then(|saved| saved.map_err(|error| error.to_string())) {
             return failure_response(format!("cannot write the keyring file: {message}"));

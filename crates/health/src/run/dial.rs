@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use herald_base::clock;
+use herald_base::task::spawn_blocking;
 use herald_client::address::Target;
 use herald_client::exchange::format_io_error;
 
@@ -68,7 +69,7 @@ impl Dialer {
             let resolved = (host.as_str(), port).to_socket_addrs();
             resolved.map(|resolved| resolved.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
-        let resolved = tokio::task::spawn_blocking(lookup).await;
+        let resolved = spawn_blocking(lookup).await;
         match resolved.map_err(|error| lookup_error(error.to_string()))? {
             Ok(resolved) if !resolved.is_empty() => Ok(resolved),
             // An OS error is a local failure and does not mean that the name is unknown, so report
