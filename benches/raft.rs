@@ -1,4 +1,4 @@
-//! Raft log benchmarks: appends per second on disk and in memory, the size of the log file, and the
+//! Raft log benchmarks: appends per second on disk and in memory, the size of the log, and the
 //! time to open it.
 //!
 //! An append to disk counts as complete once it is synced. Set `HERALD_BENCH_DIRECTORY` to a
@@ -34,7 +34,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The size of a command: about that of a registration with one check.
 const COMMAND_BYTES: usize = 300;
-const FILE: &str = "log.redb";
+const SEGMENTS: &str = "segments";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entries to append.
@@ -105,7 +105,10 @@ async fn growth(scratch: &Scratch) -> Result<()> {
     println!(
         "raft/growth: {entries} entries of {COMMAND_BYTES} bytes, {retained} retained, in \
          {elapsed:?}: {} MiB",
-        fs::metadata(directory.join(FILE))?.len() >> 20
+        fs::read_dir(directory.join(SEGMENTS))?
+            .map(|it| Ok(it?.metadata()?.len()))
+            .sum::<Result<u64>>()?
+            >> 20
     );
     for (event, directory) in [("a shutdown", &directory), ("a kill", &crash_image)] {
         let (tasks, start) = (Tasks::new(), monotonic());
@@ -122,7 +125,7 @@ async fn growth(scratch: &Scratch) -> Result<()> {
 /// Appends `load` to a new log in `directory`, or in memory if that is `None`. Returns the time
 /// until every append was acknowledged.
 ///
-/// If `crash_image` is given, the log file is copied to that directory while it is still open. The
+/// If `crash_image` is given, the log is copied to that directory while it is still open. The
 /// copy is what a killed process would leave behind.
 async fn append(
     directory: Option<&Path>,
@@ -131,6 +134,12 @@ async fn append(
 ) -> Result<Duration> {
     let tasks = Tasks::new();
     let mut log = LogStore::open(directory, &tasks)?;
+    log.convert_to_segments();
+    // The conversion follows the first write. The second one waits for it.
+    for term in [0, 1] {
+        log.save_vote(&openraft::Vote::new(term, ServerId(1)))
+            .await?;
+    }
     let command = Bytes::from(vec![7; COMMAND_BYTES]);
     let (mut in_flight, start) = (VecDeque::new(), monotonic());
     for index in 0..load.entries {
@@ -162,8 +171,16 @@ async fn append(
     }
     let elapsed = start.elapsed();
     if let Some((directory, image)) = directory.zip(crash_image) {
-        fs::create_dir_all(image)?;
-        fs::copy(directory.join(FILE), image.join(FILE))?;
+        // Wait for the last purge, which may remove a segment.
+        log.save_vote(&openraft::Vote::new(2, ServerId(1))).await?;
+        fs::create_dir_all(image.join(SEGMENTS))?;
+        for segment in fs::read_dir(directory.join(SEGMENTS))? {
+            let segment = segment?;
+            fs::copy(
+                segment.path(),
+                image.join(SEGMENTS).join(segment.file_name()),
+            )?;
+        }
     }
     drop(log);
     tasks.stop(CLOSE_TIMEOUT).await;

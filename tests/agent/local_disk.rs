@@ -320,11 +320,16 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
         kill(agent).await;
         // Only a server has a Raft log that can be damaged.
         if !role_flags.is_empty() {
-            let log = directory.0.join("data/raft/log.redb");
-            std::fs::write(&log, "not a redb database").unwrap();
+            // The server may or may not have converted its log to segments yet.
+            let paths = ["segments/0000000001.log", "log.redb"];
+            let log = paths
+                .into_iter()
+                .find(|it| directory.0.join("data/raft").join(it).exists())
+                .unwrap();
+            std::fs::write(directory.0.join("data/raft").join(log), "not a log").unwrap();
             let output = failed_start_output().await;
             assert!(
-                output.contains("log.redb") && output.contains("damaged"),
+                output.contains(log) && output.contains("damaged"),
                 "{output}"
             );
         }

@@ -380,22 +380,21 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
         load.wait_for_progress(&[0, 1, 2]).await;
         let leader = cluster.wait_for_leader().await;
         let target = (leader + 1) % 3;
-        cluster.servers[target].kill();
         let log = cluster.servers[target]
             .directory
             .0
-            .join("data/raft/log.redb");
+            .join("data/raft/segments/0000000001.log");
+        wait_until(async || log.exists()).await;
+        cluster.servers[target].kill();
         match damage {
             // `node-steady` is the name of the first node that `Load` registered, so it is in the
             // Raft log.
             "flipped" => flip(&log, "node-steady"),
-            _ => truncate(&log, 4_096 + 100),
+            // The cut leaves the header and the first bytes of the first batch.
+            _ => truncate(&log, fs::metadata(&log).unwrap().len() - 8_200),
         }
         let recovered = restart_and_repair(&mut cluster, target).await;
-        assert!(
-            damage != "flipped" || !recovered,
-            "a flipped bit is detected"
-        );
+        assert!(!recovered, "the log was {damage}, which must be detected");
     }
     load.wait_for_progress(&[0, 1, 2]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;

@@ -8,12 +8,15 @@ use super::*;
 use crate::support::cluster::TestCluster;
 
 #[tokio::test]
-async fn large_log_file_shrinks_once_the_server_is_idle() {
+async fn large_log_shrinks_once_the_server_is_idle() {
     let cluster = TestCluster::start(1).await;
     let server = &cluster.servers[0];
     let size = || {
-        let entries = fs::read_dir(file(server, "data/raft")).unwrap();
-        entries
+        let folders = ["data/raft", "data/raft/segments"].map(|it| fs::read_dir(file(server, it)));
+        folders
+            .into_iter()
+            .flatten()
+            .flatten()
             .filter_map(|it| Some(it.ok()?.metadata().ok()?.len()))
             .sum::<u64>()
     };
@@ -24,8 +27,7 @@ async fn large_log_file_shrinks_once_the_server_is_idle() {
             .unwrap();
     }
     assert!(size() > 16_000_000, "{}", size());
-    // A file below 8 MiB is left as it is.
-    wait_until(async || size() < 9_000_000).await;
+    wait_until(async || size() < 3_000_000).await;
     succeeds(server, "kv put a b").await;
 }
 

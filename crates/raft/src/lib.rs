@@ -11,15 +11,15 @@
 //! 2. `Batcher` collects queued commands. The leader submits a batch to openraft; a follower
 //!    forwards it to the leader. A command is retried only if it cannot have been committed.
 //! 3. `LogStore` syncs the batch to disk, and `network` replicates it to the other servers.
-//! 4. Once a majority has it, `StateMachine` passes it to the store's `Writer`, on a thread of its
-//!    own, and the outcome returns to the caller.
+//! 4. Once a majority has it, `StateMachine` passes it to the store's `Writer`, and the outcome
+//!    returns to the caller.
 //!
 //! # A read
 //!
 //! `Raft::wait_until_fresh` obtains a read index from the leader, and waits until the log is
 //! applied locally up to that index. The leader answers either under its lease (the time during
 //! which no other leader can be elected) or after a majority has confirmed its leadership.
-//! Concurrent reads share one request.
+//! Concurrent reads share one request. On the leader, reads under the lease need none (`Lease`).
 //!
 //! # Startup and recovery
 //!
@@ -41,6 +41,7 @@
 
 mod core;
 mod error;
+mod lease;
 mod log_store;
 mod network;
 mod node;
@@ -332,7 +333,7 @@ impl Raft {
         &self,
         consistency: Consistency,
     ) -> Result<Index, FreshnessError> {
-        // Fast path: this avoids a hop to the Raft thread.
+        // Fast path: this avoids a task on the Raft thread.
         if let Some(index) = self.node.try_lease_read(consistency).await {
             return Ok(index);
         }
@@ -341,6 +342,12 @@ impl Raft {
         let fresh = self.node.run_on_raft_thread(fresh).await;
         // A stopped server has no leader.
         fresh.unwrap_or(Err(FreshnessError::NoLeader))
+    }
+
+    /// Returns a Raft index that is applied locally, if this server can serve a default read at once:
+    /// it holds the leader's lease, and has applied all that it has reported as committed.
+    pub fn leased_read_index(&self) -> Option<Index> {
+        self.node.core.leased_read_index()
     }
 
     /// Waits until [`Status::leader_lost`] is true.

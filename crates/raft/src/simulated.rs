@@ -24,7 +24,8 @@ use tokio::sync::watch;
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
-use super::node::Node;
+use super::lease::Lease;
+use super::node::{Node, Transport};
 use super::peer::{NodeFailure, PeerClient, PeerError, PeerService};
 use super::snapshots::SnapshotImage;
 use super::types::{Peer, ServerId, Types};
@@ -83,6 +84,7 @@ impl SimulatedNetwork {
             from: id,
             // A placeholder: `with_target` sets the target before each use.
             to: id,
+            lease: Arc::default(),
         };
         let cluster = watch::channel(None).0;
         (connection.clone(), Arc::new(connection), cluster)
@@ -153,6 +155,7 @@ pub(super) struct Connection {
     network: SimulatedNetwork,
     from: ServerId,
     to: ServerId,
+    lease: Arc<Lease>,
 }
 
 impl Connection {
@@ -210,6 +213,12 @@ impl Connection {
     }
 }
 
+impl Transport for Connection {
+    fn with_lease(self, lease: Arc<Lease>) -> Self {
+        Self { lease, ..self }
+    }
+}
+
 impl RaftNetworkFactory<Types> for Connection {
     type Network = Self;
 
@@ -226,6 +235,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        self.lease.announce(request.leader_commit);
         self.raft_call(async |node| node.append(request).await)
             .await
     }
@@ -271,6 +281,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: TransferLeaderRequest<Types>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        self.lease.revoke();
         self.raft_call(async |node| node.transfer_leadership(request).await)
             .await
     }

@@ -6,13 +6,16 @@
 //! **Invariant**: each stream has its own task, which ends when the stream or its mux closes.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use herald_base::clock;
 use herald_base::conn_limit::quota::{Quota, QuotaPool};
@@ -26,6 +29,47 @@ use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
 use super::serve::{CallServer, CallTransport, PeerContext};
 use super::{ConnectionHandler, IoStream, protocol, snapshot, yamux};
+
+/// An accepted connection.
+pub(super) trait Transport: IoStream + 'static {
+    /// Returns the underlying socket, if there is one.
+    fn socket(&mut self) -> Option<&mut TcpStream>;
+}
+
+impl Transport for TcpStream {
+    fn socket(&mut self) -> Option<&mut TcpStream> {
+        Some(self)
+    }
+}
+
+impl<C: Transport> Transport for ServerStream<C> {
+    fn socket(&mut self) -> Option<&mut TcpStream> {
+        self.get_mut().0.socket()
+    }
+}
+
+/// Serves `connection` with `handler`, on the handler's runtime if it has one.
+async fn hand_over(
+    handler: Arc<dyn ConnectionHandler>,
+    mut connection: impl Transport,
+    peer: SocketAddr,
+) {
+    let Some(runtime) = handler.runtime() else {
+        return handler.serve(Box::new(connection), peer).await;
+    };
+    let served = runtime.spawn(async move {
+        // A socket belongs to the runtime that registered it, which would have to wake this one for
+        // each message. If it cannot be registered again, it merely stays that slow.
+        if let Some(socket) = connection.socket()
+            && let Ok(duplicate) = socket.as_fd().try_clone_to_owned()
+            && let Ok(registered) = TcpStream::from_std(duplicate.into())
+        {
+            *socket = registered;
+        }
+        handler.serve(Box::new(connection), peer).await;
+    });
+    drop(AbortOnDropHandle::new(served).await);
+}
 
 /// Serves all connections of a listener.
 pub(super) struct Server {
@@ -55,11 +99,7 @@ pub(super) struct Server {
 
 impl Server {
     /// Serves a connection until it closes.
-    pub(super) async fn serve(
-        self: &Arc<Self>,
-        mut connection: impl IoStream + 'static,
-        peer: SocketAddr,
-    ) {
+    pub(super) async fn serve(self: &Arc<Self>, mut connection: impl Transport, peer: SocketAddr) {
         // One deadline covers the whole handshake, so a peer gains no time by using TLS.
         let deadline = clock::now() + self.handshake_timeout;
         let result = match read_protocol_byte(&mut connection, deadline).await {
@@ -83,7 +123,7 @@ impl Server {
     /// Completes the TLS handshake, then serves the protocol selected inside the session.
     async fn serve_tls(
         self: &Arc<Self>,
-        connection: impl IoStream + 'static,
+        connection: impl Transport,
         peer: SocketAddr,
         deadline: Instant,
     ) -> Result<(), RejectReason> {
@@ -165,7 +205,7 @@ impl Server {
     async fn dispatch(
         self: &Arc<Self>,
         protocol_byte: u8,
-        connection: impl IoStream + 'static,
+        connection: impl Transport,
         peer: SocketAddr,
         verified: bool,
     ) -> Result<(), RejectReason> {
@@ -195,7 +235,7 @@ impl Server {
                 // Without a handler, Raft is treated like any unknown protocol.
                 let raft = self.raft.as_ref().ok_or(RejectReason::ProtocolByte)?;
                 self.metrics.accepted.with(["raft"]).inc();
-                raft.serve(Box::new(connection), peer).await;
+                hand_over(Arc::clone(raft), connection, peer).await;
                 self.notify_disconnect(peer);
             }
             protocol::CONSUL_RAFT => return Err(RejectReason::ForeignRaft),

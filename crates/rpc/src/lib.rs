@@ -138,4 +138,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> IoStream for T {}
 pub trait ConnectionHandler: Send + Sync + 'static {
     /// Serves one connection until it closes.
     fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()>;
+
+    /// Returns the runtime on which connections are served, if that is not the listener's.
+    fn runtime(&self) -> Option<tokio::runtime::Handle> {
+        None
+    }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use herald_types::Index;
 
-use super::{Operation, Reply, StoreError};
+use super::{Operation, Reply, StoreError, catalog, kv, txn};
 
 /// A list of operations, applied atomically: if one is rejected, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,21 @@ impl Command {
             request,
             operations: operations.into_iter().map(Into::into).collect(),
         }
+    }
+
+    /// Returns whether applying this takes a few milliseconds at most, however large the state is.
+    /// Removals do not qualify, because one can take a whole tree or node with it.
+    pub fn is_quick(&self) -> bool {
+        let is_quick = |it: &kv::Operation| it.verb != kv::Verb::DeleteTree;
+        self.operations.iter().all(|operation| match operation {
+            Operation::Key(operation) => is_quick(operation),
+            Operation::Transaction(steps) => steps
+                .iter()
+                .all(|step| matches!(step, txn::Step::Key(it) if is_quick(it))),
+            Operation::Catalog(operation) => matches!(operation, catalog::Operation::Register(_)),
+            Operation::Time(_) | Operation::Author(_) | Operation::Failover(_) => true,
+            _ => false,
+        })
     }
 
     /// Names the token behind the command, by accessor ID, if the history records the command.

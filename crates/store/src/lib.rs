@@ -82,7 +82,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. New tables and operations are numbered from 16 up. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = cluster::KIND;
+pub const LATEST_KIND: u16 = cluster::SEGMENTED_LOG_FORMAT;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]

@@ -22,6 +22,7 @@ use herald_store::{Outcome, stored};
 use herald_types::Index;
 
 use self::timers::Timers;
+use super::lease::Lease;
 use super::log_store::LogStatus;
 use super::peer::PeerClient;
 use super::state_machine::StateMachine;
@@ -57,6 +58,7 @@ pub(super) struct Core {
     pub(super) status: watch::Sender<Arc<Status>>,
     /// The index of the last log entry that has been applied locally.
     pub(super) applied: watch::Sender<Index>,
+    pub(super) lease: Arc<Lease>,
     pub(super) timers: Timers,
     /// How long a request may wait for a leader.
     pub(super) hold_timeout: Duration,

@@ -1,79 +1,85 @@
-//! Stores the log in a redb file: writes transactions, and verifies the file on open.
+//! The log's directory. It holds the log either in segments or, until the cluster's format allows
+//! those, in a redb file.
 //!
-//! Transactions are atomic, so a crash cannot leave a partly written entry at the end of the log.
-//! Anything that does not read back as written is therefore reported as corruption, and nothing is
-//! silently dropped.
+//! A conversion copies the log to `segments.new`, replaces the redb file with an empty one of the
+//! next format, and renames the copy to `segments`. The empty file makes older releases refuse the
+//! directory.
+//!
+//! **Invariant**: replacing the redb file is the one step at which the segments become the log.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use parking_lot::RwLock;
-use redb::{
-    Builder, Database, ReadTransaction, ReadableDatabase, ReadableTable, Table, TableDefinition,
-};
-
-use crate::types::{Entry, LogId};
+use parking_lot::Mutex;
 
 use super::committed::{CommitFile, verify_commit};
+use super::database::{self, LogDatabase, closed_error};
 use super::dir_lock::{DirLock, LOG_FILE};
-use super::error::{
-    OpenError, catch_panic, classify, corrupt_error, io_error, open_io_error, with_path,
-};
-use super::metadata::{LogMetadata, MetadataUpdate};
-use super::record::{
-    FORMAT, add_checksum, decode, decode_entry, encode, encode_entry, verify_checksum,
-};
-use super::status::is_resource_exhausted;
-use super::view::{DiskView, ENTRIES};
+use super::error::{OpenError, corrupt_error, open_io_error};
+use super::metadata::LogChange;
+use super::record::{SEGMENTS, SEGMENTS_FORMAT};
+use super::segments::{SegmentView, Segments};
+use super::status::free_space;
+use super::view::DatabaseView;
 use super::window::Window;
+use crate::types::{Entry, LogId};
 
-/// The table of metadata values. Its name is part of the on-disk format.
-const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
-const FORMAT_KEY: &str = "format";
+/// That folder during a conversion.
+const NEW_SEGMENTS: &str = "segments.new";
+/// Maximum bytes of entries that are read at a time to be copied.
+const COPY_BYTES: usize = 4 << 20;
 
-/// Size of redb's page cache. It can be small, because the recent entries that followers still need
-/// are cached in [`Window`], the in-memory state of the log, and old ones are rarely read.
-const MAX_CACHE_BYTES: usize = 16 << 20;
-
-/// A file below this size is not worth shrinking.
-const MIN_SHRINK_BYTES: u64 = 8 << 20;
-
-/// One change to the file. Changes must be applied in order.
-#[derive(Debug)]
-pub(super) enum LogChange {
-    /// Appends entries.
-    Append(Vec<Entry>),
-    /// Removes the entries from this index onwards.
-    Truncate(u64),
-    /// Updates a metadata value.
-    Metadata(MetadataUpdate),
-}
-
-/// The open log file. After [`Disk::close`], every operation fails.
+/// The open log. After [`Disk::close`], every operation fails.
 #[derive(Debug)]
 pub(super) struct Disk {
-    pub(super) path: PathBuf,
-    open: RwLock<Option<OpenDatabase>>,
-    /// A separate file that holds the commit index until a transaction records it in the log file.
-    /// A power failure may lose its content.
+    pub(super) directory: PathBuf,
+    /// Field order matters: the files must be closed before the directory is unlocked.
+    open: Mutex<Option<(Arc<Files>, File)>>,
+    /// A separate file that holds the commit index until the log records it. A power failure may
+    /// lose its content.
     pub(super) commit_file: CommitFile,
 }
 
-/// The database and the directory lock. Field order matters: the database must be dropped first.
 #[derive(Debug)]
-struct OpenDatabase {
-    /// `None` between attempts to reopen it.
-    database: Option<Database>,
-    _lock: File,
+#[expect(clippy::large_enum_variant, reason = "a log has one")]
+enum Files {
+    Database(LogDatabase),
+    Segments(Segments),
+}
+
+/// Entries as they were stored at one moment, which later changes do not affect.
+pub(super) enum DiskView {
+    Database(Box<DatabaseView>, Range<u64>, usize),
+    Segments(SegmentView),
+}
+
+impl DiskView {
+    /// Reads the entries.
+    ///
+    /// # Errors
+    /// The disk failed, or an entry is corrupt or missing.
+    pub(super) fn entries(self) -> io::Result<Vec<Entry>> {
+        match self {
+            Self::Database(view, range, max_bytes) => view.entries(range, max_bytes),
+            Self::Segments(view) => view.entries(),
+        }
+    }
+}
+
+/// Why a conversion failed.
+#[derive(Debug)]
+pub(super) enum ConversionError {
+    /// The redb file is still the log. Safe to retry.
+    Abandoned(io::Error),
+    /// It is unknown which form is the log until the directory is opened again.
+    Interrupted(io::Error),
 }
 
 impl Disk {
-    /// Opens or creates `log.redb` in the locked directory and reads all of it, verifying every
-    /// checksum and that the indexes are contiguous.
+    /// Opens or creates the log in the locked directory, and reads and verifies all of it.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -82,312 +88,186 @@ impl Disk {
         max_recent_bytes: usize,
     ) -> Result<(Self, Window), OpenError> {
         let DirLock { directory, lock } = dir_lock;
-        let directory = directory.as_path();
-        let path = directory.join(LOG_FILE);
-        let commit_file = CommitFile::open(directory);
-        let (commit_file, stored_commit) =
-            commit_file.map_err(|source| open_io_error(&path, source))?;
-        let read = || {
-            let database = open_file(directory, &path)?;
-            let window = scan(&database, &path, max_recent_bytes, stored_commit)?;
-            Ok((database, window))
+        let (commit_file, hint) =
+            CommitFile::open(&directory).map_err(|it| open_io_error(&directory, it))?;
+        let mut id_at_hint = None;
+        let mut visit = |id: LogId| {
+            if hint.is_some_and(|hint| hint.index == id.index) {
+                id_at_hint = Some(id);
+            }
         };
-        // redb may panic on a file that another program has modified.
-        let opened = catch_unwind(AssertUnwindSafe(read));
-        let (database, window) = opened.unwrap_or_else(|panic| {
-            let message = panic.downcast_ref::<String>().map(String::as_str);
-            let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-            Err(corrupt_error(&path, message.unwrap_or("it cannot be read")))
-        })?;
-        let open = RwLock::new(Some(OpenDatabase {
-            database: Some(database),
-            _lock: lock,
-        }));
-        let disk = Self {
-            path,
-            open,
-            commit_file,
-        };
-        Ok((disk, window))
+        let (files, mut window) = Files::open(&directory, max_recent_bytes, &mut visit)?;
+        // The commit file is only a hint, so use it only as far as the log confirms it.
+        let confirmed = hint.and_then(|hint| verify_commit(hint, id_at_hint, window.last));
+        window.metadata.committed = window.metadata.committed.max(confirmed);
+        let open = Mutex::new(Some((Arc::new(files), lock)));
+        Ok((
+            Self {
+                directory,
+                open,
+                commit_file,
+            },
+            window,
+        ))
     }
 
-    /// Applies `changes` in order and removes up to `max_removals` purged entries (those before
-    /// index `keep_from`), in one transaction that is durable on return. Returns whether more
-    /// purged entries remain to be removed.
+    /// Applies `changes` in order, durably. The entries before `keep_from` are purged; a redb file
+    /// removes up to `max_removals` of them. Returns whether more remain to be removed.
     ///
     /// # Errors
-    /// The disk is full or failed. Whether the changes are durable is unknown until the file is
-    /// reopened, and no write succeeds before then.
+    /// The disk is full or failed. Whether the changes are durable is unknown. They can be written
+    /// again after [`Disk::reopen`].
     pub(super) fn write(
         &self,
         changes: &[LogChange],
         keep_from: u64,
         max_removals: usize,
     ) -> io::Result<bool> {
-        self.with_database(|database| {
-            catch_panic(|| write_transaction(database, changes, keep_from, max_removals))
+        match &*self.files()? {
+            Files::Database(database) => database.write(changes, keep_from, max_removals),
+            Files::Segments(segments) => segments.write(changes).map(|()| false),
+        }
+    }
+
+    /// Returns the space of purged entries to the file system, unless there is little of it.
+    ///
+    /// # Errors
+    /// The disk is full or failed. Call [`Disk::reopen`] before the next write.
+    pub(super) fn shrink(&self) -> io::Result<()> {
+        match &*self.files()? {
+            Files::Database(database) => database.shrink(),
+            Files::Segments(segments) => segments.shrink(),
+        }
+    }
+
+    /// Returns a view of the entries from the start of `range`, up to `max_bytes` but at least one.
+    ///
+    /// # Errors
+    /// The log is closed or has failed.
+    pub(super) fn view(&self, range: Range<u64>, max_bytes: usize) -> io::Result<DiskView> {
+        Ok(match &*self.files()? {
+            Files::Database(database) => {
+                DiskView::Database(database.view()?.into(), range, max_bytes)
+            }
+            Files::Segments(segments) => DiskView::Segments(segments.view(range, max_bytes)?),
         })
     }
 
-    /// Returns the space of removed entries to the file system, unless the file is small anyway.
-    /// This moves the remaining entries, and readers of the file wait meanwhile.
+    /// Prepares for writing again after a failed write.
     ///
     /// # Errors
-    /// The disk is full or failed. No write succeeds until the file is reopened.
-    pub(super) fn shrink(&self) -> io::Result<()> {
-        if fs::metadata(&self.path).is_ok_and(|it| it.len() < MIN_SHRINK_BYTES) {
+    /// As [`LogDatabase::reopen`].
+    pub(super) fn reopen(&self) -> io::Result<()> {
+        match &*self.files()? {
+            Files::Database(database) => database.reopen(),
+            Files::Segments(_) => Ok(()),
+        }
+    }
+
+    /// Converts a redb file to segments. `metadata` and the entries in `range`
+    /// must be all that the file holds, and nothing may be written meanwhile.
+    pub(super) fn convert(
+        &self,
+        metadata: &[LogChange],
+        mut range: Range<u64>,
+    ) -> Result<(), ConversionError> {
+        if let Ok(Files::Segments(_)) = self.files().as_deref() {
             return Ok(());
         }
-        let open = &mut *self.open.write();
-        let database = open.as_mut().and_then(|open| open.database.as_mut());
-        let database = database.ok_or_else(closed_error)?;
-        catch_panic(|| match database.compact() {
-            // A follower is reading old entries. The next purge leads to another attempt.
-            Ok(_) | Err(redb::CompactionError::TransactionInProgress) => Ok(()),
-            Err(error) => Err(error.into()),
-        })
-    }
-
-    /// Returns a consistent, read-only view of the file.
-    ///
-    /// # Errors
-    /// The file is closed or has failed.
-    pub(super) fn view(&self) -> io::Result<DiskView> {
-        let transaction = self.with_database(|database| database.begin_read().map_err(io_error))?;
-        let path = self.path.clone();
-        Ok(DiskView { transaction, path })
-    }
-
-    /// Runs `work` on the database, unless it is closed.
-    fn with_database<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
-        let open = self.open.read();
-        let database = open.as_ref().and_then(|open| open.database.as_ref());
-        work(database.ok_or_else(closed_error)?).map_err(|error| with_path(&self.path, &error))
-    }
-
-    /// Reopens the file after a failed write. Everything that was durable is still there, and the
-    /// failed write is there either completely or not at all.
-    ///
-    /// # Errors
-    /// The file cannot be opened. Two kinds of error are temporary:
-    /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`DiskView`] of the file exists, and a
-    /// full disk while there is no space to repair the file.
-    pub(super) fn reopen(&self) -> io::Result<()> {
-        let failed_database = self.replace_database(None)?;
-        // Reopening repairs the file. Do that outside the lock, so that readers of older entries do
-        // not wait.
-        let reopened = catch_panic(|| {
-            drop(failed_database);
-            // After a failed sync, the page cache may hold data that is not on the disk.
-            let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
-            posix_fadvise(File::open(&self.path)?, 0, 0, advice).map_err(io::Error::from)?;
-            Ok(database_builder().open(&self.path))
-        });
-        match reopened? {
-            Ok(database) => self.replace_database(Some(database)).map(drop),
-            Err(redb::DatabaseError::DatabaseAlreadyOpen) => {
-                Err(with_path(&self.path, &io::ErrorKind::ResourceBusy.into()))
+        let copy = self.directory.join(NEW_SEGMENTS);
+        let target = self.directory.join(SEGMENTS);
+        let mut write_copy = || {
+            remove_folder(&copy)?;
+            // Running out of space halfway would also fail the writes of snapshots.
+            if free_space(&self.directory)? < fs::metadata(self.directory.join(LOG_FILE))?.len() {
+                return Err(io::ErrorKind::StorageFull.into());
             }
-            Err(error) => match io_error(error) {
-                // Adding the path would lose the OS error code, which the caller uses to decide
-                // whether to retry.
-                error if is_resource_exhausted(&error) => Err(error),
-                error => Err(with_path(&self.path, &error)),
-            },
+            let segments = Segments::create(&copy)?;
+            segments.write(metadata)?;
+            while !range.is_empty() {
+                let entries = self.view(range.clone(), COPY_BYTES)?.entries()?;
+                range.start += entries.len() as u64;
+                segments.write(&[LogChange::Append(entries)])?;
+            }
+            File::open(&self.directory)?.sync_all()?;
+            Ok((
+                segments,
+                database::Replacement::new(&self.directory, SEGMENTS_FORMAT)?,
+            ))
+        };
+        let (mut segments, marker) = write_copy().map_err(|error| {
+            drop(remove_folder(&copy));
+            ConversionError::Abandoned(error)
+        })?;
+        let switched = marker
+            .install()
+            .and_then(|_| finish_conversion(&self.directory));
+        switched.map_err(ConversionError::Interrupted)?;
+        segments.moved_to(target);
+        if let Some((files, _)) = &mut *self.open.lock() {
+            *files = Arc::new(Files::Segments(segments));
         }
+        Ok(())
     }
 
-    /// Swaps the open database for `database`, and returns the previous one. Fails if the log is
-    /// closed.
-    fn replace_database(&self, database: Option<Database>) -> io::Result<Option<Database>> {
-        let open = &mut *self.open.write();
-        let open = open.as_mut().ok_or_else(closed_error)?;
-        Ok(std::mem::replace(&mut open.database, database))
-    }
-
-    /// Closes the file and releases its lock, so that [`Disk::open`] can open it again.
+    /// Closes the log and releases its lock, so that [`Disk::open`] can open it again.
     pub(super) fn close(&self) {
-        *self.open.write() = None;
-    }
-}
-
-fn closed_error() -> io::Error {
-    io::Error::other("the log is closed")
-}
-
-fn database_builder() -> Builder {
-    let mut builder = Builder::new();
-    builder.set_cache_size(MAX_CACHE_BYTES);
-    builder
-}
-
-/// Opens the database and verifies all its pages. A new one is created under a temporary name and
-/// renamed once complete.
-fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
-    let open_error = |source| open_io_error(path, source);
-    let mut builder = database_builder();
-    if path.try_exists().map_err(open_error)? {
-        builder.set_check_integrity_on_open(true);
-        return builder.open(path).map_err(|error| classify(path, error));
-    }
-    // A crash during creation must not leave a file that would look corrupt.
-    let temporary_path = directory.join("log.redb.new");
-    match fs::remove_file(&temporary_path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(open_error(error)),
-        _ => {}
-    }
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600);
-    options.open(&temporary_path).map_err(open_error)?;
-    let database = builder.create(&temporary_path);
-    let database = database.map_err(|error| classify(path, error))?;
-    initialize(&database)
-        .map_err(io_error)
-        .map_err(open_error)?;
-    fs::rename(&temporary_path, path).map_err(open_error)?;
-    // The rename is durable only once the directory is synced.
-    let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(open_error)?;
-    Ok(database)
-}
-
-/// Creates the tables and records the format of a new file.
-fn initialize(database: &Database) -> Result<(), redb::Error> {
-    let transaction = database.begin_write()?;
-    transaction.open_table(ENTRIES)?;
-    let format = add_checksum(FORMAT_KEY.as_bytes(), encode(&FORMAT));
-    transaction
-        .open_table(METADATA)?
-        .insert(FORMAT_KEY, &*format)?;
-    Ok(transaction.commit()?)
-}
-
-/// Reads and verifies the whole log, and returns its in-memory state. `committed` is the commit
-/// index from the commit file, if any.
-fn scan(
-    database: &Database,
-    path: &Path,
-    max_recent_bytes: usize,
-    committed: Option<LogId>,
-) -> Result<Window, OpenError> {
-    let transaction = database.begin_read();
-    let transaction = transaction.map_err(|error| classify(path, error))?;
-    let metadata = scan_metadata(&transaction, path)?;
-    let mut window = Window::new(metadata, Some(max_recent_bytes));
-    let entries = transaction.open_table(ENTRIES);
-    let entries = entries.map_err(|error| classify(path, error))?;
-    // Purged entries may still be in the file, since they are removed gradually.
-    let rows = entries.range(window.first..);
-    // The id of the entry at the index of `committed`, once the scan reaches it.
-    let mut id_at_commit_index = None;
-    for row in rows.map_err(|error| classify(path, error))? {
-        let (index, value) = row.map_err(|error| classify(path, error))?;
-        let index = index.value();
-        let entry = decode_entry(index, value.value())
-            .map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
-        if committed.is_some_and(|committed| committed.index == index) {
-            id_at_commit_index = Some(entry.log_id);
+        if let Ok(Files::Segments(segments)) = self.files().as_deref() {
+            segments.close();
         }
-        let appended = window.append(entry);
-        appended.map_err(|error| corrupt_error(path, &format!("entry {index}: {error}")))?;
-        // Everything read from disk is durable, so the window may evict it from memory to stay
-        // within `max_recent_bytes`.
-        window.set_durable(u64::MAX);
+        *self.open.lock() = None;
     }
-    // The commit file is only a hint, so use it only as far as the log confirms it.
-    let confirmed =
-        committed.and_then(|committed| verify_commit(committed, id_at_commit_index, window.last));
-    window.metadata.committed = window.metadata.committed.max(confirmed);
-    Ok(window)
-}
 
-fn scan_metadata(transaction: &ReadTransaction, path: &Path) -> Result<LogMetadata, OpenError> {
-    let table = transaction.open_table(METADATA);
-    let table = table.map_err(|error| classify(path, error))?;
-    let mut metadata = LogMetadata::default();
-    let mut format = None;
-    let rows = table.iter().map_err(|error| classify(path, error))?;
-    for row in rows {
-        let (name, value) = row.map_err(|error| classify(path, error))?;
-        let name = name.value();
-        let corrupt_value = |error| corrupt_error(path, &format!("{name}: {error}"));
-        let body = verify_checksum(name.as_bytes(), value.value()).map_err(corrupt_value)?;
-        if name == FORMAT_KEY {
-            format = Some(decode(body).map_err(corrupt_value)?);
-        } else {
-            metadata.read(name, body).map_err(corrupt_value)?;
-        }
-    }
-    let path = path.to_owned();
-    match format {
-        Some(FORMAT) => Ok(metadata),
-        // A newer format means a downgrade, not corruption, and has a different remedy.
-        Some(found) if found > FORMAT => Err(OpenError::NewerFormat { path, found }),
-        Some(found) => Err(corrupt_error(&path, &format!("its format is {found}"))),
-        None => Err(corrupt_error(&path, "it has no format version")),
+    fn files(&self) -> io::Result<Arc<Files>> {
+        let open = self.open.lock();
+        open.as_ref()
+            .map(|(files, _)| Arc::clone(files))
+            .ok_or_else(closed_error)
     }
 }
 
-/// Does the work of `Disk::write`. Returns whether purged entries remain to be removed.
-fn write_transaction(
-    database: &Database,
-    changes: &[LogChange],
-    keep_from: u64,
-    max_removals: usize,
-) -> Result<bool, redb::Error> {
-    // Immediate durability is the default: one fsync, at the commit.
-    let transaction = database.begin_write()?;
-    // The table borrows the transaction, so it must be dropped before the commit.
-    let purged_remain = {
-        let mut entries = transaction.open_table(ENTRIES)?;
-        for change in changes {
-            match change {
-                LogChange::Append(appended) => {
-                    for entry in appended {
-                        let value = encode_entry(entry).map_err(io::Error::other)?;
-                        entries.insert(entry.log_id.index, value.as_slice())?;
+impl Files {
+    fn open(
+        directory: &Path,
+        max_recent_bytes: usize,
+        visit: &mut dyn FnMut(LogId),
+    ) -> Result<(Self, Window), OpenError> {
+        let (folder, open_error) = (directory.join(SEGMENTS), |error| {
+            open_io_error(directory, error)
+        });
+        if !folder.try_exists().map_err(open_error)? {
+            match LogDatabase::open(directory, max_recent_bytes, visit) {
+                Err(OpenError::NewerFormat {
+                    found: SEGMENTS_FORMAT,
+                    ..
+                }) => {
+                    if !directory
+                        .join(NEW_SEGMENTS)
+                        .try_exists()
+                        .map_err(open_error)?
+                    {
+                        return Err(corrupt_error(&folder, "the folder is missing"));
                     }
+                    finish_conversion(directory).map_err(open_error)?;
                 }
-                LogChange::Truncate(from) => entries.retain_in(*from.., |_, _| false)?,
-                LogChange::Metadata(_) => {}
+                opened => {
+                    return opened.map(|(database, window)| (Self::Database(database), window));
+                }
             }
         }
-        remove_purged(&mut entries, keep_from, max_removals)?
-    };
-    let mut updates = changes.iter().filter_map(|change| match change {
-        LogChange::Metadata(update) => Some(update),
-        LogChange::Append(_) | LogChange::Truncate(_) => None,
-    });
-    // Most transactions contain only entries, and each opened table adds to the cost of the commit.
-    if let Some(first) = updates.next() {
-        let mut table = transaction.open_table(METADATA)?;
-        for update in std::iter::once(first).chain(updates) {
-            let (name, body) = update.encode();
-            let value = add_checksum(name.as_bytes(), body);
-            table.insert(name, value.as_slice())?;
-        }
+        let (segments, window) = Segments::open(&folder, max_recent_bytes, visit)?;
+        Ok((Self::Segments(segments), window))
     }
-    transaction.commit()?;
-    Ok(purged_remain)
 }
 
-/// Removes a limited number of the entries before `keep_from`, so that a large purge does not delay
-/// queued writes. Returns whether more remain.
-fn remove_purged(
-    entries: &mut Table<'_, u64, &[u8]>,
-    keep_from: u64,
-    max_removals: usize,
-) -> Result<bool, redb::Error> {
-    let first = entries.first()?;
-    let first = first.map(|(index, _)| index.value());
-    if first.is_none_or(|first| first >= keep_from) {
-        return Ok(false);
+fn finish_conversion(directory: &Path) -> io::Result<()> {
+    fs::rename(directory.join(NEW_SEGMENTS), directory.join(SEGMENTS))?;
+    File::open(directory)?.sync_all()
+}
+
+fn remove_folder(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
-    let purged = entries.range(..keep_from)?;
-    let purged = purged.map(|row| row.map(|(index, _)| index.value()));
-    // The index of the first purged entry that stays for now, if there are more than
-    // `max_removals`.
-    let first_remaining = { purged }.nth(max_removals).transpose()?;
-    entries.retain_in(..first_remaining.unwrap_or(keep_from), |_, _| false)?;
-    Ok(first_remaining.is_some())
 }

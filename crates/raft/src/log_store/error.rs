@@ -4,7 +4,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use super::record::FORMAT;
+use super::record::{SEGMENTS, SEGMENTS_FORMAT};
 
 /// Failure to open a log. Nothing changed.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,9 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// A newer build wrote the log.
-    #[error("the log {path} has format {found}, this build supports {FORMAT}: start a newer build")]
+    #[error(
+        "the log {path} has format {found}, this build supports {SEGMENTS_FORMAT}: start a newer build"
+    )]
     NewerFormat {
         /// The file.
         path: PathBuf,
@@ -34,7 +36,7 @@ pub enum OpenError {
     /// The file is corrupt.
     #[error(
         "the log {path} is damaged: {reason}; {}",
-        remedy(path.parent().unwrap_or(path))
+        remedy(raft_directory(path))
     )]
     Corrupt {
         /// The file.
@@ -45,6 +47,12 @@ pub enum OpenError {
     /// The writer thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
+}
+
+/// Returns the directory that holds the whole log, of which `path` is a part.
+fn raft_directory(path: &Path) -> &Path {
+    let mut folders = path.ancestors().skip(1);
+    folders.find(|it| !it.ends_with(SEGMENTS)).unwrap_or(path)
 }
 
 /// Returns the instructions for an operator whose log is lost.

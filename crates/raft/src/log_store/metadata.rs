@@ -1,10 +1,21 @@
-//! The metadata that the log stores alongside its entries, as named values.
+//! The changes that a log stores, and the metadata that it keeps alongside its entries.
 
 use bytes::Bytes;
 
-use crate::types::{LogId, ServerId, Vote};
+use crate::types::{Entry, LogId, ServerId, Vote};
 
 use super::record::{RecordError, decode, encode, invalid_field};
+
+/// One change to the stored log. Changes must be applied in order.
+#[derive(Debug)]
+pub(super) enum LogChange {
+    /// Appends entries.
+    Append(Vec<Entry>),
+    /// Removes the entries from this index onwards.
+    Truncate(u64),
+    /// Updates a metadata value.
+    Metadata(MetadataUpdate),
+}
 
 /// Declares each metadata value: its key on disk, its field in [`LogMetadata`], and its variant of
 /// [`MetadataUpdate`].
@@ -42,6 +53,12 @@ macro_rules! metadata {
                     other => return Err(invalid_field("the metadata key", &other)),
                 });
                 Ok(())
+            }
+
+            /// Returns the changes that give an empty log these values.
+            pub(super) fn changes(&self) -> Vec<LogChange> {
+                let updates = [$(self.$name.clone().map(MetadataUpdate::$variant)),*];
+                updates.into_iter().flatten().map(LogChange::Metadata).collect()
             }
 
             /// Replaces one value.

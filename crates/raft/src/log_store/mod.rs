@@ -1,7 +1,7 @@
 //! Stores the Raft log and the vote, on disk or in memory.
 //!
-//! The submodule `window` holds the in-memory state of the log, `disk` handles the file, and
-//! `writer` moves changes from memory to the file. `record` and `metadata` define the on-disk
+//! The submodule `window` holds the in-memory state of the log, `disk` stores it in `segments` or
+//! in the older `database`, and `writer` moves changes from memory to the disk. `record` and `metadata` define the on-disk
 //! format. Entries are readable as soon as they are accepted, and acknowledged once they are
 //! durable. The log file records the commit index with a delay, so the submodule `committed` also
 //! writes it to a separate file.
@@ -10,11 +10,13 @@
 //! **Invariant**: a read returns what was written, or an error.
 
 mod committed;
+mod database;
 mod dir_lock;
 mod disk;
 mod error;
 mod metadata;
 mod record;
+mod segments;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -39,12 +41,13 @@ use openraft::{LogState, OptionalSend};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 
-use self::disk::{Disk, LogChange};
-use self::metadata::{LogMetadata, MetadataUpdate};
+use self::disk::Disk;
+use self::metadata::{LogChange, LogMetadata, MetadataUpdate};
 use self::window::Window;
 use self::writer::{Shared, Waiter};
+use super::lease::Lease;
 use super::types::{Entry, LogId, LogPosition, ServerId, Types, Vote};
 
 pub(super) use self::dir_lock::DirLock;
@@ -66,6 +69,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 #[debug("LogStore {{ last: {:?}, .. }}", self.last_log_id())]
 pub struct LogStore {
     handle: Arc<Handle>,
+    lease: Arc<Lease>,
 }
 
 /// Shared by the clones of a `LogStore`. Tells the writer thread to close the log when the last
@@ -127,7 +131,21 @@ impl LogStore {
             });
         }
         let handle = Arc::new(Handle(shared));
-        Ok(Self { handle })
+        Ok(Self {
+            handle,
+            lease: Arc::default(),
+        })
+    }
+
+    /// Converts the log to segments in the background, unless it has them already. Releases that
+    /// predate segments cannot open it afterwards.
+    pub fn convert_to_segments(&self) {
+        self.shared().request_conversion();
+    }
+
+    /// Returns the leader's lease, which ends whenever this log stores a vote.
+    pub(super) fn lease(&self) -> Arc<Lease> {
+        Arc::clone(&self.lease)
     }
 
     /// Subscribes to the log's status. The first failed write closes the log and stops Raft, unless
@@ -256,11 +274,11 @@ impl LogStore {
     /// Makes one attempt to read the entries of `range`.
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (recent, uncached) = self.shared().find(&range, max_bytes)?;
-        let Some((view, range)) = uncached else {
+        let Some(view) = uncached else {
             return Ok(recent);
         };
         // Disk reads can be slow, and must not block the runtime.
-        let read = tokio::task::spawn_blocking(move || view.entries(range, max_bytes));
+        let read = spawn_blocking(move || view.entries());
         let mut entries = read.await.map_err(io::Error::other)??;
         // The cached entries follow those that were only on disk.
         entries.extend(recent);
@@ -349,6 +367,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.lease.revoke();
         let update = MetadataUpdate::Vote(*vote);
         self.shared().set_metadata(update).await
     }

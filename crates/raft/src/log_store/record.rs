@@ -1,7 +1,7 @@
 //! The on-disk format of the log. It does not depend on how openraft serialises its types, so
 //! upgrading openraft cannot change it.
 //!
-//! The log is a key-value file, in which an entry's key is its Raft index. All integers are
+//! The log stores keys and values, and an entry's key is its Raft index. All integers are
 //! big-endian. Each value ends with the crc32c of its key and its body, so a value under the wrong
 //! key is detected too. The value of an entry is:
 //!
@@ -25,8 +25,12 @@ use openraft::{EntryPayload, Membership};
 
 use crate::types::{Entry, LogId, Peer, Proposal, ServerId, Vote};
 
-/// The current, and only, format version.
+/// The format version of entries, and of `log.redb`.
 pub(super) const FORMAT: u16 = 1;
+/// The format of a log in segments.
+pub(super) const SEGMENTS_FORMAT: u16 = 2;
+/// The folder of the segments.
+pub(super) const SEGMENTS: &str = "segments";
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
@@ -345,14 +349,19 @@ pub(super) struct FieldReader<'a> {
 }
 
 impl<'a> FieldReader<'a> {
-    fn new(bytes: &'a [u8]) -> Self {
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
             total_len: bytes.len(),
         }
     }
 
-    fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
+    /// Returns the number of bytes that have not been read.
+    pub(super) fn remaining(&self) -> usize {
+        self.rest.len()
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
         let truncated = RecordError::Truncated(self.total_len);
         let (field, rest) = self.rest.split_at_checked(length).ok_or(truncated)?;
         self.rest = rest;
@@ -366,7 +375,7 @@ impl<'a> FieldReader<'a> {
         Ok(*field)
     }
 
-    fn field<T: Field>(&mut self) -> Result<T, RecordError> {
+    pub(super) fn field<T: Field>(&mut self) -> Result<T, RecordError> {
         T::take(self)
     }
 

@@ -1,4 +1,4 @@
-//! A read-only view of the log file, for entries that are no longer in memory.
+//! A read-only view of `log.redb`, for entries that are no longer in memory.
 
 use std::io;
 use std::ops::Range;
@@ -14,12 +14,12 @@ use super::record::{approximate_size, decode_entry};
 pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 
 /// A consistent, read-only view of the file.
-pub(super) struct DiskView {
+pub(super) struct DatabaseView {
     pub(super) transaction: ReadTransaction,
     pub(super) path: PathBuf,
 }
 
-impl DiskView {
+impl DatabaseView {
     /// Reads entries from the start of `range`, up to `max_bytes` but always at least one.
     ///
     /// # Errors

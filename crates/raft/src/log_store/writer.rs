@@ -1,4 +1,4 @@
-//! The log's writer thread. It batches all queued changes into one transaction with one fsync, then
+//! The log's writer thread. It writes all queued changes as one batch with one fsync, then
 //! acknowledges them. An in-memory log acknowledges immediately.
 //!
 //! On ENOSPC the queued changes wait for space. openraft sees only a slow disk, and
@@ -26,11 +26,10 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use herald_base::clock;
 
-use super::disk::{Disk, LogChange};
-use super::metadata::MetadataUpdate;
+use super::disk::{ConversionError, Disk, DiskView};
+use super::metadata::{LogChange, MetadataUpdate};
 use super::record::approximate_size;
 use super::status::{LogStatus, free_space, is_disk_full, is_resource_exhausted};
-use super::view::DiskView;
 use super::window::Window;
 use crate::types::{Entry, LogId, Types};
 
@@ -56,6 +55,9 @@ const MIN_REMOVAL_BATCH: usize = 4_096;
 /// the shrinking, and a busy log soon reuses the space anyway.
 const SHRINK_AFTER_IDLE: Duration = Duration::from_secs(2);
 
+/// The delay after a conversion to segments has failed.
+const CONVERSION_RETRY_DELAY: Duration = Duration::from_secs(60);
+
 /// The waiter to notify when a change is durable.
 pub(super) enum Waiter {
     /// No notification is needed.
@@ -76,9 +78,6 @@ impl Waiter {
         }
     }
 }
-
-/// Entries that are only on disk: a view of the file, and their indexes.
-pub(super) type OnDiskRange = (DiskView, Range<u64>);
 
 /// The state that the log's users share with the writing thread.
 pub(super) struct Shared {
@@ -101,6 +100,8 @@ struct State {
     purge_pending: bool,
     /// When the file is shrunk, unless another batch is written first.
     shrink_at: Option<Instant>,
+    /// When to convert the log to segments.
+    convert_at: Option<Instant>,
     /// The log was closed, or its last handle dropped.
     closing: bool,
     /// When the shutdown grace period ends.
@@ -118,6 +119,14 @@ struct Queue {
     bytes: usize,
     /// The lowest index that the changes append or truncate.
     lowest: Option<u64>,
+    /// The conversion that follows these changes.
+    conversion: Option<Conversion>,
+}
+
+/// What a conversion to segments copies.
+struct Conversion {
+    metadata: Vec<LogChange>,
+    indexes: Range<u64>,
 }
 
 impl Shared {
@@ -130,6 +139,7 @@ impl Shared {
             // Entries purged just before the last shutdown may still be on disk.
             purge_pending: disk.is_some(),
             shrink_at: None,
+            convert_at: None,
             closing: false,
             shutdown_deadline: None,
             close_reason: None,
@@ -154,7 +164,7 @@ impl Shared {
     }
 
     /// Returns the entries of `range` that are in memory. If the range starts with entries that are
-    /// only on disk, also returns their indexes and a view of the file.
+    /// only on disk, also returns a view of those.
     ///
     /// # Errors
     /// Some entries are only on disk, and the file is closed.
@@ -162,12 +172,12 @@ impl Shared {
         &self,
         range: &Range<u64>,
         max_bytes: usize,
-    ) -> io::Result<(Vec<Entry>, Option<OnDiskRange>)> {
+    ) -> io::Result<(Vec<Entry>, Option<DiskView>)> {
         let state = self.state.lock();
         let lookup = state.window.find(range, max_bytes);
         // Open the view under the lock, so that it contains no change accepted later.
         let view = match &self.disk {
-            Some(disk) if !lookup.on_disk.is_empty() => Some((disk.view()?, lookup.on_disk)),
+            Some(disk) if !lookup.on_disk.is_empty() => Some(disk.view(lookup.on_disk, max_bytes)?),
             _ => None,
         };
         Ok((lookup.recent, view))
@@ -260,6 +270,12 @@ impl Shared {
         Ok(())
     }
 
+    /// Has the writer thread convert the log to segments, unless it has them.
+    pub(super) fn request_conversion(&self) {
+        self.state.lock().convert_at = Some(clock::monotonic());
+        self.work_available.notify_one();
+    }
+
     /// Closes the log: queued changes are written, then the file is closed.
     pub(super) fn request_close(&self) {
         self.state.lock().closing = true;
@@ -276,20 +292,22 @@ impl Shared {
     pub(super) fn run_writer(&self) {
         let Some(disk) = &self.disk else { return };
         let mut status = LogStatus::Closed;
-        while let Some((queue, keep_from)) = self.next_batch(disk) {
-            match self.write_batch(disk, &queue, keep_from) {
-                Ok(purged_remain) => {
+        while let Some((mut queue, keep_from)) = self.next_batch(disk) {
+            let written = self
+                .write_batch(disk, &queue, keep_from)
+                .and_then(|purged_remain| {
                     self.finish_batch(purged_remain);
-                    queue.notify(&Ok(()));
-                }
-                Err(error) => {
-                    tracing::error!("the log accepts no more writes: {error}");
-                    status = LogStatus::Failed(error.to_string().into());
-                    // Close the file first, since a waiter may reopen it immediately.
-                    self.close(&error.to_string(), disk);
-                    queue.notify(&Err(error));
-                    break;
-                }
+                    let conversion = queue.conversion.take();
+                    std::mem::take(&mut queue).notify(&Ok(()));
+                    conversion.map_or(Ok(()), |it| self.convert(disk, it))
+                });
+            if let Err(error) = written {
+                tracing::error!("the log accepts no more writes: {error}");
+                status = LogStatus::Failed(error.to_string().into());
+                // Close the file first, since a waiter may reopen it immediately.
+                self.close(&error.to_string(), disk);
+                queue.notify(&Err(error));
+                break;
             }
         }
         // After a failure, `close` keeps the reason that it was given above.
@@ -297,6 +315,22 @@ impl Shared {
         // The status is published last, because subscribers may reopen the file as soon as they see
         // it.
         self.status.send_replace(status);
+    }
+
+    /// Converts the log to segments. Changes queue up meanwhile.
+    fn convert(&self, disk: &Disk, conversion: Conversion) -> io::Result<()> {
+        match disk.convert(&conversion.metadata, conversion.indexes) {
+            Ok(()) => {}
+            Err(ConversionError::Interrupted(error)) => return Err(error),
+            Err(ConversionError::Abandoned(error)) => {
+                tracing::warn!(
+                    "cannot convert the log in {} to segments, retrying in a minute: {error}",
+                    disk.directory.display()
+                );
+                self.state.lock().convert_at = Some(clock::monotonic() + CONVERSION_RETRY_DELAY);
+            }
+        }
+        Ok(())
     }
 
     /// Writes a batch, waiting for space if the disk is full. Returns whether purged entries remain
@@ -343,7 +377,7 @@ impl Shared {
                 return Err(full);
             }
             // If the free space is unknown, just try.
-            if free_space(&disk.path).is_ok_and(|available| available < bytes) {
+            if free_space(&disk.directory).is_ok_and(|available| available < bytes) {
                 continue;
             }
             // redb accepts no write after a failed one until the file is reopened.
@@ -388,8 +422,9 @@ impl Shared {
             if !state.queue.changes.is_empty()
                 || commit_due
                 || (state.purge_pending && !should_close)
+                || state.convert_at.is_some_and(|at| at <= now)
             {
-                let batch = (state.take_batch(commit_due), state.window.first);
+                let batch = (state.take_batch(commit_due, now), state.window.first);
                 drop(state);
                 // The queue is empty again, so blocked appends can continue.
                 self.capacity_available.notify_waiters();
@@ -402,13 +437,18 @@ impl Shared {
                 MutexGuard::unlocked(&mut state, || {
                     // If reopening fails too, the next write reports that.
                     if let Err(error) = disk.shrink() {
-                        tracing::warn!("cannot shrink {}: {error}", disk.path.display());
+                        tracing::warn!("cannot shrink {}: {error}", disk.directory.display());
                         drop(disk.reopen());
                     }
                 });
                 continue;
             }
-            let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
+            let deadlines = [
+                commit_deadline,
+                state.shutdown_deadline,
+                state.shrink_at,
+                state.convert_at,
+            ];
             let wake_at = deadlines.into_iter().flatten().min();
             self.wait(
                 &mut state,
@@ -494,12 +534,12 @@ impl State {
     }
 
     /// Takes the queued changes. If `commit_due` is set, also adds a write of the commit index.
-    fn take_batch(&mut self, commit_due: bool) -> Queue {
+    fn take_batch(&mut self, commit_due: bool, now: Instant) -> Queue {
         let is_purge =
             |it: &LogChange| matches!(it, LogChange::Metadata(MetadataUpdate::Purged(_)));
         if self.purge_pending || self.shrink_at.is_some() || self.queue.changes.iter().any(is_purge)
         {
-            self.shrink_at = Some(clock::monotonic() + SHRINK_AFTER_IDLE);
+            self.shrink_at = Some(now + SHRINK_AFTER_IDLE);
         }
         // `finish_batch` sets this again if purged entries remain.
         self.purge_pending = false;
@@ -511,6 +551,14 @@ impl State {
             let update = MetadataUpdate::Committed(committed);
             queue.changes.push(LogChange::Metadata(update));
         }
+        // Once this batch is written, the disk holds exactly what the window holds now.
+        queue.conversion = self
+            .convert_at
+            .take_if(|at| *at <= now)
+            .map(|_| Conversion {
+                metadata: self.window.metadata.changes(),
+                indexes: self.window.indexes(),
+            });
         queue
     }
 }

@@ -11,7 +11,10 @@ use openraft::entry::RaftEntry;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
 use openraft::raft::{StreamAppendError, StreamAppendResult};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use herald_base::clock;
+use herald_types::Index;
 
 use super::failure::{
     RpcFailure, await_response, network_error, unexpected_response, unreachable_error,
@@ -20,6 +23,7 @@ use super::link::{Link, PendingResponse};
 use super::message::{Request, Response};
 use super::target::Target;
 use super::{send, split};
+use crate::lease::Lease;
 use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, SnapshotResponse, TransferRequest, TransferResponse,
@@ -34,6 +38,10 @@ const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The error message when `RESPONSE_TIMEOUT` expires.
 const RESPONSE_TIMED_OUT: &str = "the server is connected, but did not respond in time";
+
+/// How long a commit index waits for entries to be sent with, unless a follower needs it. The timer
+/// rounds this up to between 1 and 2 ms.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
 /// Initial delays between attempts to reach a server. They are short, so that a returning server is
 /// contacted soon.
@@ -52,6 +60,7 @@ pub(crate) struct Client {
     pub(super) heartbeats: Arc<Target>,
     /// The connection for snapshots.
     pub(super) snapshot: Arc<Target>,
+    pub(super) lease: Arc<Lease>,
 }
 
 impl Client {
@@ -102,6 +111,7 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendRequest,
         _: RPCOption,
     ) -> Result<AppendResponse, RpcFailure> {
+        self.lease.announce(request.leader_commit);
         let link = self.append.link().await.map_err(unreachable_error)?;
         let mut last_response = AppendResponse::Success;
         // A request that is too large for one message is sent in several parts.
@@ -133,6 +143,9 @@ impl RaftNetworkV2<Types> for Client {
             let pipeline = AppendPipeline {
                 input: Some(input),
                 target: Arc::clone(&self.append),
+                lease: Arc::clone(&self.lease),
+                sent: None,
+                held: None,
                 link: None,
                 parts: VecDeque::new(),
                 in_flight: VecDeque::new(),
@@ -189,6 +202,7 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferRequest,
         option: RPCOption,
     ) -> Result<TransferResponse, RpcFailure> {
+        self.lease.revoke();
         let request = Request::Transfer(request);
         let response = self.call_with_timeout(RPCTypes::TransferLeader, request, &option);
         match response.await? {
@@ -208,6 +222,12 @@ struct AppendPipeline<S> {
     /// openraft's requests; `None` once that stream has ended.
     input: Option<S>,
     target: Arc<Target>,
+    lease: Arc<Lease>,
+    /// The last entry and the commit index that have been sent.
+    sent: Option<(Option<LogId>, Index)>,
+    /// A request that carries only a new commit index, and when to send it. The next entries carry
+    /// that index too, which saves a message and its response if they come in time.
+    held: Option<(AppendRequest, Instant)>,
     /// The connection, which is opened only when the first request arrives. If the server was
     /// unreachable, openraft applies its backoff only before it yields that request, so connecting
     /// any earlier would bypass the backoff.
@@ -252,17 +272,45 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             // Taking input only with free capacity passes backpressure on to openraft.
             let wants_input = self.has_capacity() && self.parts.is_empty() && self.input.is_some();
             let input = self.input.as_mut().filter(|_| wants_input);
+            let (lease, due_at) = (&self.lease, self.held.as_ref().map(|(_, at)| *at));
+            let sent_commit = self.sent.map(|(_, committed)| committed);
+            let is_due = async move {
+                let mut awaited = lease.awaited.subscribe();
+                let is_awaited = awaited.wait_for(|index| Some(*index) > sent_commit);
+                drop(timeout_at(due_at.unwrap_or_else(clock::now), is_awaited).await);
+            };
             tokio::select! {
                 biased;
                 response = oldest_response(&mut self.in_flight), if !self.in_flight.is_empty() => {
                     return Some(self.handle_response(response));
                 }
                 request = async { input?.next().await }, if wants_input => match request {
-                    Some(request) => self.parts.extend(split::split(request)),
+                    Some(request) => self.accept(request),
                     None => self.input = None,
                 },
+                () = is_due, if self.held.is_some() => {
+                    self.parts.extend(self.held.take().map(|(request, _)| request));
+                }
                 else => return None,
             }
+        }
+    }
+
+    /// Queues a request from openraft, or holds it back if it has nothing new but the commit index.
+    fn accept(&mut self, request: AppendRequest) {
+        // A held request is superseded. openraft matches responses by log ID, so it needs none.
+        let due_at = self.held.take().map(|(_, at)| at);
+        if request.entries.is_empty()
+            && self
+                .sent
+                .is_some_and(|(last, _)| last == request.prev_log_id)
+        {
+            self.held = Some((
+                request,
+                due_at.unwrap_or_else(|| clock::now() + COMMIT_DELAY),
+            ));
+        } else {
+            self.parts.extend(split::split(request));
         }
     }
 
@@ -281,6 +329,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         let previous = request.prev_log_id;
         // A request without entries confirms the log up to its previous entry.
         let last = request.entries.last().map(RaftEntry::log_id).or(previous);
+        self.lease.announce(request.leader_commit);
+        self.sent = Some((last, Index(request.leader_commit.map_or(0, |it| it.index))));
         let sent = link.send(&Request::Append(request)).await;
         let (bytes, response) = sent.map_err(network_error)?;
         self.bytes += bytes;

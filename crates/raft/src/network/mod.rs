@@ -51,6 +51,8 @@ use self::metrics::NetworkMetrics;
 use self::server::Server;
 use self::target::{Dialler, Target};
 use super::AddressHints;
+use super::lease::Lease;
+use super::node::Transport;
 use super::peer::PeerService;
 use super::types::{Peer, ServerId, Types};
 
@@ -72,6 +74,7 @@ pub(super) fn handler(
 pub(super) struct Network {
     dialler: Arc<Dialler>,
     heartbeat_targets: HashMap<ServerId, Arc<Target>>,
+    lease: Arc<Lease>,
 }
 
 impl Network {
@@ -96,6 +99,7 @@ impl Network {
         Self {
             dialler: Arc::new(dialler),
             heartbeat_targets: HashMap::new(),
+            lease: Arc::default(),
         }
     }
 
@@ -126,6 +130,12 @@ impl Network {
     }
 }
 
+impl Transport for Network {
+    fn with_lease(self, lease: Arc<Lease>) -> Self {
+        Self { lease, ..self }
+    }
+}
+
 impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
@@ -134,6 +144,7 @@ impl RaftNetworkFactory<Types> for Network {
             append: self.target(target, node, Purpose::Log),
             heartbeats: self.heartbeat_target(target, node),
             snapshot: self.target(target, node, Purpose::Snapshot),
+            lease: Arc::clone(&self.lease),
         }
     }
 
@@ -144,6 +155,7 @@ impl RaftNetworkFactory<Types> for Network {
             append: Arc::clone(&heartbeats),
             heartbeats,
             snapshot: self.target(target, node, Purpose::Snapshot),
+            lease: Arc::clone(&self.lease),
         }
     }
 }

@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use herald_base::conn_limit::ConnectionLimiter;
@@ -62,6 +63,8 @@ pub(super) struct Server {
     service: Arc<dyn PeerService>,
     metrics: NetworkMetrics,
     tasks: Tasks,
+    /// The runtime that created this server, which is openraft's.
+    runtime: Handle,
     handshakes: Arc<ConnectionLimiter>,
     non_members: Arc<ConnectionLimiter>,
     members: Arc<ConnectionLimiter>,
@@ -89,6 +92,7 @@ impl Server {
             service,
             metrics,
             tasks: tasks.clone(),
+            runtime: Handle::current(),
             handshakes: limiter(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_ADDRESS),
             non_members: limiter(MAX_NON_MEMBER_CONNS, MAX_NON_MEMBER_CONNS_PER_ADDRESS),
             members: limiter(MAX_MEMBER_CONNS, MAX_MEMBER_CONNS_PER_ADDRESS),
@@ -268,6 +272,11 @@ impl ConnectionHandler for Server {
                 self.log_rejection(peer, &text);
             }
         })
+    }
+
+    /// Messages reach openraft without a hand-off between threads, and never queue behind HTTP.
+    fn runtime(&self) -> Option<Handle> {
+        Some(self.runtime.clone())
     }
 }
 

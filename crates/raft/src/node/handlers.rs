@@ -10,6 +10,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use herald_base::clock;
+use herald_base::task::spawn_blocking;
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
@@ -145,14 +146,19 @@ impl PeerService for Node {
         if let Err(too_large) = size_check {
             return vec![Err(too_large); commands.len()];
         }
-        let results = self.inbox.submit(commands).await.into_iter();
+        let results = self.inbox.submit(commands).await;
+        // The follower responds to its callers only once it has applied their commands.
+        self.core.lease.await_commit(*self.core.applied.borrow());
         results
+            .into_iter()
             .map(|result| result.map_err(to_propose_error))
             .collect()
     }
 
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
-        self.core.read_index(consistency).await
+        let index = self.core.read_index(consistency).await?;
+        self.core.lease.await_commit(index);
+        Ok(index)
     }
 
     fn cluster_id(&self) -> Option<u128> {
@@ -247,7 +253,7 @@ impl Node {
             return Err(node_failure("the snapshot contradicts the committed log"));
         }
         let (snapshots, meta, image) = (self.snapshots.clone(), meta.clone(), image.clone());
-        let verified = tokio::task::spawn_blocking(move || snapshots.verify(&meta, &image));
+        let verified = spawn_blocking(move || snapshots.verify(&meta, &image));
         let verified = verified.await.map_err(node_failure)?;
         verified.map_err(node_failure)
     }

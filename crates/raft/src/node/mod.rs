@@ -29,7 +29,7 @@ use super::proposer::ForwardInbox;
 use super::snapshots::SnapshotStore;
 use super::types::Peer;
 
-pub(super) use start::start;
+pub(super) use start::{Transport, start};
 pub use storage::Storage;
 
 /// One server's Raft node.

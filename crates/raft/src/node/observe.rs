@@ -14,11 +14,12 @@ use tracing::instrument::WithSubscriber as _;
 
 use herald_base::clock;
 use herald_base::metrics::Metrics;
+use herald_store::cluster::SEGMENTED_LOG_FORMAT;
 use herald_types::Index;
 
 use super::loss::LossDetector;
 use crate::core::Core;
-use crate::log_store::LogStatus;
+use crate::log_store::{LogStatus, LogStore};
 use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
 use crate::types::Types;
@@ -28,9 +29,9 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 /// How long the snapshot for that may take.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
 
-/// Spawns the tasks that publish the status, compact the log, and step down on a full disk. They
+/// Spawns the tasks that publish the status, convert and compact the log, and step down on a full disk. They
 /// run on openraft's thread and end with it.
-pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
+pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metrics: &Metrics) {
     register_gauges(&core.status, metrics);
     let log_status = core.log_status.clone();
     metrics.register_gauge_fn(
@@ -49,6 +50,17 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, metrics: &Metrics) {
     observer.refresh();
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
+    let (mut format, log) = (progress.format.subscribe(), log.clone());
+    drop(handle.spawn(async move {
+        // Until then, this server may go back to a release that cannot read segments.
+        if format
+            .wait_for(|it| *it >= SEGMENTED_LOG_FORMAT)
+            .await
+            .is_ok()
+        {
+            log.convert_to_segments();
+        }
+    }));
     drop(handle.spawn(compact_by_size(core.clone(), progress)));
     drop(handle.spawn(step_down_while_disk_full(core.clone())));
 }

@@ -6,10 +6,11 @@
 //! **Invariant**: a round serves only the reads that arrived before it started. Later reads share
 //! the next round.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use openraft::ReadPolicy;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -86,6 +87,27 @@ impl Core {
         }
     }
 
+    /// See [`Raft::leased_read_index`](crate::Raft::leased_read_index).
+    pub(crate) fn leased_read_index(&self) -> Option<Index> {
+        let needed = self.lease.read_index()?;
+        // The applied index also covers the writes that no follower has been told about yet.
+        Some(*self.applied.borrow()).filter(|applied| *applied >= needed)
+    }
+
+    /// Returns when the lease ends according to the last acknowledgement by a majority.
+    fn lease_end(&self) -> Option<Instant> {
+        // Reading this clock first errs on the early side.
+        let (now, metrics) = (clock::monotonic(), self.openraft.metrics());
+        let metrics = metrics.borrow_watched();
+        // A single voter is its own majority, and gets no acknowledgements.
+        let age = if metrics.membership_config.voter_ids().eq([self.id]) {
+            Duration::ZERO
+        } else {
+            metrics.last_quorum_acked?.elapsed()
+        };
+        Some(now + self.timers.lease.checked_sub(age)?)
+    }
+
     /// Returns the index that a read must see, if this server is the leader. A consistent read
     /// first has a majority confirm the leadership. Other reads rely on the leader's lease.
     pub(super) async fn read_index(
@@ -95,13 +117,23 @@ impl Core {
         if !self.status.borrow().is_leader() {
             return Err(FreshnessError::NoLeader);
         }
+        if consistency != Consistency::Consistent
+            && let Some(index) = self.leased_read_index()
+        {
+            return Ok(index);
+        }
         let policy = match consistency {
             Consistency::Consistent => ReadPolicy::ReadIndex,
             Consistency::Default | Consistency::Stale => ReadPolicy::LeaseRead,
         };
+        let (renewal, lease_end) = (self.lease.begin_renewal(), self.lease_end());
         let request = self.openraft.get_read_linearizer(policy);
         match timeout(self.timers.max_silence, request).await {
-            Ok(Ok(linearizer)) => Ok(Index(linearizer.read_log_id().index())),
+            Ok(Ok(linearizer)) => {
+                let index = Index(linearizer.read_log_id().index());
+                self.lease.renew(renewal, lease_end, index);
+                Ok(index)
+            }
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
                 Err(FreshnessError::NoLeader)
             }
@@ -114,11 +146,14 @@ impl Core {
 }
 
 impl Node {
-    /// The fast path for default reads on the leader. It joins one round, without spawning a task
-    /// or starting a timer. Returns `None` if the read must wait or retry.
+    /// The fast path for default reads on the leader. It uses the lease or joins one round, without
+    /// spawning a task or starting a timer. Returns `None` if the read must wait or retry.
     pub(crate) async fn try_lease_read(&self, consistency: Consistency) -> Option<Index> {
         if consistency != Consistency::Default || !self.core.status.borrow().is_leader() {
             return None;
+        }
+        if let Some(index) = self.core.leased_read_index() {
+            return Some(index);
         }
         let (sender, response) = oneshot::channel();
         // Any failure falls back to `wait_until_fresh`, which retries and picks the error.

@@ -17,6 +17,7 @@ use super::storage::{Storage, log_error};
 use super::{Node, observe, reads};
 use crate::core::timers::{self, Timers};
 use crate::core::{Core, OpenRaft};
+use crate::lease::Lease;
 use crate::peer::PeerClient;
 use crate::proposer;
 use crate::snapshots::SnapshotImage;
@@ -34,11 +35,9 @@ const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) trait Transport:
     RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>
 {
-}
-
-impl<N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>>
-    Transport for N
-{
+    /// Sets the lease, which the network must tell of each commit index and each transfer of
+    /// leadership that it sends.
+    fn with_lease(self, lease: Arc<Lease>) -> Self;
 }
 
 /// The transport for openraft, the client for other requests, and the channel that tells both which
@@ -138,6 +137,7 @@ async fn open(
     let machine = machine.map_err(StartError::Thread)?;
     let raft_config = timers::config(config.multiplier, config.compaction).validate();
     let raft_config = Arc::new(raft_config.map_err(log_error)?);
+    let network = network.with_lease(log.lease());
     let raft = OpenRaft::new(config.id, raft_config, network, log.clone(), machine);
     let raft = raft.await.map_err(log_error)?;
     // A server that may be missing entries must not stand for election.
@@ -157,6 +157,7 @@ async fn open(
         peer_client,
         status: watch::channel(Arc::default()).0,
         applied: progress.applied.clone(),
+        lease: log.lease(),
         timers,
         hold_timeout: config.hold_timeout,
         write_timeout: config.queue_limits.deadline,
@@ -166,7 +167,7 @@ async fn open(
         vote_guard: Arc::new(vote_guard),
         last_heard: Arc::default(),
     };
-    observe::start(&core, progress, metrics);
+    observe::start(&core, progress, &log, metrics);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     // Just before it last stopped, this server may have promised a leader not to vote for another
     // candidate until the lease expires.

@@ -5,7 +5,7 @@ use std::path::Path;
 use openraft::storage::RaftLogStorage;
 
 use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 
 use crate::core::vote_guard::VoteGuard;
 use crate::log_store::{DirLock, LogStore, remedy};
@@ -68,10 +68,9 @@ async fn open_log_and_snapshots(
     // Lock first: opening the snapshots deletes files that a running server may be writing.
     let dir_lock = directory.as_deref().map(DirLock::acquire).transpose();
     let dir_lock = dir_lock.map_err(log_error)?;
-    let reading_snapshots =
-        tokio::task::spawn_blocking(move || SnapshotStore::open(directory.as_deref()));
+    let reading_snapshots = spawn_blocking(move || SnapshotStore::open(directory.as_deref()));
     let tasks = tasks.clone();
-    let opening_log = tokio::task::spawn_blocking(move || LogStore::open_locked(dir_lock, &tasks));
+    let opening_log = spawn_blocking(move || LogStore::open_locked(dir_lock, &tasks));
     let log = opening_log.await.map_err(log_error)?.map_err(log_error)?;
     tracing::debug!("the log was read in {:?}", start.elapsed());
     let read = reading_snapshots.await.map_err(log_error)?;

@@ -2,7 +2,7 @@
 //! builds and installs snapshots.
 //!
 //! The submodule `thread` runs the writer on its own thread, since applying is CPU-bound and must
-//! not block other tasks. Only the log and the snapshots are durable. The state itself is in
+//! not block other tasks. Only a few small writes are applied in place. Only the log and the snapshots are durable. The state itself is in
 //! memory, so on startup `recovery` loads the latest snapshot and applies the log after it.
 //!
 //! **Invariant**: the changes of a batch are published atomically. The applied index is published
@@ -32,7 +32,7 @@ use tokio::sync::{Notify, watch};
 
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 use herald_store::{State, Writer};
 use herald_types::Index;
 
@@ -73,6 +73,8 @@ metrics! {
 pub(super) struct ApplyProgress {
     /// The index up to which everything is applied and published.
     pub(super) applied: watch::Sender<Index>,
+    /// The cluster's data format.
+    pub(super) format: watch::Sender<u16>,
     /// Notified when enough has been applied that a snapshot may be due.
     pub(super) compaction_check: Arc<Notify>,
     applied_bytes: Arc<Mutex<AppliedBytes>>,
@@ -92,11 +94,20 @@ impl ApplyProgress {
         );
         Self {
             applied: watch::channel(Index::ZERO).0,
+            format: watch::Sender::default(),
             compaction_check: Arc::default(),
             applied_bytes: Arc::default(),
             snapshot_bytes,
             metrics: ApplyMetrics::new(metrics),
         }
+    }
+
+    /// Publishes that `writer` has applied the log up to `index`.
+    fn publish(&self, index: Index, writer: &Writer) {
+        self.applied.send_replace(index);
+        let format = writer.state().cluster.format_kind();
+        self.format
+            .send_if_modified(|known| std::mem::replace(known, format) != format);
     }
 
     /// Locks the tracker of applied bytes, which says whether a snapshot is due.
@@ -131,8 +142,8 @@ impl StateMachine {
         progress: ApplyProgress,
         tasks: &Tasks,
     ) -> io::Result<Self> {
+        progress.publish(index_of(position.applied), &writer);
         let thread = ApplyThread::start(writer, progress.clone(), tasks)?;
-        progress.applied.send_replace(index_of(position.applied));
         progress.metrics.commands.inc_by(position.commands);
         *progress.applied_bytes() = position.applied_bytes;
         // The log replayed at startup may already be large enough for a snapshot.
@@ -323,7 +334,7 @@ async fn retry<T: Send + 'static>(
     let (work, mut delay) = (Arc::new(work), MIN_RETRY_DELAY);
     loop {
         let work = Arc::clone(&work);
-        let error = match tokio::task::spawn_blocking(move || work()).await? {
+        let error = match spawn_blocking(move || work()).await? {
             Err(error) if !is_fatal(&error) => error,
             done => return done,
         };

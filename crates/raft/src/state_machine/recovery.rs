@@ -12,6 +12,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
 
 use herald_base::clock;
+use herald_base::task::spawn_blocking;
 use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;
 
@@ -58,7 +59,7 @@ pub(crate) async fn recover(
         return Ok((writer, position));
     }
     let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
+    let applying = spawn_blocking(move || apply(writer, state, queue));
     let read = read_log(log, committed, &mut position, &chunks).await;
     // Closing the channel ends the apply loop, also after a read error.
     drop(chunks);

@@ -1,18 +1,24 @@
-//! The thread that owns the store's single writer.
+//! The thread that runs the store's single writer, for all but the smallest batches.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use herald_base::clock;
 use herald_base::task::Tasks;
-use herald_store::{Outcome, State, Writer};
+use herald_store::{Command, Outcome, State, Writer};
 use herald_types::Index;
 
 use super::ApplyProgress;
 use super::recovery::decode;
+
+/// Maximum length of a batch that is applied without the thread.
+const MAX_INLINE_ENTRIES: usize = 8;
+/// Maximum size of its commands in total.
+const MAX_INLINE_BYTES: usize = 16 << 10;
 
 /// A committed log entry.
 #[derive(Debug)]
@@ -35,6 +41,8 @@ enum Work {
 #[derive(Debug)]
 pub(super) struct ApplyThread {
     work: mpsc::Sender<Work>,
+    /// Never contended, because the state machine awaits each piece of work.
+    applier: Arc<Mutex<Applier>>,
 }
 
 fn thread_exited<E>(_: E) -> io::Error {
@@ -53,13 +61,14 @@ impl ApplyThread {
     ) -> io::Result<Self> {
         // The state machine awaits each piece of work, so there is never more than one.
         let (work, mut queue) = mpsc::channel(1);
-        let mut applier = Applier { writer, progress };
+        let applier = Arc::new(Mutex::new(Applier { writer, progress }));
+        let shared = Arc::clone(&applier);
         tasks.spawn_thread("herald-apply", move || {
             while let Some(work) = queue.blocking_recv() {
-                applier.handle(work);
+                shared.lock().handle(work);
             }
         })?;
-        Ok(Self { work })
+        Ok(Self { work, applier })
     }
 
     /// Applies and publishes a batch. Returns the outcome of each command.
@@ -67,6 +76,17 @@ impl ApplyThread {
     /// # Errors
     /// An entry cannot be applied; nothing of the batch is published.
     pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
+        // Two hand-offs between threads cost several times as much as a small write.
+        let sizes = batch
+            .iter()
+            .filter_map(|it| it.command.as_ref())
+            .map(Bytes::len);
+        if batch.len() <= MAX_INLINE_ENTRIES && sizes.sum::<usize>() <= MAX_INLINE_BYTES {
+            let commands = decode_all(&batch)?;
+            if commands.iter().all(|(_, command)| command.is_quick()) {
+                return self.applier.lock().apply(&batch, commands);
+            }
+        }
         self.call(|reply| Work::Apply(batch, reply)).await?
     }
 
@@ -92,6 +112,17 @@ impl ApplyThread {
     }
 }
 
+/// Decodes the commands of a batch. This comes first, so that a bad entry leaves nothing applied.
+fn decode_all(batch: &[CommittedEntry]) -> io::Result<Vec<(Index, Command)>> {
+    let commands = batch
+        .iter()
+        .filter_map(|it| Some((it.index, it.command.as_ref()?)));
+    commands
+        .map(|(index, bytes)| Ok((index, decode(index, bytes)?)))
+        .collect()
+}
+
+#[derive(Debug)]
 struct Applier {
     writer: Writer,
     progress: ApplyProgress,
@@ -101,23 +132,21 @@ impl Applier {
     fn handle(&mut self, work: Work) {
         // The caller may have been cancelled.
         match work {
-            Work::Apply(batch, reply) => drop(reply.send(self.apply(batch))),
+            Work::Apply(batch, reply) => {
+                drop(reply.send(decode_all(&batch).and_then(|it| self.apply(&batch, it))));
+            }
             Work::Install(index, state, reply) => drop(reply.send(self.install(index, *state))),
             Work::State(reply) => drop(reply.send(self.writer.state())),
         }
     }
 
-    fn apply(&mut self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
+    fn apply(
+        &mut self,
+        batch: &[CommittedEntry],
+        commands: Vec<(Index, Command)>,
+    ) -> io::Result<Outcomes> {
         let start = clock::monotonic();
         let last = batch.last().map(|entry| entry.index);
-        // The writer sees only commands, so remember where their outcomes belong.
-        let is_command: Vec<_> = batch.iter().map(|entry| entry.command.is_some()).collect();
-        let mut commands = Vec::with_capacity(batch.len());
-        // Decode the whole batch first, so that a bad entry leaves nothing of it applied.
-        for CommittedEntry { index, command } in batch {
-            let Some(bytes) = command else { continue };
-            commands.push((index, decode(index, &bytes)?));
-        }
         let outcomes = if commands.is_empty() {
             Vec::new()
         } else {
@@ -130,11 +159,13 @@ impl Applier {
         // Publish the index even if the last entry has no command, since a read may be waiting for
         // that index.
         if let Some(last) = last {
-            self.progress.applied.send_replace(last);
+            self.publish(last);
         }
         let mut outcomes = outcomes.into_iter();
-        let outcome_for = |has_command: bool| if has_command { outcomes.next() } else { None };
-        Ok(is_command.into_iter().map(outcome_for).collect())
+        // The writer sees only commands, so the other entries have no outcome.
+        let outcome_for =
+            |entry: &CommittedEntry| entry.command.as_ref().and_then(|_| outcomes.next());
+        Ok(batch.iter().map(outcome_for).collect())
     }
 
     fn install(&mut self, index: Index, state: State) -> io::Result<()> {
@@ -144,8 +175,12 @@ impl Applier {
             let installed = self.writer.install(state);
             installed.map_err(|corrupt| fatal_error(corrupt.to_string()))?;
         }
-        self.progress.applied.send_replace(index);
+        self.publish(index);
         Ok(())
+    }
+
+    fn publish(&self, applied: Index) {
+        self.progress.publish(applied, &self.writer);
     }
 }
 

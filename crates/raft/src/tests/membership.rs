@@ -35,6 +35,23 @@ async fn leader_transfers_leadership() {
 }
 
 #[tokio::test]
+async fn lease_ends_with_a_leadership_transfer() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    eventually("a read renews the lease", async || {
+        drop(leader.raft.wait_until_fresh(Consistency::Default).await);
+        leader.raft.leased_read_index().is_some()
+    })
+    .await;
+    let index = leader.write().await;
+    assert!(leader.raft.leased_read_index().is_none_or(|it| it >= index));
+    // The successor does not wait for the lease to expire.
+    assert!(leader.raft.step_down().await);
+    assert_eq!(leader.raft.leased_read_index(), None);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn server_is_added_promoted_updated_and_removed() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();

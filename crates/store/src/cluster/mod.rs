@@ -24,6 +24,8 @@ use crate::{Changes, LATEST_KIND, State, StoreError};
 
 /// The kind of this module's operations, and the number of its first table.
 pub const KIND: u16 = 34;
+/// The format from which servers store the Raft log in segments. No operation has this kind.
+pub const SEGMENTED_LOG_FORMAT: u16 = 39;
 /// The format of a cluster that has never stored one.
 pub const BASE_FORMAT: u16 = KIND - 1;
 /// Maximum number of removed instances that are kept out. A new one evicts the oldest.

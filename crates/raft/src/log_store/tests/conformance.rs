@@ -94,9 +94,16 @@ impl RaftStateMachine<Types> for MinimalStateMachine {
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Storage {
+    Memory,
+    Database,
+    Segments,
+}
+
 /// Builds a new log and state machine for each test of the suite.
 struct Builder {
-    on_disk: bool,
+    storage: Storage,
     max_recent_bytes: usize,
 }
 
@@ -105,15 +112,18 @@ impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Bu
         &self,
     ) -> Result<((TempDir, Tasks), LogStore, MinimalStateMachine), StorageError<Types>> {
         let (directory, tasks) = (TempDir::new(), Tasks::new());
-        let path = self.on_disk.then_some(directory.0.as_path());
-        let log = LogStore::open_with(path, self.max_recent_bytes, &tasks).unwrap();
+        let path = (self.storage != Storage::Memory).then_some(directory.0.as_path());
+        let mut log = LogStore::open_with(path, self.max_recent_bytes, &tasks).unwrap();
+        if self.storage == Storage::Segments {
+            super::convert(&mut log).await;
+        }
         Ok(((directory, tasks), log, MinimalStateMachine::default()))
     }
 }
 
-async fn run_suite(on_disk: bool, max_recent_bytes: usize) {
+async fn run_suite(storage: Storage, max_recent_bytes: usize) {
     let builder = Builder {
-        on_disk,
+        storage,
         max_recent_bytes,
     };
     Suite::test_all(builder).await.unwrap();
@@ -121,15 +131,17 @@ async fn run_suite(on_disk: bool, max_recent_bytes: usize) {
 
 #[tokio::test]
 async fn in_memory_log_conforms() {
-    run_suite(false, usize::MAX).await;
+    run_suite(Storage::Memory, usize::MAX).await;
 }
 
 #[tokio::test]
 async fn on_disk_log_conforms() {
-    run_suite(true, usize::MAX).await;
+    run_suite(Storage::Database, usize::MAX).await;
+    run_suite(Storage::Segments, usize::MAX).await;
 }
 
 #[tokio::test]
 async fn on_disk_log_without_cache_conforms() {
-    run_suite(true, 0).await;
+    run_suite(Storage::Database, 0).await;
+    run_suite(Storage::Segments, 0).await;
 }

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::{LogStatus, LogStore, OpenError, Tasks, TempDir};
-use super::{append, close, command, commands, make_log_id, open, read_all};
+use super::{append, close, command, commands, convert, make_log_id, open, read_all};
 use crate::log_store::record::add_checksum;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -18,6 +18,8 @@ use openraft::type_config::TypeConfigExt;
 use crate::types::Types;
 
 const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
+/// If this is set, the child process stores its log in segments.
+const SEGMENTS_ENV: &str = "HERALD_TEST_SEGMENTS";
 /// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
 const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive_a_kill";
 
@@ -27,6 +29,9 @@ const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive
 async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
+    if std::env::var_os(SEGMENTS_ENV).is_some() {
+        convert(&mut log).await;
+    }
     let mut waiting = std::collections::VecDeque::new();
     for index in 0.. {
         let (sender, pending) = Types::oneshot();
@@ -82,9 +87,10 @@ async fn acknowledged_entries_survive_a_kill() {
         return run_as_child(&directory).await;
     }
     let directory = TempDir::new();
-    for acks_before_kill in [1, 40, 333] {
+    let preludes = [String::new(), format!("export {SEGMENTS_ENV}=1;")];
+    for (prelude, acks_before_kill) in itertools::iproduct!(preludes, [1, 40, 333]) {
         drop(fs::remove_dir_all(&directory.0));
-        let mut child = spawn_child(&directory, "");
+        let mut child = spawn_child(&directory, &prelude);
         let output = BufReader::new(child.stdout.take().unwrap());
         let mut output_lines = output.lines().map_while(Result::ok);
         let mut last = output_lines
@@ -228,12 +234,12 @@ async fn truncated_file_is_rejected_or_intact() {
 async fn newer_format_is_rejected_and_left_unchanged() {
     let directory = TempDir::new();
     create_log(&directory).await;
-    // Rewrite the format version in the file's metadata table to 2.
+    // Rewrite the format version in the file's metadata table to 3. Format 2 is that of segments.
     {
         let database = redb::Database::open(directory.file()).unwrap();
         let write = database.begin_write().unwrap();
         let metadata = redb::TableDefinition::<&str, &[u8]>::new("facts");
-        let format = add_checksum(b"format", 2_u16.to_be_bytes().to_vec());
+        let format = add_checksum(b"format", 3_u16.to_be_bytes().to_vec());
         let mut table = write.open_table(metadata).unwrap();
         table.insert("format", format.as_slice()).unwrap();
         drop(table);
@@ -243,7 +249,7 @@ async fn newer_format_is_rejected_and_left_unchanged() {
     for _ in 0..2 {
         let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
         assert!(
-            matches!(error, OpenError::NewerFormat { found: 2, .. }),
+            matches!(error, OpenError::NewerFormat { found: 3, .. }),
             "{error}"
         );
     }

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -14,10 +14,10 @@ use openraft::EntryPayload;
 use openraft::alias::{EntryOf, VoteOf};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
-use super::{ServerId, Tasks, TempDir, Types};
-use super::{append, close, command, make_log_id, membership, open, read_all};
+use super::{LogStore, ServerId, Tasks, TempDir, Types};
+use super::{append, close, command, convert, make_log_id, membership, open, read_all};
 
-fn path() -> PathBuf {
+pub(super) fn path() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/1.redb.gz")
 }
 
@@ -36,9 +36,11 @@ fn vote() -> VoteOf<Types> {
     VoteOf::<Types>::new_committed(3, ServerId(7))
 }
 
-async fn write_golden_log() {
-    let directory = TempDir::new();
-    let mut log = open(&directory, &Tasks::new());
+pub(super) async fn write_golden_log(directory: &TempDir, has_segments: bool) {
+    let mut log = open(directory, &Tasks::new());
+    if has_segments {
+        convert(&mut log).await;
+    }
     log.save_vote(&vote()).await.unwrap();
     log.set_cluster_id(0x0123_4567_89ab_cdef).await.unwrap();
     log.set_owner(ServerId(7)).await.unwrap();
@@ -49,28 +51,34 @@ async fn write_golden_log() {
     log.save_committed(Some(make_log_id(2, 11))).await.unwrap();
     log.purge(make_log_id(1, 3)).await.unwrap();
     close(log).await;
+}
+
+pub(super) fn compress(from: &Path, to: &Path) {
     let mut bytes = Vec::new();
-    let file = File::open(directory.file()).unwrap();
+    let file = File::open(from).unwrap();
     GzEncoder::new(file, Compression::best())
         .read_to_end(&mut bytes)
         .unwrap();
-    fs::create_dir_all(path().parent().unwrap()).unwrap();
-    fs::write(path(), bytes).unwrap();
+    fs::write(to, bytes).unwrap();
 }
 
 #[tokio::test]
 async fn golden_log_of_format_1_is_readable() {
+    let directory = TempDir::new();
     if !path().exists() {
-        write_golden_log().await;
+        write_golden_log(&directory, false).await;
+        compress(&directory.file(), &path());
         panic!("wrote {}: commit it", path().display());
     }
-    let directory = TempDir::new();
     fs::create_dir_all(&directory.0).unwrap();
     let mut bytes = Vec::new();
     let file = File::open(path()).unwrap();
     GzDecoder::new(file).read_to_end(&mut bytes).unwrap();
     fs::write(directory.file(), bytes).unwrap();
-    let mut log = open(&directory, &Tasks::new());
+    assert_golden(open(&directory, &Tasks::new())).await;
+}
+
+pub(super) async fn assert_golden(mut log: LogStore) {
     // The entries up to index 3 were purged.
     assert_eq!(read_all(&mut log).await, entries()[4..]);
     assert_eq!(log.read_vote().await.unwrap(), Some(vote()));

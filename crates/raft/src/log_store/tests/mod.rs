@@ -5,6 +5,7 @@ mod conformance;
 mod faults;
 mod golden;
 mod model;
+mod segments;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -106,6 +107,15 @@ async fn close(log: LogStore) {
 
 fn open(directory: &TempDir, tasks: &Tasks) -> LogStore {
     LogStore::open(Some(&directory.0), tasks).unwrap()
+}
+
+/// Converts the log to segments, and waits until that is done.
+async fn convert(log: &mut LogStore) {
+    log.convert_to_segments();
+    // The conversion follows the next batch, and precedes the one after.
+    for _ in 0..2 {
+        append(log, Vec::new()).await.unwrap();
+    }
 }
 
 async fn read_all(log: &mut LogStore) -> Vec<EntryOf<Types>> {

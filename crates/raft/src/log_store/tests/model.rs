@@ -1,4 +1,5 @@
-//! Compares the log with a plain map under random changes and restarts.
+//! Compares the log with a plain map under random changes, restarts and a conversion to
+//! segments.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use proptest::prelude::*;
 
 use super::{
-    LogStore, ServerId, Tasks, TempDir, Types, append, close, command, make_log_id, read_all,
+    LogStore, ServerId, Tasks, TempDir, Types, append, close, command, convert, make_log_id,
+    read_all,
 };
 
 #[derive(Clone, Debug)]
@@ -19,6 +21,7 @@ enum Step {
     Committed,
     Read { from: u64, count: u64 },
     Reopen,
+    Convert,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -31,6 +34,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Committed),
         3 => (0..100_u64, 0..50_u64).prop_map(|(from, count)| Step::Read { from, count }),
         2 => Just(Step::Reopen),
+        3 => Just(Step::Convert),
     ]
 }
 
@@ -108,6 +112,7 @@ impl Model {
             }
             // `run` has already reopened the log.
             Step::Reopen => {}
+            Step::Convert => convert(log).await,
         }
     }
 
@@ -146,10 +151,10 @@ async fn run(steps: Vec<Step>, max_recent_bytes: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
     fn log_matches_the_model_across_restarts(
-        steps in proptest::collection::vec(step(), 1..30),
+        steps in proptest::collection::vec(step(), 1..60),
         max_recent_bytes in prop_oneof![Just(0), Just(5_000), Just(usize::MAX)],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

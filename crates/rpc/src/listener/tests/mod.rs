@@ -35,6 +35,12 @@ impl Drop for ParkGuard<'_> {
     }
 }
 
+impl crate::connection::Transport for DuplexStream {
+    fn socket(&mut self) -> Option<&mut TcpStream> {
+        None
+    }
+}
+
 impl TestService {
     async fn park(&self) -> CallResult {
         self.parked.send_modify(|parked| *parked += 1);

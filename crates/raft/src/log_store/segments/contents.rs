@@ -1,0 +1,164 @@
+//! What a log's segments hold: its metadata, and where each of its entries is.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use super::format::{Record, records};
+use crate::log_store::metadata::LogMetadata;
+use crate::log_store::record::{RecordError, decode_entry, invalid_field};
+use crate::types::Entry;
+
+/// The bytes that an entry takes in memory beyond its stored size; see `approximate_size`.
+const ENTRY_OVERHEAD_BYTES: usize = 65;
+
+/// The result of replaying all records so far.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub(super) metadata: LogMetadata,
+    /// The index of the entry at the front of `extents`.
+    pub(super) first: u64,
+    extents: VecDeque<Extent>,
+}
+
+/// An open segment. It stays readable after its file has been removed.
+#[derive(Debug)]
+pub(super) struct SegmentFile {
+    pub(super) number: u64,
+    pub(super) file: File,
+}
+
+#[derive(Clone, Debug)]
+struct Extent {
+    segment: Arc<SegmentFile>,
+    offset: u64,
+    length: usize,
+}
+
+/// The extents of consecutive entries. Stored bytes never change, so this is a consistent view.
+#[derive(Debug)]
+pub(in crate::log_store) struct SegmentView {
+    first: u64,
+    extents: Vec<Extent>,
+}
+
+impl Contents {
+    /// Returns the index of the next entry.
+    pub(super) fn next(&self) -> u64 {
+        self.first + self.extents.len() as u64
+    }
+
+    /// Returns the number of the oldest segment that has an entry.
+    pub(super) fn oldest_segment(&self) -> Option<u64> {
+        self.extents.front().map(|it| it.segment.number)
+    }
+
+    /// Replays `batch`, which is at `offset` of `segment`.
+    pub(super) fn apply(
+        &mut self,
+        segment: &Arc<SegmentFile>,
+        offset: u64,
+        batch: &[u8],
+    ) -> Result<(), RecordError> {
+        for record in records(batch, offset) {
+            match record? {
+                Record::Entry {
+                    index,
+                    offset,
+                    value,
+                } => {
+                    // The very first entry may have any index.
+                    if self.extents.is_empty() && self.metadata.purged.is_none() {
+                        self.first = index;
+                    } else if index != self.next() {
+                        return Err(invalid_field("the index of an entry", &index));
+                    }
+                    let (segment, length) = (Arc::clone(segment), value.len());
+                    self.extents.push_back(Extent {
+                        segment,
+                        offset,
+                        length,
+                    });
+                }
+                Record::Truncation(from) => {
+                    self.extents.truncate(self.position(from));
+                    // The earlier entries were in a segment that is gone, so a later record purges them.
+                    self.first = self.first.min(from);
+                }
+                Record::Metadata { name, body } => {
+                    self.metadata.read(name, body)?;
+                    let keep_from = self.metadata.purged.map_or(0, |it| it.index + 1);
+                    self.extents.drain(..self.position(keep_from));
+                    self.first = self.first.max(keep_from);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a view of the entries from the start of `range`, up to `max_bytes` but at least one.
+    pub(super) fn view(&self, range: Range<u64>, max_bytes: usize) -> io::Result<SegmentView> {
+        if range.start < self.first || range.end > self.next() {
+            let text = format!("the entries {range:?} are not all stored");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        let (mut extents, mut bytes) = (Vec::new(), 0);
+        for extent in self
+            .extents
+            .range(self.position(range.start)..self.position(range.end))
+        {
+            bytes += extent.length + ENTRY_OVERHEAD_BYTES;
+            if bytes > max_bytes && !extents.is_empty() {
+                break;
+            }
+            extents.push(extent.clone());
+        }
+        Ok(SegmentView {
+            first: range.start,
+            extents,
+        })
+    }
+
+    /// Returns the number of entries before `index`.
+    fn position(&self, index: u64) -> usize {
+        let count = index.clamp(self.first, self.next()) - self.first;
+        usize::try_from(count).expect("the entries are in memory")
+    }
+}
+
+impl SegmentView {
+    /// Reads and verifies the entries.
+    ///
+    /// # Errors
+    /// The disk failed, or an entry is corrupt.
+    pub(in crate::log_store) fn entries(self) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::with_capacity(self.extents.len());
+        // Read neighbours with one call. Only truncated entries leave a gap that is worth skipping.
+        let are_close = |one: &Extent, next: &Extent| {
+            Arc::ptr_eq(&one.segment, &next.segment)
+                && next.offset - one.offset < one.length as u64 + 4_096
+        };
+        for run in self.extents.chunk_by(are_close) {
+            let (first, last) = (&run[0], &run[run.len() - 1]);
+            let start_of =
+                |it: &Extent| usize::try_from(it.offset - first.offset).unwrap_or(usize::MAX);
+            let mut bytes = vec![0; start_of(last) + last.length];
+            first.segment.file.read_exact_at(&mut bytes, first.offset)?;
+            for extent in run {
+                let index = self.first + entries.len() as u64;
+                let entry = decode_entry(index, &bytes[start_of(extent)..][..extent.length]);
+                entries.push(entry.map_err(|error| {
+                    let text = format!(
+                        "entry {index} in segment {} is damaged: {error}",
+                        first.segment.number
+                    );
+                    io::Error::new(io::ErrorKind::InvalidData, text)
+                })?);
+            }
+        }
+        Ok(entries)
+    }
+}

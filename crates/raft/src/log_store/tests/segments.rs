@@ -1,0 +1,271 @@
+//! Tests of the segments after power failures, damage and interrupted conversions.
+
+use std::fs;
+
+use flate2::read::GzDecoder;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::log_store::database::LogDatabase;
+
+const SECTOR_BYTES: usize = 512;
+
+/// Every file of a log, by its path below the directory.
+type Image = BTreeMap<PathBuf, Vec<u8>>;
+
+fn image_of(directory: &TempDir) -> Image {
+    let folders = [directory.0.clone(), directory.0.join("segments")];
+    let paths = folders
+        .iter()
+        .flat_map(|it| fs::read_dir(it).unwrap())
+        .map(|it| it.unwrap().path());
+    let read = |path: PathBuf| {
+        Some((
+            path.strip_prefix(&directory.0).ok()?.to_owned(),
+            fs::read(&path).ok()?,
+        ))
+    };
+    paths.filter_map(read).collect()
+}
+
+fn segment(number: u64) -> PathBuf {
+    format!("segments/{number:010}.log").into()
+}
+
+fn last_segment(image: &Image) -> PathBuf {
+    image.keys().last().unwrap().clone()
+}
+
+/// Opens a copy of `image`, and returns its entries. Checks that it then accepts and keeps a write.
+async fn recover(image: &Image) -> Result<Vec<EntryOf<Types>>, OpenError> {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    fs::create_dir_all(directory.0.join("segments")).unwrap();
+    // The empty redb file is large, and is not read once there are segments.
+    for (path, content) in image
+        .iter()
+        .filter(|(path, _)| path.starts_with("segments"))
+    {
+        fs::write(directory.0.join(path), content).unwrap();
+    }
+    let mut log = LogStore::open(Some(&directory.0), &tasks)?;
+    let entries = read_all(&mut log).await;
+    let next = vec![command(
+        2,
+        log.last_log_id().map_or(0, |it| it.index + 1),
+        10,
+    )];
+    append(&mut log, next.clone()).await.unwrap();
+    close(log).await;
+    assert_eq!(
+        read_all(&mut open(&directory, &tasks)).await,
+        [entries.clone(), next].concat()
+    );
+    Ok(entries)
+}
+
+/// Returns an open log with `batches` batches of 16 entries.
+async fn filled_log(directory: &TempDir, batches: u64) -> LogStore {
+    let mut log = open(directory, &Tasks::new());
+    convert(&mut log).await;
+    for start in (0..16 * batches).step_by(16) {
+        append(&mut log, commands(start..start + 16)).await.unwrap();
+    }
+    log
+}
+
+#[track_caller]
+fn assert_named(error: &OpenError, path: &Path) {
+    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+    let text = error.to_string();
+    assert!(
+        text.contains(&format!("{} is damaged: ", path.display())) && text.contains("start again"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn power_failure_loses_only_the_unacknowledged_batch() {
+    let (directory, mut rng) = (TempDir::new(), StdRng::seed_from_u64(1));
+    let (mut log, mut dropped) = (filled_log(&directory, 0).await, 0);
+    // These batches grow files, fill zeros, and start two segments.
+    for start in (0..400).step_by(16) {
+        let before = image_of(&directory);
+        append(&mut log, commands(start..start + 16)).await.unwrap();
+        let after = image_of(&directory);
+        let path = last_segment(&after);
+        // A new segment is durable up to the batch, which is the last one with its magic number.
+        let written = &after[&path];
+        let batch_start = written.windows(4).rposition(|it| it == b"btch").unwrap();
+        let durable = before
+            .get(&path)
+            .map_or(&written[..batch_start], Vec::as_slice);
+        for _ in 0..4 {
+            let mut torn = written.clone();
+            torn.truncate(
+                rng.random_range(durable.len()..=written.len() * 2)
+                    .min(written.len()),
+            );
+            for (sector, offset) in torn
+                .chunks_mut(SECTOR_BYTES)
+                .zip((0..).step_by(SECTOR_BYTES))
+            {
+                // A sector is written completely, not at all, or up to some byte.
+                let kept = [
+                    SECTOR_BYTES,
+                    SECTOR_BYTES,
+                    0,
+                    rng.random_range(0..SECTOR_BYTES),
+                ][rng.random_range(0..4)];
+                for (at, byte) in sector.iter_mut().enumerate().skip(kept) {
+                    *byte = durable.get(offset + at).copied().unwrap_or(0);
+                }
+            }
+            let mut image = after.clone();
+            image.insert(path.clone(), torn);
+            let entries = recover(&image).await.unwrap();
+            assert!(
+                entries == commands(0..start) || entries == commands(0..start + 16),
+                "batch {start}"
+            );
+            dropped += usize::from(entries.len() as u64 == start);
+        }
+    }
+    assert!(dropped > 50, "only {dropped} of 100 images were torn");
+}
+
+#[tokio::test]
+async fn damage_to_any_acknowledged_batch_is_named() {
+    let directory = TempDir::new();
+    close(filled_log(&directory, 25).await).await;
+    let intact = image_of(&directory);
+    for (path, content) in intact
+        .iter()
+        .filter(|(path, _)| path.starts_with("segments"))
+    {
+        let end = content.iter().rposition(|byte| *byte != 0).unwrap();
+        for at in (8_192..end).step_by(997).chain([0, 20, 8_192, end]) {
+            let damages: [fn(&mut Vec<u8>, usize); 3] = [
+                |bytes, at| bytes[at] ^= 4,
+                |bytes, at| {
+                    bytes
+                        .iter_mut()
+                        .skip(at)
+                        .take(SECTOR_BYTES)
+                        .for_each(|it| *it = 0);
+                },
+                |bytes, at| bytes.truncate(at),
+            ];
+            for damage in damages {
+                let mut image = intact.clone();
+                damage(image.get_mut(path).unwrap(), at);
+                assert_named(&recover(&image).await.unwrap_err(), path);
+            }
+        }
+        let mut image = intact.clone();
+        image.remove(path);
+        assert_named(&recover(&image).await.unwrap_err(), path);
+    }
+    assert!(
+        intact.contains_key(&segment(3)),
+        "a first, a middle and a last segment were damaged"
+    );
+}
+
+#[tokio::test]
+async fn damage_after_a_crash_is_told_from_a_torn_write() {
+    let directory = TempDir::new();
+    let _log = filled_log(&directory, 5).await;
+    // The log is still open, so it has recorded no progress. The later batches reveal the damage.
+    let mut image = image_of(&directory);
+    image.get_mut(&segment(1)).unwrap()[9_000..9_000 + SECTOR_BYTES].fill(0);
+    assert_named(&recover(&image).await.unwrap_err(), &segment(1));
+}
+
+#[tokio::test]
+async fn purged_segments_are_removed_and_the_metadata_survives() {
+    let directory = TempDir::new();
+    let mut log = filled_log(&directory, 0).await;
+    let vote = VoteOf::<Types>::new_committed(1, ServerId(7));
+    log.save_vote(&vote).await.unwrap();
+    for start in (0..3_000).step_by(50) {
+        append(&mut log, commands(start..start + 50)).await.unwrap();
+        log.purge(make_log_id(1, start)).await.unwrap();
+    }
+    close(log).await;
+    let image = image_of(&directory);
+    assert!(
+        image.keys().filter(|it| it.starts_with("segments")).count() <= 2,
+        "{:?}",
+        image.keys()
+    );
+    let mut log = open(&directory, &Tasks::new());
+    assert_eq!(log.read_vote().await.unwrap(), Some(vote));
+    assert_eq!(read_all(&mut log).await, commands(2_951..3_000));
+}
+
+#[tokio::test]
+async fn conversion_keeps_everything_and_locks_out_older_releases() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    fs::create_dir_all(&directory.0).unwrap();
+    let mut golden = GzDecoder::new(fs::File::open(golden::path()).unwrap());
+    io::copy(
+        &mut golden,
+        &mut fs::File::create(directory.file()).unwrap(),
+    )
+    .unwrap();
+    let mut log = open(&directory, &tasks);
+    assert!(!directory.0.join("segments").exists());
+    convert(&mut log).await;
+    close(log).await;
+    golden::assert_golden(open(&directory, &tasks)).await;
+    // This is what a release without segments does.
+    let error = LogDatabase::open(&directory.0, 0, &mut |_| {}).unwrap_err();
+    assert!(
+        matches!(error, OpenError::NewerFormat { found: 2, .. }),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn interrupted_conversion_is_repeated_or_finished() {
+    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let [folder, copy] = ["segments", "segments.new"].map(|name| directory.0.join(name));
+    let mut log = open(&directory, &tasks);
+    append(&mut log, commands(0..20)).await.unwrap();
+    // An earlier attempt stopped in the middle of the copy.
+    fs::create_dir(&copy).unwrap();
+    fs::write(copy.join("0000000009.log"), "half").unwrap();
+    convert(&mut log).await;
+    close(log).await;
+    // This one stopped just before its last step.
+    fs::rename(&folder, &copy).unwrap();
+    let mut log = open(&directory, &tasks);
+    assert_eq!(read_all(&mut log).await, commands(0..20));
+    close(log).await;
+    // Without the segments, the log must not look empty.
+    fs::remove_dir_all(&folder).unwrap();
+    assert_named(
+        &LogStore::open(Some(&directory.0), &tasks).unwrap_err(),
+        &folder,
+    );
+}
+
+#[tokio::test]
+async fn golden_log_of_format_2_is_readable() {
+    let directory = TempDir::new();
+    let path = golden::path().with_file_name("2.log.gz");
+    let file = directory.0.join(segment(1));
+    if !path.exists() {
+        golden::write_golden_log(&directory, true).await;
+        golden::compress(&file, &path);
+        panic!("wrote {}: commit it", path.display());
+    }
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    io::copy(
+        &mut GzDecoder::new(fs::File::open(path).unwrap()),
+        &mut fs::File::create(file).unwrap(),
+    )
+    .unwrap();
+    golden::assert_golden(open(&directory, &Tasks::new())).await;
+}
