@@ -6,4 +6,3 @@
 pub mod agent;
 pub mod cli;
 pub mod config;
-pub mod exec;

@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 use herald_base::tls::{FileVersions, Protocol, Tls};
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{Incoming, Outgoing, TlsMode};
@@ -96,7 +96,7 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
 /// Calls `call` on a thread that may block. Returns `None` if the runtime is shutting down.
 async fn with_blocking_io<T: Send + 'static>(tls: &Tls, call: fn(&Tls) -> T) -> Option<T> {
     let tls = tls.clone();
-    tokio::task::spawn_blocking(move || call(&tls)).await.ok()
+    spawn_blocking(move || call(&tls)).await.ok()
 }
 
 /// Logs each server that this agent cannot call because of its TLS settings. A server that rejects

@@ -110,8 +110,9 @@ impl Control for AgentControl {
 type StatsGroup = BTreeMap<String, String>;
 
 fn group<const N: usize>(stats: [(&str, String); N]) -> StatsGroup {
-    let stats = stats.into_iter();
-    stats.map(|(key, value)| (key.to_owned(), value)).collect()
+    let mut group = StatsGroup::new();
+    group.extend(stats.map(|(key, value)| (key.to_owned(), value)));
+    group
 }
 
 impl AgentControl {

@@ -71,7 +71,7 @@ use herald_api::{Api, RpcService, methods};
 use herald_base::activation;
 use herald_base::metrics::Metrics;
 use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 use herald_dns as dns;
 use herald_gossip::admission;
 use herald_gossip::membership::Membership;
@@ -88,7 +88,6 @@ use herald_watch as watch;
 
 use self::security::enrolment;
 use crate::config::{Config, NodeIdFileError};
-use crate::exec;
 
 pub use banner::{GREETING, banner};
 pub use herald_raft::{RecoverError, StoppedServer};
@@ -425,7 +424,7 @@ async fn start_components(
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
     let handlers = rpc::Handlers {
         service: Arc::new(request_limits::LimitedService {
-            service: RpcService::new(api.clone(), membership.clone()),
+            service: RpcService::new(api.clone(), membership.clone(), &metrics),
             limiter: Arc::clone(&request_limiter),
             raft: raft.clone(),
             wan: membership.wan.clone(),
@@ -452,7 +451,7 @@ async fn start_components(
     let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
     if !config.disable_remote_exec {
         let node = &config.identity.node;
-        exec::start(
+        herald_exec::start(
             node,
             &events,
             (http.client(), &config.api.access),
@@ -561,7 +560,7 @@ async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, b
         Ok((config, registrations, has_created_cluster))
     };
     // This does blocking file I/O.
-    tokio::task::spawn_blocking(open).await?
+    spawn_blocking(open).await?
 }
 
 async fn start_pools(
@@ -578,5 +577,5 @@ async fn start_pools(
         Ok(membership)
     };
     // This does blocking file I/O.
-    tokio::task::spawn_blocking(start).await?
+    spawn_blocking(start).await?
 }

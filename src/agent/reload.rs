@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, Semaphore, oneshot, watch};
 
 use herald_api::Capacity;
 use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 use herald_base::tls::TlsError;
 use herald_dns as dns;
 use herald_http as http;
@@ -145,7 +145,7 @@ impl Reloader {
         let (http, watches) = self.front.get().ok_or(ReloadFailure::Starting)?;
         // Re-read the files with the original flags, which still override them.
         let flags = running.flags.clone();
-        let read = tokio::task::spawn_blocking(move || Config::load(&flags));
+        let read = spawn_blocking(move || Config::load(&flags));
         let from_files = read.await.map_err(|_| ReloadFailure::Aborted)??;
         let warnings = from_files.warnings.iter();
         // Skip the warnings that were already logged for the running configuration.
@@ -166,7 +166,7 @@ impl Reloader {
         let dns_settings = dns_settings.transpose()?;
         let in_use = running.certificates.clone();
         let read = move || in_use.iter().map(|(_, tls)| tls.read_again()).collect();
-        let renewals = tokio::task::spawn_blocking(read).await;
+        let renewals = spawn_blocking(read).await;
         let renewals: Result<Vec<_>, _> = renewals.map_err(|_| ReloadFailure::Aborted)?;
         let renewals = renewals?;
         let limits = effective.local.limits.clone();

@@ -12,6 +12,7 @@ use itertools::Itertools;
 use serde_json::{Value, json};
 
 use herald_base::clock;
+use herald_base::sort::OrderIterator as _;
 use herald_client::http::HttpClient;
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::{Behavior, Session, SessionClient};
@@ -23,7 +24,7 @@ use super::event::Recipients;
 use super::interrupt::InterruptListener;
 use super::text::{StreamEscaper, escape};
 use super::{Exit, block_on, print};
-use crate::exec::{Job, JobLocation, Reply};
+use herald_exec::{Job, JobLocation, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";
 const SESSION_TTL: Duration = Duration::from_secs(15);
@@ -218,7 +219,7 @@ impl Options {
             // Sort by reply kind: in key order, an exit code would precede the output.
             let replies = unseen
                 .filter_map(|key| location.parse_reply_key(key))
-                .sorted()
+                .ordered()
                 .collect_vec();
             if replies.is_empty() && clock::now() >= deadline {
                 return Ok(progress);

@@ -7,6 +7,7 @@ mod logins;
 mod objects;
 mod records;
 mod rollout;
+mod shared_responses;
 mod table;
 
 use std::net::SocketAddr;

@@ -81,13 +81,26 @@ mod general_rules {
     async fn gzip_is_served_when_accepted() {
         let api = InProcessApi::start().await;
         let accept = [("Accept-Encoding", "gzip")];
+        // A body that fits in one packet is not compressed.
         let reply = request(api.address, "GET", "/v1/catalog/datacenters", &accept, "").await;
-        assert_eq!(reply.header("Content-Encoding"), Some("gzip"));
-        let mut text = String::new();
-        flate2::read::GzDecoder::new(&*reply.body)
-            .read_to_string(&mut text)
-            .unwrap();
-        assert_eq!(text, "[\"dc1\"]");
+        assert_eq!(reply.header("Content-Encoding"), None);
+        assert_eq!(reply.text(), "[\"dc1\"]");
+        let value = "v".repeat(1_400);
+        request(api.address, "PUT", "/v1/kv/a", &[], &value).await;
+        // The second read is answered from the cache. Metrics are never cached.
+        for (path, part) in [
+            ("/v1/kv/a?raw", &*value),
+            ("/v1/kv/a?raw", &value),
+            ("/v1/agent/metrics", "Gauges"),
+        ] {
+            let reply = request(api.address, "GET", path, &accept, "").await;
+            assert_eq!(reply.header("Content-Encoding"), Some("gzip"), "{path}");
+            let mut text = String::new();
+            flate2::read::GzDecoder::new(&*reply.body)
+                .read_to_string(&mut text)
+                .unwrap();
+            assert!(text.contains(part), "{path}");
+        }
         // A client that rejects every content coding still gets a normal response rather than 406.
         // An error would be misleading for a write, which has already taken effect by the time its
         // response is encoded.

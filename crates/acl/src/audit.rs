@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use herald_base::clock::{self, Utc};
 use herald_base::log::{FileConfig, FileError, LogFile};
 use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 use herald_types::excerpt::truncate_utf8;
 
 /// Maximum number of lines that wait for the disk.
@@ -81,7 +81,7 @@ impl AuditLog {
                     }
                     file
                 };
-                let Ok(returned) = tokio::task::spawn_blocking(write).await else {
+                let Ok(returned) = spawn_blocking(write).await else {
                     return;
                 };
                 file = returned;

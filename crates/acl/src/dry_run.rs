@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use itertools::Itertools as _;
 use parking_lot::Mutex;
@@ -24,7 +25,10 @@ const MAX_NAMES_READ: usize = 16;
 
 /// The rules that tokens have lacked since the last report. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct DryRun(Arc<Mutex<Vec<Recorder>>>);
+pub struct DryRun {
+    recorders: Arc<Mutex<Vec<Recorder>>>,
+    reports: Arc<AtomicU64>,
+}
 
 /// Collects the rules that one token lacks.
 #[derive(Clone, derive_more::Debug)]
@@ -47,13 +51,19 @@ impl DryRun {
 
     /// Removes and returns the recorded rules, by token.
     pub fn take(&self) -> Vec<(Option<TokenSecret>, BTreeSet<Rule>)> {
-        let recorders = std::mem::take(&mut *self.0.lock()).into_iter();
+        self.reports.fetch_add(1, Ordering::Relaxed);
+        let recorders = std::mem::take(&mut *self.recorders.lock()).into_iter();
         let taken = recorders.map(|it| (it.token.clone(), std::mem::take(&mut *it.lacking.lock())));
         taken.collect()
     }
 }
 
 impl Recorder {
+    /// Returns how often the recorded rules have been taken.
+    pub(crate) fn report_count(&self) -> u64 {
+        self.dry_run.reports.load(Ordering::Relaxed)
+    }
+
     /// Records the rule that would grant `permission`. What does not fit is recorded at a later
     /// use.
     pub(crate) fn record(&self, permission: Permission<'_>) {
@@ -70,7 +80,7 @@ impl Recorder {
         };
         let mut lacking = self.lacking.lock();
         if lacking.is_empty() {
-            let mut recorders = self.dry_run.0.lock();
+            let mut recorders = self.dry_run.recorders.lock();
             if recorders.len() >= MAX_PENDING_TOKENS {
                 return;
             }

@@ -4,15 +4,15 @@
 //! they say. Among rules for the same name or prefix, `deny` wins, and otherwise the highest level.
 //! Without a rule, `acl.default_policy` decides.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use strum::{EnumCount as _, VariantArray as _};
 
 use herald_types::{NameRules, Timestamp, Visibility};
 
 use crate::dry_run::Recorder;
-use crate::object::ANONYMOUS_ID;
+use crate::object::{ANONYMOUS_ID, Digest};
 use crate::permission::{Access, AccessDenied, Permission, Resource};
 use crate::rule::Rule;
 
@@ -41,6 +41,7 @@ pub struct Permissions {
     rules: [NameRules<SourcedRule>; Resource::COUNT],
     /// Whether rules make all names of a type readable, which spares large responses the lookups.
     reads_all: [bool; Resource::COUNT],
+    read_digest: OnceLock<Digest>,
 }
 
 /// The permissions with which one response is filtered. Clones share what they have observed.
@@ -84,6 +85,37 @@ impl Permissions {
     /// Returns whether the caller sent no token.
     pub fn is_anonymous(&self) -> bool {
         self.accessor.as_deref() == Some(ANONYMOUS_ID)
+    }
+
+    /// Returns whether rules let the token read every name of each of `resources`.
+    pub fn reads_all(&self, resources: &[Resource]) -> bool {
+        resources.iter().all(|it| self.reads_all[*it as usize])
+    }
+
+    /// Returns a hash of everything that a [`Viewer`] with these permissions depends on. Tokens with
+    /// the same hash get the same responses to a read.
+    pub fn read_digest(&self) -> &Digest {
+        self.read_digest.get_or_init(|| {
+            let readable = |rules: &NameRules<SourcedRule>| {
+                rules.map(|(it, _)| it.access.grants(Access::Read))
+            };
+            // A dry run records for each token what it has read.
+            let recorded_for = self.recorder.as_ref().and(self.accessor.as_ref());
+            let flags = (
+                self.accessor.is_some(),
+                self.is_anonymous(),
+                self.allows_by_default,
+            );
+            Digest::of(&format!(
+                "{:?}",
+                (self.rules.each_ref().map(readable), flags, recorded_for)
+            ))
+        })
+    }
+
+    /// Returns a number that changes whenever a dry run has to see this token's reads again.
+    pub fn dry_run_period(&self) -> u64 {
+        self.recorder.as_ref().map_or(0, Recorder::report_count)
     }
 
     /// Returns whether the token has `permission`. During a dry run, this records a permission that

@@ -155,18 +155,24 @@ impl Server {
         context: &RequestContext,
         needed: &[Permission<'_>],
     ) -> Result<Arc<Permissions>, MethodError> {
-        let access = &self.config.access;
-        if !access.config.enabled {
-            return Ok(Arc::clone(&access.unrestricted));
-        }
-        // An empty table may only mean that the state is not loaded yet.
-        let is_loaded = self.reader.peek(|it| it.acl.last_change() != Index::ZERO);
-        if is_loaded && let Ok(permissions) = require(self.resolve(context), needed) {
+        let known = self.known_permissions(context);
+        if let Some(permissions) = known.filter(|it| it.require(needed).is_ok()) {
             return Ok(permissions);
         }
         // Box the rare path, to keep the future of every call small.
         let resolved = Box::pin(self.resolve_after_catching_up(context)).await?;
-        count_denial(access, require(resolved, needed))
+        count_denial(&self.config.access, require(resolved, needed))
+    }
+
+    /// Returns the caller's permissions, if this server knows its token without catching up.
+    pub(super) fn known_permissions(&self, context: &RequestContext) -> Option<Arc<Permissions>> {
+        let access = &self.config.access;
+        if !access.config.enabled {
+            return Some(Arc::clone(&access.unrestricted));
+        }
+        // An empty table may only mean that the state is not loaded yet.
+        let is_loaded = self.reader.peek(|it| it.acl.last_change() != Index::ZERO);
+        is_loaded.then(|| self.resolve(context).ok())?
     }
 
     /// Resolves the caller's token from this server's current state.

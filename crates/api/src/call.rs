@@ -16,23 +16,24 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_raft::Raft;
+use herald_response::{Cacheable, Origin, ResponseCache, RowSource, Rows};
 use herald_rpc::{BoxFuture, PoolConfig};
 use herald_store as store;
+use herald_store::capacity::Capacity;
 use herald_store::catalog::WatchKey;
 use herald_store::{Reader, Scope, State, Writer};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::cache::Caches;
-use super::capacity::Capacity;
 use super::config::{Config, Limits};
 use super::datacenters::{PRIMARY_TIMEOUT, WanRouter};
 use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
-use super::method::{Enforcement, Lookup, Read, Write};
-use super::response::{ReadResponse, RowSource};
+use super::method::{AnyRead, Enforcement, Lookup, Read, Write};
+use super::response::ReadResponse;
 use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
-use super::wire::{QueryMeta, decode, encode};
+use super::wire::{decode, encode};
 
 /// The API of one agent. Clones share their state.
 #[derive(Clone, Debug)]
@@ -147,7 +148,7 @@ impl Api {
         request: &M::Request<'_>,
     ) -> impl Future<Output = Result<ReadResponse<M>, MethodError>> + use<'a, M> {
         let (method, route) = (M::new(request), self.route(context));
-        let asks_primary = match (&method, &route) {
+        let primary = match (&method, &route) {
             (Ok(method), Ok(Route::Local(server))) if !context.crossed_wan => {
                 let primary = self.access().remote_primary();
                 primary.filter(|_| server.reader.peek(|state| method.needs_primary(state)))
@@ -155,69 +156,104 @@ impl Api {
             _ => None,
         };
         // Encode before the async block, so that the future does not borrow `request`.
-        let encoded_request = match (&route, asks_primary) {
+        let encoded_request = match (&route, primary) {
             (Ok(Route::Local(_)), None) => Vec::new(),
             _ => encode(request),
         };
         async move {
             let mut method = method?;
-            // Box the futures of remote reads. They are large, and would otherwise increase the
-            // memory of every blocking query on a server.
-            let from_primary = match asks_primary {
-                Some(primary) => {
-                    Box::pin(self.read_primary(primary, context, &method, &encoded_request)).await
-                }
-                None => None,
-            };
-            // The server that produces a forwarded response also authorizes and redacts it.
-            let unchecked = |found| (found, Arc::clone(&self.access().unrestricted));
-            let ((mut source, meta), permissions) = match (from_primary, route) {
-                (Some(found), _) => unchecked(found),
-                (None, Ok(Route::Local(server))) => {
-                    self.read_local(server, context, &method).await?
-                }
-                (None, Ok(Route::Forward(forwarder))) => unchecked(
-                    Box::pin(self.read_remote(Ok(forwarder), context, &method, &encoded_request))
-                        .await?,
-                ),
-                (None, Err(error)) => unchecked(
-                    Box::pin(self.read_remote(Err(error), context, &method, &encoded_request))
-                        .await?,
-                ),
-            };
-            if context.peer.is_some() {
-                // herald has no cluster peering, and must not return its own rows as those of a
-                // peer.
-                source = RowSource::State(Arc::default());
+            let fetched = self.fetch((route, primary), context, &method, encoded_request);
+            let (rows, meta) = fetched.await?;
+            if let RowSource::State(state) = &rows.source {
+                method.check_state(state, &rows.viewer)?;
             }
-            let viewer = Viewer::new(permissions);
-            if let RowSource::State(state) = &source {
-                method.check_state(state, &viewer)?;
-            }
-            let datacenter = self.config.target_datacenter(context).clone();
             Ok(ReadResponse {
                 meta,
                 method,
-                source,
-                datacenter,
-                viewer,
+                rows,
                 translate_addresses: false,
             })
         }
     }
 
-    /// Authorizes a read on a server, and waits for the state to answer it from.
-    async fn read_local<M: Read>(
+    /// Answers a read of `form` from `cache` alone, before the request has been parsed. Returns `None`
+    /// unless this server can do so without waiting; the caller then executes the read.
+    pub fn read_cached<T: Cacheable>(
+        &self,
+        context: &RequestContext,
+        cache: &ResponseCache<T>,
+        form: &[u8],
+    ) -> Option<(Arc<T>, ReadMeta)> {
+        let server = self.server().ok()?;
+        // Freshness comes first, so that the token too is resolved from a state that is as fresh.
+        let meta = server.freshness_now(context.consistency)?;
+        let permissions = server.known_permissions(context)?;
+        cache.get(form, &permissions, &server.reader, context.index, meta)
+    }
+
+    /// Obtains what the rows of a read are made from. `primary` is a datacenter to try first. This
+    /// function is not generic, so that it is compiled once rather than for each method.
+    async fn fetch(
+        &self,
+        (route, primary): (Result<Route<'_>, MethodError>, Option<&Datacenter>),
+        context: &RequestContext,
+        method: &dyn AnyRead,
+        request: Vec<u8>,
+    ) -> Result<(Rows, ReadMeta), MethodError> {
+        // Box the futures of remote reads. They are large, and would otherwise increase the memory
+        // of every blocking query on a server.
+        let from_primary = match primary {
+            Some(primary) => Box::pin(self.read_primary(primary, context, method, &request)).await,
+            None => None,
+        };
+        let read_remote =
+            |forwarder| Box::pin(self.read_remote(forwarder, context, method, &request));
+        let ((mut source, meta), local) = match (from_primary, route) {
+            (Some(found), _) => (found, None),
+            (None, Ok(Route::Local(server))) => {
+                let (found, local) = self.read_local(server, context, method).await?;
+                (found, Some(local))
+            }
+            (None, Ok(Route::Forward(forwarder))) => (read_remote(Ok(forwarder)).await?, None),
+            (None, Err(error)) => (read_remote(Err(error)).await?, None),
+        };
+        let (permissions, mut origin) = match local {
+            Some((permissions, scopes)) => (permissions, Some(Origin::Local(scopes))),
+            // The server that produces a forwarded response also authorizes and redacts it.
+            None => (
+                Arc::clone(&self.access().unrestricted),
+                Some(Origin::Remote {
+                    token: context.token.clone(),
+                    is_shared: context.index > Some(Index::ZERO),
+                }),
+            ),
+        };
+        if context.peer.is_some() {
+            // herald has no cluster peering, and must not return its own rows as those of a peer.
+            (source, origin) = (RowSource::State(Arc::default()), None);
+        }
+        let rows = Rows {
+            source,
+            origin,
+            datacenter: self.config.target_datacenter(context).clone(),
+            viewer: Viewer::new(permissions),
+        };
+        Ok((rows, meta))
+    }
+
+    /// Authorizes a read on a server, and waits for the state to answer it from. Also returns the
+    /// caller's permissions and the read's scopes.
+    async fn read_local(
         &self,
         server: &Server,
         context: &RequestContext,
-        method: &M,
-    ) -> Result<((RowSource, ReadMeta), Arc<Permissions>), MethodError> {
+        method: &dyn AnyRead,
+    ) -> Result<((RowSource, ReadMeta), (Arc<Permissions>, Vec<Scope>)), MethodError> {
         // Authorize before blocking, so that a denied caller fails immediately.
-        let needed = method.required_permissions();
+        let needed = method.permissions();
         let authorized_at = server.reader.peek(|state| state.acl.last_change());
         let mut permissions = server.authorize(context, &needed).await?;
-        let scopes = scopes_of(method, &server.reader.state());
+        let scopes = method.all_scopes(&server.reader.state());
         let blocks = context.index.is_some_and(|index| index > Index::ZERO);
         let (state, meta) = if blocks && permissions.accessor.is_some() {
             Box::pin(async {
@@ -239,15 +275,15 @@ impl Api {
         if blocks || state.acl.last_change() != authorized_at {
             permissions = server.authorize(context, &needed).await?;
         }
-        Ok(((RowSource::State(state), meta), permissions))
+        Ok(((RowSource::State(state), meta), (permissions, scopes)))
     }
 
     /// Tries a read in the primary datacenter. After a failure, the local state has the last word.
-    async fn read_primary<M: Read>(
+    async fn read_primary(
         &self,
         primary: &Datacenter,
         context: &RequestContext,
-        method: &M,
+        method: &dyn AnyRead,
         request: &[u8],
     ) -> Option<(RowSource, ReadMeta)> {
         let context = RequestContext {
@@ -265,22 +301,22 @@ impl Api {
 
     /// Serves a read from the cache, or else forwards it. `forwarder` is an error if there is no
     /// route to the datacenter; a cached response can still be returned in that case.
-    async fn read_remote<M: Read>(
+    async fn read_remote(
         &self,
         forwarder: Result<Arc<Forwarder>, MethodError>,
         context: &RequestContext,
-        method: &M,
+        method: &dyn AnyRead,
         request: &[u8],
     ) -> Result<(RowSource, ReadMeta), MethodError> {
         self.authorize_cached(context).await?;
         // `false`: the cached response is kept up to date with blocking queries, not by polling.
         let cache_read = self
             .caches
-            .read(&self.config, context, M::METHOD, request, false);
+            .read(&self.config, context, method.name(), request, false);
         // Consul's servers cannot answer the console's health reads or a filtered list of services.
         // `forward_read` computes those from the full catalog. The cache holds only unchanged
         // server responses, so such reads bypass it.
-        if !(method.needs_full_catalog_from_consul() && self.may_reach_consul(context))
+        if !(method.needs_full_catalog() && self.may_reach_consul(context))
             && let Some((response, meta)) = cache_read.await?
         {
             return Ok((RowSource::Forwarded(response), meta));
@@ -609,12 +645,6 @@ impl Api {
     }
 }
 
-/// Returns the parts of the state that `method` depends on. A change to one of them wakes a
-/// blocking query.
-fn scopes_of<M: Read>(method: &M, state: &State) -> Vec<Scope> {
-    method.scopes(state).into_iter().map(Into::into).collect()
-}
-
 /// Returns `context` with the accessor ID of its token, whose `permissions` these are.
 pub(super) fn with_author(context: &RequestContext, permissions: &Permissions) -> RequestContext {
     RequestContext {
@@ -649,24 +679,25 @@ async fn forward_write<M: Write>(
     Ok(decode(&reply)?)
 }
 
-async fn forward_read<M: Read>(
+async fn forward_read(
     forwarder: &Forwarder,
     context: &RequestContext,
-    method: &M,
+    method: &dyn AnyRead,
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
     // Consul's servers cannot answer this read, so fetch their full catalog and compute the
     // response here.
-    if method.needs_full_catalog_from_consul() && forwarder.has_consul_servers() {
+    if method.needs_full_catalog() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
         let checks_scope = Scope::from(WatchKey::Checks);
-        let watches_checks = scopes_of(method, &State::default()).contains(&checks_scope);
+        let watches_checks = method.all_scopes(&State::default()).contains(&checks_scope);
         let (state, meta) = forwarder
             .fetch_all_instances(context, watches_checks)
             .await?;
         return Ok((RowSource::State(Arc::new(state)), meta));
     }
-    let bytes = forwarder.read(context, M::METHOD, request).await?;
-    let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
-    Ok((RowSource::Forwarded(bytes.into()), meta))
+    let (bytes, meta) = forwarder
+        .read_coalesced(context, method.name(), request)
+        .await?;
+    Ok((RowSource::Forwarded(bytes), meta))
 }

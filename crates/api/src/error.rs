@@ -4,10 +4,11 @@ use std::fmt::Display;
 
 use herald_acl::AccessDenied;
 use herald_raft::{FreshnessError, ProposeError};
+use herald_response::EncodeError;
 use herald_rpc::{CallError, CallerError, RATE_LIMIT_EXCEEDED, ServiceError};
 use herald_store::{StoreError, UnknownKind, catalog, cluster};
 
-use super::capacity::TableFullError;
+use super::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
 
@@ -236,6 +237,15 @@ impl MethodError {
 }
 
 /// Reports a server response that cannot be decoded.
+impl From<EncodeError> for MethodError {
+    fn from(error: EncodeError) -> Self {
+        match error {
+            EncodeError::Limit(error) => error.into(),
+            EncodeError::Decode(error) => error.into(),
+        }
+    }
+}
+
 impl From<DecodeError> for MethodError {
     fn from(error: DecodeError) -> Self {
         RemoteError::Failed(format!("{HOP_PREFIX}{error}")).into()

@@ -14,10 +14,11 @@
 //! 4. On a server, `Server::blocking_query` ensures the requested consistency. It then waits until
 //!    one of the method's scopes (the parts of the state that the read depends on) changes, the
 //!    wait times out, the token's permissions change or the leader is lost. If the read is
-//!    forwarded, a `Forwarder` sends it to a server instead, and
-//!    retries on another server if the connection breaks.
+//!    forwarded, a `Forwarder` sends it to a server instead, and retries on another server if the
+//!    connection breaks. Equal blocking queries share one call.
 //! 5. The token is checked again. `ReadResponse` selects and redacts the rows. The rows borrow from
-//!    the state, and are passed to the transport's encoder one at a time.
+//!    the state, and are passed to the transport's encoder one at a time. If an equal read has been
+//!    encoded since the last change, the transport's `ResponseCache` has the bytes already.
 //!
 //! # Writes
 //!
@@ -46,11 +47,9 @@
 mod authorize;
 mod cache;
 mod call;
-mod capacity;
 mod config;
 mod confirm;
 mod datacenters;
-pub mod encode_limiter;
 mod entries;
 mod error;
 mod event;
@@ -68,7 +67,6 @@ pub mod views;
 
 pub use self::authorize::DnsPermissions;
 pub use self::call::Api;
-pub use self::capacity::{Capacity, TableBudget, TableFullError};
 pub use self::config::{Config, Limits};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};
 pub use self::event::broadcast_error_message;
@@ -81,12 +79,13 @@ pub use self::multi_error::multi_error;
 pub use self::response::{ReadResponse, RowIter};
 pub use self::rpc::RpcService;
 pub use self::selection::HealthFilter;
-pub use self::server::ReadMeta;
 pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
 pub use herald_acl::{AccessDenied, Permission, Permissions, Resource, TokenKind, Viewer};
 pub use herald_filter as filter;
 pub use herald_raft::ProposeError;
+pub use herald_response::{Cacheable, ReadMeta, ResponseCache, encode_limiter};
 pub use herald_rpc::Archive;
+pub use herald_store::capacity::{Capacity, TableBudget, TableFullError};
 pub use herald_wire as wire;
 
 #[cfg(test)]

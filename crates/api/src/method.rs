@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 
-use herald_acl::{Permission, Viewer};
+use herald_acl::{Permission, Resource, Viewer};
 use herald_store::Scope;
 use herald_store::State;
 use herald_types::{Datacenter, RequestContext};
@@ -50,6 +50,13 @@ pub trait Read: Sized + Send + Sync + 'static {
     /// response's Raft index, and a change to one of them wakes a blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
+    /// Returns `Some` if the response may be cached for other callers, with the types of resource
+    /// whose rules decide which rows a caller sees. That requires that every change of the rows
+    /// raises the index of [`Read::scopes`], and that the scopes do not depend on the state.
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        None
+    }
+
     /// Checks the read against a server's state, for example to reject a read of a missing row.
     ///
     /// # Errors
@@ -81,6 +88,32 @@ pub trait Read: Sized + Send + Sync + 'static {
     /// them then fetches their whole catalog and computes the rows itself.
     fn needs_full_catalog_from_consul(&self) -> bool {
         false
+    }
+}
+
+/// The part of [`Read`] that does not depend on the type of its rows.
+pub(super) trait AnyRead: Sync {
+    fn name(&self) -> &'static str;
+    fn permissions(&self) -> Vec<Permission<'_>>;
+    fn all_scopes(&self, state: &State) -> Vec<Scope>;
+    fn needs_full_catalog(&self) -> bool;
+}
+
+impl<M: Read> AnyRead for M {
+    fn name(&self) -> &'static str {
+        M::METHOD
+    }
+
+    fn permissions(&self) -> Vec<Permission<'_>> {
+        self.required_permissions()
+    }
+
+    fn all_scopes(&self, state: &State) -> Vec<Scope> {
+        self.scopes(state).into_iter().map(Into::into).collect()
+    }
+
+    fn needs_full_catalog(&self) -> bool {
+        self.needs_full_catalog_from_consul()
     }
 }
 

@@ -3,11 +3,9 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 
-use herald_acl::Viewer;
-use herald_store::State;
-use herald_types::Datacenter;
+use herald_response::{Cacheable, Encoding, Identity, ResponseCache, RowSource, Rows};
 
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::MethodError;
@@ -31,20 +29,10 @@ pub struct ReadResponse<M> {
     /// The metadata of the read, such as its Raft index.
     pub meta: ReadMeta,
     pub(super) method: M,
-    pub(super) source: RowSource,
-    pub(super) datacenter: Datacenter,
-    /// Filters the rows. Once they are encoded, a clone tells whether it hid any.
-    pub viewer: Viewer,
+    pub(super) rows: Rows,
     /// Whether to replace addresses with WAN addresses. Set only by the agent that received the
     /// client's request.
     pub translate_addresses: bool,
-}
-
-/// Where the rows of a response come from.
-pub(super) enum RowSource {
-    State(Arc<State>),
-    /// A server's response, in msgpack.
-    Forwarded(Bytes),
 }
 
 impl<M: Read> ReadResponse<M> {
@@ -52,22 +40,59 @@ impl<M: Read> ReadResponse<M> {
     ///
     /// # Errors
     /// Fails if no permit becomes available in time, or if a server's rows cannot be decoded.
-    pub async fn encode<T: Send + 'static>(
+    pub fn encode<T: Send + 'static, E>(
         self,
         limiter: &EncodeLimiter,
+        encoder: E,
+    ) -> impl Future<Output = Result<T, MethodError>> + use<'_, M, T, E>
+    where
+        E: FnOnce(RowIter<'_, M>) -> T + Send + 'static,
+    {
+        self.encoding(encoder).run(limiter).err_into()
+    }
+
+    /// Like [`ReadResponse::encode`], but shares the result with equal reads through `cache`. `form`
+    /// must identify the request and the encoder. Also returns the metadata to report, whose index
+    /// may be newer than that of this response.
+    ///
+    /// # Errors
+    /// As [`ReadResponse::encode`].
+    pub fn encode_shared<'a, T: Cacheable, E>(
+        mut self,
+        cache: &'a ResponseCache<T>,
+        form: &[u8],
+        limiter: &'a EncodeLimiter,
+        encoder: E,
+    ) -> impl Future<Output = Result<(Arc<T>, ReadMeta), MethodError>> + use<'a, M, T, E>
+    where
+        E: FnOnce(RowIter<'_, M>) -> T + Send + 'static,
+    {
+        let origin = self.rows.origin.take();
+        let identity = origin
+            .zip(self.method.shared_by())
+            .and_then(|(origin, resources)| {
+                let needed = self.method.required_permissions();
+                Identity::new(form, origin, &self.rows, (M::FIELD, resources, &needed))
+            });
+        let (meta, viewer) = (self.meta, self.rows.viewer.clone());
+        cache
+            .get_or_encode(identity, (meta, viewer), self.encoding(encoder), limiter)
+            .err_into()
+    }
+
+    fn encoding<T>(
+        self,
         encoder: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
-    ) -> Result<T, MethodError> {
-        // A forwarded response occupies memory while it waits, so its bytes are reserved until it
-        // is encoded.
-        let (estimated_rows, _reservation) = match &self.source {
-            RowSource::State(state) => (self.method.estimated_rows(state), None),
-            RowSource::Forwarded(bytes) => (
-                bytes.len() / TYPICAL_ROW_BYTES,
-                Some(limiter.reserve(bytes.len())?),
-            ),
+    ) -> Encoding<T> {
+        let (estimated_rows, forwarded_bytes) = match &self.rows.source {
+            RowSource::State(state) => (self.method.estimated_rows(state), 0),
+            RowSource::Forwarded(bytes) => (bytes.len() / TYPICAL_ROW_BYTES, bytes.len()),
         };
-        let encoding = limiter.run_sized(estimated_rows, move || self.encode_now(encoder));
-        Ok(encoding.await??)
+        Encoding {
+            estimated_rows,
+            forwarded_bytes,
+            encode: Box::new(move || self.encode_now(encoder)),
+        }
     }
 
     /// Passes the rows to `encoder` on the current thread, without waiting for a permit.
@@ -75,9 +100,9 @@ impl<M: Read> ReadResponse<M> {
         &self,
         encoder: impl FnOnce(RowIter<'_, M>) -> T,
     ) -> Result<T, DecodeError> {
-        let bytes = match &self.source {
+        let bytes = match &self.rows.source {
             RowSource::State(state) => {
-                let rows = self.method.rows(state, &self.datacenter);
+                let rows = self.method.rows(state, &self.rows.datacenter);
                 return Ok(encoder(self.redact(rows)));
             }
             RowSource::Forwarded(bytes) => bytes,
@@ -103,7 +128,7 @@ impl<M: Read> ReadResponse<M> {
             if self.translate_addresses {
                 row.translate();
             }
-            row.redact(&self.viewer).then_some(row)
+            row.redact(&self.rows.viewer).then_some(row)
         });
         RowIter(Box::new(visible))
     }

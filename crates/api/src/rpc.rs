@@ -1,9 +1,14 @@
 //! Serves methods over the agent RPC: decodes a call, passes it to the API, and encodes the
 //! response.
 
+use std::sync::Arc;
+
+use herald_base::conn_limit::quota::SharedBytes;
+use herald_base::metrics::Metrics;
 use herald_base::msgpack::Writer;
 use herald_gossip::membership::Membership;
-use herald_rpc::{BoxFuture, Call, CallResult, ServiceError};
+use herald_response::ResponseCache;
+use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
 use herald_types::{RequestContext, TokenSecret};
 
 use super::call::Api;
@@ -26,15 +31,17 @@ pub struct RpcService {
     pub(super) api: Api,
     pub(super) membership: Membership,
     pub(super) limiter: EncodeLimiter,
+    pub(super) responses: Arc<ResponseCache<SharedBytes>>,
 }
 
 impl RpcService {
     /// Creates a service for `api`. Event and keyring methods use the pools in `membership`.
-    pub fn new(api: Api, membership: Membership) -> Self {
+    pub fn new(api: Api, membership: Membership, metrics: &Metrics) -> Self {
         Self {
             api,
             membership,
             limiter: EncodeLimiter::default(),
+            responses: Arc::new(ResponseCache::new("rpc", metrics)),
         }
     }
 
@@ -82,23 +89,31 @@ pub(super) const fn read<M: Read>() -> MethodEntry {
                 context = service.context(call)?;
                 service.api.read::<M>(&context, &request)
             };
-            let response = response.await?;
-            let (meta, viewer) = (response.meta, response.viewer.clone());
-            let encoder = move |rows: RowIter<'_, M>| encode_response(meta, rows);
-            let mut bytes = response.encode(&service.limiter, encoder).await?;
-            // With a filter, the flag would reveal whether a hidden row matches it.
-            let is_unfiltered =
-                || decode::<QueryOptions<'_>>(call).is_ok_and(|it| it.filter.is_empty());
-            if meta.is_filtered || (viewer.has_hidden() && is_unfiltered()) {
-                // This is known only now, so the entry goes last. The first byte has the map's size.
-                bytes[0] += 1;
-                Writer::old_dialect(&mut bytes)
-                    .key("ResultsFilteredByACLs")
-                    .boolean(true);
-            }
-            Ok(bytes)
+            let encoded = {
+                let response = response.await?;
+                let form = response_form(call, &context)?;
+                response.encode_shared(&service.responses, &form, &service.limiter, encode_rows)
+            };
+            let (rows, meta) = encoded.await?;
+            Ok(reply(call, meta, M::FIELD, &rows))
         })
     })
+}
+
+/// Returns what identifies the rows of a read: its method and its request, without the fields that
+/// differ among callers.
+fn response_form(call: Call<'_>, context: &RequestContext) -> Result<Vec<u8>, MethodError> {
+    let mut header = Header::default();
+    header.shared.datacenter = context
+        .datacenter
+        .as_ref()
+        .map_or("", |it| it.as_str())
+        .into();
+    Ok([
+        &wire::with_header(call.body, &header)?,
+        call.method.as_bytes(),
+    ]
+    .concat())
 }
 
 /// Returns the table entry for a write.
@@ -109,7 +124,7 @@ pub(super) const fn write<M: Write>() -> MethodEntry {
                 let request = decode(call)?;
                 (service.context(call)?, M::new(request)?)
             };
-            Ok(encode(&service.api.write(&context, method).await?))
+            Ok(encode(&service.api.write(&context, method).await?).into())
         })
     })
 }
@@ -120,7 +135,7 @@ pub(super) const fn lookup<M: Lookup>() -> MethodEntry {
         Box::pin(async move {
             // A lookup such as `Status.Ping` may be sent without a header.
             let context = service.context_from_header(decode(call).unwrap_or_default(), call)?;
-            Ok(encode(&service.api.lookup::<M>(&context).await?))
+            Ok(encode(&service.api.lookup::<M>(&context).await?).into())
         })
     })
 }
@@ -136,24 +151,12 @@ pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, ServiceErro
     wire::decode(call.body).map_err(|error| ServiceError::BadRequest(error.to_string()))
 }
 
-/// Encodes a response as one map with sorted keys: the fields of `meta`, with the rows at their
-/// sorted position.
-fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
-    let (meta, mut fields) = (QueryMeta::from(meta), Vec::new());
+/// Encodes the rows of a response as one msgpack value.
+fn encode_rows<M: Read>(rows: RowIter<'_, M>) -> SharedBytes {
     // Preallocating a few rows saves a small response nine reallocations.
-    let mut out = Vec::with_capacity(4 * TYPICAL_ROW_BYTES);
-    meta.collect_fields(&mut fields);
-    let (fields_before_rows, fields_after_rows) =
-        fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
-    // `old_dialect` is the older msgpack format that Consul's agent RPC uses.
-    let mut writer = Writer::old_dialect(&mut out);
-    // The map has one entry per metadata field, and one more for the rows.
-    writer.map(fields.len() + 1);
-    wire::record::write_pairs(fields_before_rows, &mut writer);
-    writer.string(M::FIELD);
-
-    let (rows_start, mut row_count) = (out.len(), 0);
+    let (mut out, mut row_count) = (Vec::with_capacity(4 * TYPICAL_ROW_BYTES), 0);
     for row in rows {
+        // `old_dialect` is the older msgpack format that Consul's agent RPC uses.
         row.write(&mut Writer::old_dialect(&mut out));
         row_count += 1;
     }
@@ -164,7 +167,32 @@ fn encode_response<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     } else if M::LIST {
         Writer::old_dialect(&mut length_prefix).array(row_count);
     }
-    out.splice(rows_start..rows_start, length_prefix);
-    wire::record::write_pairs(fields_after_rows, &mut Writer::old_dialect(&mut out));
-    out
+    // The copy has no spare capacity, which the cache would not count.
+    SharedBytes::new([length_prefix, out].concat())
+}
+
+/// Builds the response to a read as one map with sorted keys: the fields of `meta`, and `rows` under
+/// the key `field`.
+fn reply(call: Call<'_>, meta: ReadMeta, field: &str, rows: &SharedBytes) -> Reply {
+    // With a filter, the flag would reveal whether a hidden row matches it.
+    let is_filtered =
+        meta.is_filtered && decode::<QueryOptions<'_>>(call).is_ok_and(|it| it.filter.is_empty());
+    let meta = QueryMeta {
+        is_filtered,
+        ..meta.into()
+    };
+    let mut fields = Vec::new();
+    meta.collect_fields(&mut fields);
+    let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < field));
+    let mut own = Vec::with_capacity(128);
+    let mut writer = Writer::old_dialect(&mut own);
+    writer.map(fields.len() + 1);
+    wire::record::write_pairs(before, &mut writer);
+    writer.string(field);
+    let rows_at = own.len();
+    wire::record::write_pairs(after, &mut Writer::old_dialect(&mut own));
+    Reply {
+        own,
+        shared: Some((rows_at, rows.clone())),
+    }
 }

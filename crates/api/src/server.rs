@@ -14,19 +14,15 @@ use herald_base::clock;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_raft::{FreshnessError, Raft};
+pub(super) use herald_response::ReadMeta;
+use herald_store::capacity::Capacity;
 use herald_store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher, failover};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
-use super::capacity::Capacity;
 use super::config::Config;
 use super::datacenters::{WanRouter, sorted_by_distance};
 use super::error::{MethodError, RemoteError};
 use super::forward::Forwarder;
-use super::wire::QueryMeta;
-
-/// The `last_contact` of a server that has never heard from a leader: the longest duration that
-/// agents can decode.
-const NO_CONTACT: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
 /// Maximum wait of a blocking query whose Raft index is ahead of the latest index that this server
 /// has applied.
@@ -57,32 +53,6 @@ pub struct Server {
     pub(super) newest_kind: Arc<AtomicU16>,
     /// State that is not replicated, with one value per type. See [`Server::unreplicated_state`].
     pub(super) unreplicated_state: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
-}
-
-/// The Raft index and freshness of a response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadMeta {
-    /// The last Raft index at which the result changed; at least 1.
-    pub index: Index,
-    /// Whether the server knew a leader.
-    pub known_leader: bool,
-    /// Time since the server last heard from the leader; zero on the leader.
-    pub last_contact: Duration,
-    /// An upper bound on the response's age, if it came from the agent's cache.
-    pub cache_age: Option<Duration>,
-    /// Whether the server that answered a forwarded read hid rows from the caller.
-    pub is_filtered: bool,
-}
-
-impl ReadMeta {
-    /// The metadata of a server that has no state and has never heard from a leader.
-    pub const NEVER_CONTACTED: Self = Self {
-        index: Index(1),
-        known_leader: false,
-        last_contact: NO_CONTACT,
-        cache_age: None,
-        is_filtered: false,
-    };
 }
 
 impl Server {
@@ -146,9 +116,7 @@ impl Server {
             let watched = scopes.iter().filter(|_| min_index.is_some());
             let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
             let state = self.reader.state();
-            let indexes = scopes.iter().map(|scope| state.index_of(scope));
-            // Never report 0: clients would treat it as "no index" and stop blocking.
-            let index = indexes.max().unwrap_or(Index(1));
+            let index = state.read_index(scopes);
             let Some(seen_index) = min_index.filter(|seen_index| index <= *seen_index) else {
                 return Ok((state, ReadMeta { index, ..meta }));
             };
@@ -262,50 +230,35 @@ impl Server {
         &self,
         consistency: Consistency,
     ) -> Result<ReadMeta, FreshnessError> {
-        let mut meta = ReadMeta {
-            index: Index(1),
-            known_leader: true,
-            last_contact: Duration::ZERO,
-            cache_age: None,
-            is_filtered: false,
+        if let Some(meta) = self.freshness_now(consistency) {
+            return Ok(meta);
+        }
+        // Even a stale read must wait until this server has received the state, or it would return
+        // an empty state that the cluster never had.
+        let needed = match consistency {
+            Consistency::Stale => Consistency::Default,
+            other => other,
         };
-        let status = self.raft.status();
-        if consistency != Consistency::Stale {
-            self.raft.wait_until_fresh(consistency).await?;
-        } else if status.has_state(self.raft.id()) {
+        self.raft.wait_until_fresh(needed).await?;
+        Ok(ReadMeta::FRESH)
+    }
+
+    /// Returns the freshness of this server's state, if it meets `consistency` without waiting.
+    pub(super) fn freshness_now(&self, consistency: Consistency) -> Option<ReadMeta> {
+        match consistency {
+            Consistency::Consistent => None,
+            Consistency::Default => self.raft.leased_read_index().map(|_| ReadMeta::FRESH),
             // A stale read does not wait. It reports how old the state may be instead.
-            meta.known_leader = status.leader.is_some() && !status.leader_lost;
-            meta.last_contact = status.last_contact(clock::now()).unwrap_or(NO_CONTACT);
-        } else {
-            // This server has not received the state yet. Even a stale read must wait, or it would
-            // return an empty state that the cluster never had.
-            self.raft.wait_until_fresh(Consistency::Default).await?;
-        }
-        Ok(meta)
-    }
-}
-
-impl From<QueryMeta<'_>> for ReadMeta {
-    fn from(meta: QueryMeta<'_>) -> Self {
-        Self {
-            // Clients treat 0 as "no index" and would never block.
-            index: Index(meta.index.max(1)),
-            known_leader: meta.known_leader,
-            // A negative duration from a peer counts as zero.
-            last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
-            cache_age: None,
-            is_filtered: meta.is_filtered,
-        }
-    }
-}
-
-impl From<ReadMeta> for QueryMeta<'_> {
-    fn from(meta: ReadMeta) -> Self {
-        Self {
-            index: meta.index.0,
-            known_leader: meta.known_leader,
-            last_contact: meta.last_contact.as_nanos().try_into().unwrap_or(i64::MAX),
-            ..Self::default()
+            Consistency::Stale => {
+                let status = self.raft.status();
+                status.has_state(self.raft.id()).then(|| ReadMeta {
+                    known_leader: status.leader.is_some() && !status.leader_lost,
+                    last_contact: status
+                        .last_contact(clock::now())
+                        .unwrap_or(ReadMeta::NEVER_CONTACTED.last_contact),
+                    ..ReadMeta::FRESH
+                })
+            }
         }
     }
 }

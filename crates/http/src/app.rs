@@ -6,16 +6,18 @@ use std::time::Duration;
 use axum::http::Uri;
 use tokio_util::sync::CancellationToken;
 
-use herald_api::Api;
 use herald_api::encode_limiter::EncodeLimiter;
+use herald_api::{Api, ResponseCache};
 use herald_base::conn_limit::ConnectionLimiter;
 use herald_base::metrics::Metrics;
+use herald_base::task::spawn_blocking;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
 use herald_local::Local;
 use herald_local::events::Events;
 
 use crate::control::Control;
+use crate::encoded::EncodedResponse;
 use crate::endpoints::agent::rejection_log;
 use crate::error::{ApiError, ApiResult};
 use crate::server::body;
@@ -51,6 +53,8 @@ pub(crate) struct App {
     /// Limits how many large responses are encoded at once, since each takes a thread and much
     /// memory.
     pub(crate) encode_limiter: EncodeLimiter,
+    /// The encoded responses that callers share.
+    pub(crate) responses: ResponseCache<EncodedResponse>,
     /// Rate-limited log of rejected registrations and check updates.
     pub(crate) rejection_log: rejection_log::RejectionLog,
     /// Cancelled when the agent stops, which ends blocking queries and log streams.
@@ -85,6 +89,6 @@ impl App {
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> ApiResult<T> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = spawn_blocking(work).await;
     result.map_err(|_| ApiError::stopping())
 }

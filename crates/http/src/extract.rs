@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use herald_api::{Api, MethodError, TokenKind, Write};
 use herald_base::document::{self, Dialect, Fields, Node, Problem};
@@ -20,6 +20,7 @@ use super::SharedApp;
 use super::error::{ApiError, ApiResult};
 use super::query::{Query, quote_truncated};
 use crate::endpoints::agent::rejection_log::Caller;
+use crate::routes::Presentation;
 use crate::server::body;
 
 /// The client's address, which the server adds to each request's extensions.
@@ -38,7 +39,11 @@ pub(crate) struct Call {
     pub(crate) context: RequestContext,
     /// The token that the request carries. Without one, `context` has the agent's default token.
     pub(crate) own_token: Option<TokenSecret>,
+    pub(crate) uri: Uri,
     pub(crate) query: Query,
+    pub(crate) presentation: Presentation,
+    /// Whether the response to a read has `X-Consul-Effective-Consistency`.
+    pub(crate) reports_consistency: bool,
     /// The path after the route's prefix; see `PathTail`.
     pub(crate) tail: String,
     /// The client's address, for logging.
@@ -105,6 +110,9 @@ impl FromRequestParts<SharedApp> for LocalCall {
             app: Arc::clone(app),
             context: token_context(&app.api, &parts.headers, &query),
             own_token: own_token(&parts.headers, &query),
+            uri: parts.uri.clone(),
+            presentation: Presentation::new(app, &parts.headers, &query),
+            reports_consistency: true,
             query,
             tail: tail.0,
             caller: Caller(parts.extensions.get().copied()),
@@ -127,7 +135,7 @@ impl FromRequestParts<SharedApp> for Call {
 }
 
 /// Fills in the datacenter, peer, consistency and blocking query parameters of `context`.
-fn parse_context(context: &mut RequestContext, query: &Query) -> ApiResult<()> {
+pub(super) fn parse_context(context: &mut RequestContext, query: &Query) -> ApiResult<()> {
     // `?datacenter` takes precedence over `?dc`.
     let datacenter_param = query.get_non_empty("datacenter");
     if let Some(name) = datacenter_param.or_else(|| query.get_non_empty("dc")) {
@@ -196,14 +204,16 @@ pub(super) fn token_context(api: &Api, headers: &HeaderMap, query: &Query) -> Re
 /// `Authorization: Bearer`, in that order.
 pub(super) fn own_token(headers: &HeaderMap, query: &Query) -> Option<TokenSecret> {
     // A header that is not ASCII is a token that does not exist, not the absence of a token.
-    let header = |name: &str| Some(headers.get(name)?.to_str().unwrap_or("?"));
+    let header = |name: HeaderName| Some(headers.get(name)?.to_str().unwrap_or("?"));
     let bearer = || {
-        let (scheme, token) = header(AUTHORIZATION.as_str())?.split_once(' ')?;
+        let (scheme, token) = header(AUTHORIZATION)?.split_once(' ')?;
         let is_bearer = scheme.eq_ignore_ascii_case("bearer");
         is_bearer.then_some(token.trim())
     };
     let token = query.get_non_empty("token");
-    let token = token.or_else(|| header("x-consul-token")).or_else(bearer);
+    let token = token
+        .or_else(|| header(const { HeaderName::from_static("x-consul-token") }))
+        .or_else(bearer);
     token.filter(|token| !token.is_empty()).map(Into::into)
 }
 

@@ -9,8 +9,11 @@ use std::io;
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
+use base64_simd::Out;
 use serde::{Serialize, Serializer as _};
 use serde_json::ser::{CharEscape, Formatter, Serializer};
+
+use herald_api::wire::json::{FieldWriter, JsonRecord};
 
 use super::error::ApiError;
 
@@ -66,6 +69,39 @@ pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<
     let mut text = Vec::with_capacity(128);
     Serializer::with_formatter(&mut text, HtmlSafeFormatter).collect_seq(items)?;
     Ok(text)
+}
+
+/// Like [`list`], but faster for small records. Each must have a field that is never omitted.
+///
+/// # Errors
+/// As [`to_vec`].
+pub(crate) fn record_list(records: impl Iterator<Item: JsonRecord>) -> serde_json::Result<Vec<u8>> {
+    let mut out = RecordWriter(b"[".to_vec());
+    for record in records {
+        let start = out.0.len();
+        record.write_fields(&mut out)?;
+        // The first field has no predecessor to be separated from.
+        out.0[start] = b'{';
+        out.0.extend_from_slice(b"},");
+    }
+    out.0.pop_if(|last| *last == b',');
+    out.0.push(b']');
+    Ok(out.0)
+}
+
+struct RecordWriter(Vec<u8>);
+
+impl FieldWriter for RecordWriter {
+    type Error = serde_json::Error;
+
+    #[inline]
+    fn field(&mut self, prefix: &str, value: &impl Serialize) -> serde_json::Result<()> {
+        self.0.extend_from_slice(prefix.as_bytes());
+        value.serialize(&mut Serializer::with_formatter(
+            &mut self.0,
+            HtmlSafeFormatter,
+        ))
+    }
 }
 
 /// Pretty-prints compact JSON with four-space indentation and a trailing newline. Empty arrays and
@@ -136,10 +172,9 @@ impl Formatter for HtmlSafeFormatter {
         writer: &mut W,
         fragment: &str,
     ) -> io::Result<()> {
-        // Almost no string needs escaping, and the compiler vectorises this scan. 0xe2 is the first
-        // byte of U+2028 and U+2029.
-        let is_special = |byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2);
-        if !(fragment.bytes()).fold(false, |found, byte| found | is_special(byte)) {
+        // Almost no string needs escaping. The compiler does not vectorise a scan of its own in a crate
+        // that is optimised for size.
+        if fragment.is_ascii() && memchr::memchr3(b'<', b'>', b'&', fragment.as_bytes()).is_none() {
             return writer.write_all(fragment.as_bytes());
         }
         let mut unwritten = fragment;
@@ -165,9 +200,7 @@ impl Formatter for HtmlSafeFormatter {
         writer.write_all(b"\"")?;
         // Chunks are a multiple of three bytes, so only the last one gets padding.
         for chunk in bytes.chunks(3 * BASE64_GROUPS) {
-            let text = &mut buffer[..4 * chunk.len().div_ceil(3)];
-            data_encoding::BASE64.encode_mut(chunk, text);
-            writer.write_all(text)?;
+            writer.write_all(base64_simd::STANDARD.encode(chunk, Out::from_slice(&mut buffer)))?;
         }
         writer.write_all(b"\"")
     }

@@ -12,13 +12,15 @@
 //!    completes the TLS handshake, which selects HTTP/1.1 or HTTP/2.
 //! 2. `server` checks `Host` and `Origin` against DNS rebinding and cross-site writes, applies the
 //!    client's rate limit, redirects a path that has empty, `.` or `..` segments, and calls the
-//!    router. A path without a route goes to `unsupported`.
+//!    router. A path without a route goes to `unsupported`. A read whose response is cached and still
+//!    current is answered by `encoded` instead.
 //! 3. The middleware in `routes` checks the declared body size, parses the query, and rejects
 //!    namespaces and partitions. It also writes the audit log.
 //! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
-//! 5. A read handler takes a `Get`, which runs the query (possibly blocking), encodes the rows and
-//!    adds the `X-Consul-*` headers. A write handler takes a `Call` or a `LocalCall`, and calls
-//!    `Api` or `Local`. Errors become an `ApiError`.
+//! 5. A read handler takes a `Get`, which runs the query (possibly blocking), encodes the rows
+//!    unless another caller has, and adds the `X-Consul-*` headers. A write handler takes a `Call` or
+//!    a `LocalCall`, and calls `Api` or `Local`.
+//!    Errors become an `ApiError`.
 //! 6. On the way out, the middleware indents and compresses the body. A large read response is
 //!    charged to `ResponseBudget` until it has been sent.
 //!
@@ -41,8 +43,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_api::Api;
 use herald_api::encode_limiter::EncodeLimiter;
+use herald_api::{Api, ResponseCache};
 use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
 use herald_base::document::{domain, keys};
@@ -66,6 +68,7 @@ pub mod control;
 mod endpoints;
 mod unsupported;
 
+mod encoded;
 mod error;
 mod extract;
 mod json;
@@ -155,7 +158,7 @@ keys! {
     }
 }
 
-const MAX_CONNECTIONS: usize = 8_192;
+const MAX_CONNECTIONS: usize = 16_384;
 
 /// The components that the HTTP handlers call.
 #[derive(Clone)]
@@ -239,7 +242,7 @@ pub async fn start(
         [&listeners, &tls_listeners].map(|all| all.iter().map(|(address, _)| *address).collect());
     let subscribers_per_address = Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into());
     let app = Arc::new(App {
-        api: dependencies.api.clone(),
+        api: dependencies.api,
         local: dependencies.local,
         control: dependencies.control,
         explainer: dependencies.explainer,
@@ -257,18 +260,19 @@ pub async fn start(
         // subscribers itself.
         log_subscribers: ConnectionLimiter::new(usize::MAX, subscribers_per_address),
         encode_limiter: EncodeLimiter::default(),
+        responses: ResponseCache::new("http", metrics),
         rejection_log: rejection_log::RejectionLog::new(),
         stopping: tasks.stopping(),
     });
     let router = ui::routes(Routes::default(), config.ui, &config.console)
-        .into_router(endpoints::GROUPS, app);
+        .into_router(endpoints::GROUPS, Arc::clone(&app));
     // The agent's own watches use the same router, so they see exactly what an HTTP client sees.
     let client = in_process::serve(router.clone(), tasks);
     let clients = server::serve(
         config,
         listeners,
         tls_listeners,
-        (router, dependencies.api),
+        (router, app),
         http_metrics,
         tasks,
     );

@@ -42,6 +42,11 @@ impl Query {
         matching.map(|(_, value)| value.as_str())
     }
 
+    /// Iterates over the names and values.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, value)| (&**name, &**value))
+    }
+
     /// Returns whether `name` is present, regardless of its value. For example, `?stale=false`
     /// still selects a stale read.
     pub(crate) fn has(&self, name: &str) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::header::HeaderValue;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 
 use herald_api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
@@ -12,11 +12,13 @@ use herald_api::{HealthFilter, Lookup, Read, ReadMeta, ReadResponse, RowIter};
 use herald_base::metrics::GaugeGuard;
 use herald_types::{CachePolicy, Consistency, Index};
 
+use super::encoded::{EncodedResponse, HeaderOptions, response_form};
 use super::error::{ApiError, ApiResult};
 use super::extract::{Call, LocalCall};
 use super::json::{self, Json};
 use super::query::Query;
 use super::reply;
+use super::routes::Finished;
 
 /// The `?near=` value that means this agent's own node.
 const LOCAL_NODE: &str = "_agent";
@@ -45,6 +47,15 @@ impl Get {
         // A cached read must work without a leader, which makes it a stale read.
         (self.context.cache, self.context.consistency) = (Some(policy), Consistency::Stale);
         Ok(self)
+    }
+
+    /// Omits `X-Consul-Effective-Consistency`. The coordinate, KV and session endpoints do not send
+    /// it, nor do Consul's `/v1/internal/ui` endpoints.
+    pub(crate) fn without_consistency_header(self) -> Self {
+        Self {
+            reports_consistency: false,
+            ..self
+        }
     }
 
     /// Returns the consistency level to report in the response. Although `?cached` makes the read
@@ -138,31 +149,48 @@ impl Get {
         }
     }
 
-    /// Encodes the rows with `encoder` and adds the read headers to the response.
-    pub(crate) async fn respond<M: Read>(
+    /// Encodes the rows with `encoder`, unless an equal read has done so, and adds the read headers.
+    /// What `encoder` returns must depend only on the rows and the request's path and query.
+    pub(crate) fn respond<M: Read, E>(
         &self,
         result: ReadResponse<M>,
-        encoder: impl FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
-    ) -> ApiResult<Response> {
-        let (mut meta, viewer) = (result.meta, result.viewer.clone());
-        let response = result.encode(&self.app.encode_limiter, encoder).await;
-        // With a filter, the header would reveal whether a hidden row matches it.
-        let has_filter = ["filter", "node-meta", "tag"]
-            .iter()
-            .any(|it| self.query.has(it));
-        meta.is_filtered = (meta.is_filtered || viewer.has_hidden()) && !has_filter;
-        // The outer error comes from the limit on how many large responses are encoded at once, and
-        // the inner error from JSON encoding.
-        Ok(self.with_read_headers(response.map_err(ApiError::from_read)??, meta))
+        encoder: E,
+    ) -> impl Future<Output = ApiResult<Response>> + use<'_, M, E>
+    where
+        E: FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
+    {
+        let (app, presentation) = (&self.app, self.presentation);
+        let options = HeaderOptions {
+            consistency: self.reports_consistency,
+            // With a filter, the header would reveal whether a hidden row matches it.
+            filtering: !["filter", "node-meta", "tag"]
+                .iter()
+                .any(|it| self.query.has(it)),
+        };
+        let encode = move |rows: RowIter<'_, M>| {
+            let response = encoder(rows).unwrap_or_else(|it| ApiError::from(it).into_response());
+            EncodedResponse::new(response, presentation, options)
+        };
+        let form = response_form(self.uri.path(), &self.query, presentation);
+        let shared = result.encode_shared(&app.responses, &form, &app.encode_limiter, encode);
+        async move {
+            let (cached, meta) = shared.await.map_err(ApiError::from_read)?;
+            let mut response = cached.to_response(app, meta, self.reported_consistency());
+            response.extensions_mut().insert(Finished);
+            Ok(self.with_cache_headers(response, meta))
+        }
     }
 
-    /// Adds `X-Consul-Index` and the consistency, address translation and cache headers to
-    /// `response`.
+    /// Adds the headers of a read to a response that was not built by [`Get::respond`].
     pub(crate) fn with_read_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
-        reply::set_read_headers(response.headers_mut(), meta, self.reported_consistency());
-        if self.app.api.translates_wan_addresses() {
-            reply::set_translate_header(response.headers_mut());
-        }
+        let consistency = self
+            .reports_consistency
+            .then(|| self.reported_consistency());
+        reply::set_read_headers(response.headers_mut(), &self.app, meta, consistency);
+        self.with_cache_headers(response, meta)
+    }
+
+    fn with_cache_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
         if self.context.cache.is_some() {
             // A server reads its own state, which counts as a cache hit. (`known_servers` is `None`
             // only on a server.)

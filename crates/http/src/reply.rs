@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use axum::http::header::{AGE, HeaderName, HeaderValue};
-use axum::response::Response;
 
 use herald_api::ReadMeta;
 use herald_types::{Consistency, Index};
+
+use crate::app::App;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
@@ -17,11 +18,6 @@ const FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
-/// Adds the header that tells clients that rows from remote datacenters carry WAN addresses.
-pub(crate) fn set_translate_header(headers: &mut HeaderMap) {
-    headers.insert(TRANSLATE, HeaderValue::from_static("true"));
-}
-
 /// Adds the cache headers for `?cached`: a hit with its `age`, or a miss if that is `None`.
 pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) {
     let outcome = HeaderValue::from_static(age.map_or("MISS", |_| "HIT"));
@@ -29,25 +25,33 @@ pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) 
     headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
 }
 
-/// Removes `X-Consul-Effective-Consistency`. The coordinate, KV and session endpoints do not send
-/// it, nor do Consul's `/v1/internal/ui` endpoints.
-pub(crate) fn without_consistency_header(mut response: Response) -> Response {
-    response.headers_mut().remove(CONSISTENCY);
-    response
-}
-
-/// Adds the headers of a successful read: index, freshness and consistency.
-pub(crate) fn set_read_headers(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
+/// Adds the headers of a successful read: index, freshness, consistency and address translation.
+pub(crate) fn set_read_headers(
+    headers: &mut HeaderMap,
+    app: &App,
+    meta: ReadMeta,
+    consistency: Option<Consistency>,
+) {
     set_index_header(headers, meta.index);
     set_freshness_headers(headers, meta.known_leader, meta.last_contact);
-    let name = HeaderValue::from_static(consistency_name(consistency));
-    headers.insert(CONSISTENCY, name);
+    if let Some(consistency) = consistency {
+        headers.insert(
+            CONSISTENCY,
+            HeaderValue::from_static(consistency_name(consistency)),
+        );
+    }
     set_filtered_header(headers, meta.is_filtered);
+    // This tells clients that rows from remote datacenters carry WAN addresses.
+    if app.api.translates_wan_addresses() {
+        headers.insert(TRANSLATE, HeaderValue::from_static("true"));
+    }
 }
 
 /// Adds the header that says that rows were hidden from the caller's token, if they were.
 pub(crate) fn set_filtered_header(headers: &mut HeaderMap, is_filtered: bool) {
-    headers.extend(is_filtered.then_some((FILTERED, HeaderValue::from_static("true"))));
+    if is_filtered {
+        headers.insert(FILTERED, HeaderValue::from_static("true"));
+    }
 }
 
 /// Returns the name of a consistency level as it appears in responses.

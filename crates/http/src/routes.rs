@@ -38,6 +38,21 @@ const WRITE_METHODS: &str = "OPTIONS,PUT";
 /// Response bodies larger than this are indented and compressed on a blocking thread.
 const MAX_INLINE_BYTES: usize = 64 * 1024;
 
+/// A body below this size fits in one packet either way, so it is not compressed.
+const MIN_GZIP_BYTES: usize = 1_400;
+
+/// Marks a response that already has its [`Presentation`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Finished;
+
+/// What every response to a request gets: indentation, compression and the common headers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Presentation {
+    is_pretty: bool,
+    pub(crate) accepts_gzip: bool,
+    default_policy: &'static str,
+}
+
 /// A function that adds a group's routes.
 pub(crate) type RouteGroup = fn(Routes) -> Routes;
 
@@ -144,8 +159,7 @@ async fn common_middleware(
         )),
     };
     // Decide this now, because the handler consumes the request.
-    let compress = accepts_gzip(request.headers());
-    let mut pretty = app.control.description().development;
+    let mut presentation = Presentation::new(&app, request.headers(), &Query::default());
     let audited = match AuditedRequest::start(&app, &request) {
         Some(audited) => Some(Box::pin(audited).await),
         None => None,
@@ -154,7 +168,7 @@ async fn common_middleware(
     let checked = checked.and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
-            pretty |= query.has("pretty");
+            presentation.is_pretty |= query.has("pretty");
             // Pass on the parsed values, so that extractors need not parse them again.
             request.extensions_mut().insert(query);
             request.extensions_mut().insert(PathTail(tail));
@@ -168,18 +182,11 @@ async fn common_middleware(
     if let Some(audited) = audited {
         Box::pin(audited.finish(&app, response.status())).await;
     }
-    let mut response = indent_and_compress(response, pretty, compress).await;
-    let headers = response.headers_mut();
-    headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
-    // Responses can echo user data, which a browser must not reinterpret as HTML.
-    headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
-    let acl = &app.api.access().config;
-    let policy = if acl.enabled {
-        acl.default_policy.into()
-    } else {
-        "allow"
-    };
-    headers.insert(DEFAULT_POLICY, HeaderValue::from_static(policy));
+    if response.extensions().get::<Finished>().is_some() {
+        return response;
+    }
+    let mut response = presentation.transform_response(response).await;
+    presentation.set_common_headers(response.headers_mut());
     response
 }
 
@@ -201,7 +208,7 @@ fn validate_head(app: &App, request: &Request) -> ApiResult<Query> {
 
 /// Rejects a request that names a namespace other than `default` in its query, has an
 /// `X-Consul-Namespace` header, or names a partition.
-fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
+pub(super) fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
     let is_set = |key: &&str| query.get_non_empty(key).is_some();
     let is_non_default = |key: &&str| is_set(key) && query.get(key) != Some("default");
     // The wording is that of Consul's community edition.
@@ -220,49 +227,73 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
     )))
 }
 
-/// Indents a JSON response and compresses it, as requested.
-async fn indent_and_compress(response: Response, pretty: bool, compress: bool) -> Response {
-    let is_json = response.headers().get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE);
-    let pretty = pretty && is_json;
-    // The web console's files are already compressed.
-    let compress = compress && !response.headers().contains_key(CONTENT_ENCODING);
-    let (mut parts, body) = response.into_parts();
-    let length = axum::body::HttpBody::size_hint(&body).exact();
-    // Streams have no known length and pass through unchanged, as do empty bodies.
-    if !(pretty || compress) || length.is_none_or(|bytes| bytes == 0) {
-        return Response::from_parts(parts, body);
+impl Presentation {
+    pub(crate) fn new(app: &App, headers: &HeaderMap, query: &Query) -> Self {
+        let acl = &app.api.access().config;
+        Self {
+            is_pretty: app.control.description().development || query.has("pretty"),
+            accepts_gzip: accepts_gzip(headers),
+            default_policy: if acl.enabled {
+                acl.default_policy.into()
+            } else {
+                "allow"
+            },
+        }
     }
-    let Ok(collected) = body.collect().await else {
-        return ApiError::internal("response body ended early").into_response();
-    };
-    let mut bytes = collected.to_bytes();
-    let transform = move || {
-        if pretty {
-            bytes = json::indent(&bytes).into();
-        }
-        if compress {
-            // This runs for every response, so speed matters more than size.
-            bytes = gzip(&bytes, Compression::fast());
-        }
-        bytes
-    };
-    // A large body would stall the other requests on this runtime thread.
-    let is_small = length.is_some_and(|bytes| bytes <= MAX_INLINE_BYTES as u64);
-    let bytes = if is_small {
-        transform()
-    } else {
-        match run_blocking(transform).await {
-            Ok(bytes) => bytes,
-            Err(error) => return error.into_response(),
-        }
-    };
-    // Any declared length is that of the original body.
-    parts.headers.remove(CONTENT_LENGTH);
-    if compress {
-        let encoding = HeaderValue::from_static("gzip");
-        parts.headers.insert(CONTENT_ENCODING, encoding);
+
+    pub(crate) fn set_common_headers(self, headers: &mut HeaderMap) {
+        headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
+        // Responses can echo user data, which a browser must not reinterpret as HTML.
+        headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
+        headers.insert(
+            DEFAULT_POLICY,
+            HeaderValue::from_static(self.default_policy),
+        );
     }
-    Response::from_parts(parts, Body::from(bytes))
+
+    /// Indents a JSON body and compresses it, as requested, and updates its `headers`.
+    pub(crate) fn transform(self, headers: &mut HeaderMap, mut body: Bytes) -> Bytes {
+        // Any declared length is that of the original body.
+        headers.remove(CONTENT_LENGTH);
+        if self.is_pretty && headers.get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE) {
+            body = json::indent(&body).into();
+        }
+        // The web console's files are already compressed.
+        if self.accepts_gzip
+            && body.len() >= MIN_GZIP_BYTES
+            && !headers.contains_key(CONTENT_ENCODING)
+        {
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            // A response is often compressed for one reader only, so speed matters more than size.
+            body = gzip(&body, Compression::fast());
+        }
+        body
+    }
+
+    /// Applies [`Presentation::transform`] to a response.
+    async fn transform_response(self, response: Response) -> Response {
+        // Streams have no known length and pass through unchanged, as do empty bodies.
+        let length = axum::body::HttpBody::size_hint(response.body())
+            .exact()
+            .unwrap_or(0);
+        let may_compress = self.accepts_gzip && length >= MIN_GZIP_BYTES as u64;
+        if length == 0 || !(self.is_pretty || may_compress) {
+            return response;
+        }
+        let (mut parts, body) = response.into_parts();
+        let Ok(collected) = body.collect().await else {
+            return ApiError::internal("response body ended early").into_response();
+        };
+        let transform = move || {
+            let body = self.transform(&mut parts.headers, collected.to_bytes());
+            Response::from_parts(parts, Body::from(body))
+        };
+        // A large body would stall the other requests on this runtime thread.
+        if length <= MAX_INLINE_BYTES as u64 {
+            return transform();
+        }
+        run_blocking(transform).await.into_response()
+    }
 }
 
 /// Compresses bytes in memory.

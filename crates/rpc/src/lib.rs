@@ -54,6 +54,8 @@ use std::pin::Pin;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use herald_base::conn_limit::quota::SharedBytes;
+
 pub use self::dial::dial;
 pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
@@ -111,8 +113,33 @@ pub enum ServiceError {
     BadRequest(String),
 }
 
-/// The result of an RPC: one msgpack value, or an error.
-pub type CallResult = Result<Vec<u8>, ServiceError>;
+/// The response to an RPC: one msgpack value.
+#[derive(Clone, Debug, Default)]
+pub struct Reply {
+    /// The bytes that belong to this response alone.
+    pub own: Vec<u8>,
+    /// Bytes that other responses send too, and the offset in `own` at which they are inserted.
+    pub shared: Option<(usize, SharedBytes)>,
+}
+
+impl Reply {
+    /// Returns the parts of the value, in order.
+    pub fn parts(&self) -> [&[u8]; 3] {
+        match &self.shared {
+            Some((at, shared)) => [&self.own[..*at], &shared.bytes, &self.own[*at..]],
+            None => [&self.own, &[], &[]],
+        }
+    }
+}
+
+impl From<Vec<u8>> for Reply {
+    fn from(own: Vec<u8>) -> Self {
+        Self { own, shared: None }
+    }
+}
+
+/// The result of an RPC.
+pub type CallResult = Result<Reply, ServiceError>;
 
 /// A boxed future, as returned by trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

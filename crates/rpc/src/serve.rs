@@ -17,7 +17,7 @@ use super::codec::{
     FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
 };
 use super::metrics::RpcMetrics;
-use super::{Call, CallResult, IoStream, Service, ServiceError};
+use super::{Call, CallResult, IoStream, Reply, Service, ServiceError};
 
 /// Maximum time from the first byte of a request to its last.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -150,7 +150,8 @@ impl CallServer {
             // After an invalid body, the start of the next request cannot be found.
             let must_close = matches!(outcome, Err(ServiceError::BadRequest(_)));
             let sending = self.send(reader.stream(), header, outcome, &context.response_memory);
-            tokio::time::timeout(RESPONSE_TIMEOUT, sending).await??;
+            // Boxed, so that a stream whose call is still waiting has no memory for it.
+            Box::pin(tokio::time::timeout(RESPONSE_TIMEOUT, sending)).await??;
             if must_close {
                 return Err(ServeError::BadRequest);
             }
@@ -204,22 +205,29 @@ impl CallServer {
         outcome: CallResult,
         quota: &Quota,
     ) -> io::Result<()> {
-        let units = match &outcome {
-            Ok(body) if body.len() > UNMETERED_RESPONSE_BYTES => {
-                body.len().div_ceil(RESPONSE_QUOTA_UNIT)
-            }
-            _ => 0,
-        };
         // Cap the charge, or a response larger than the quota could never be sent.
-        let units = units.min(MAX_RESPONSE_MEMORY_PER_PEER / RESPONSE_QUOTA_UNIT);
+        let units = |bytes: usize| match bytes {
+            ..=UNMETERED_RESPONSE_BYTES => 0,
+            _ => bytes
+                .min(MAX_RESPONSE_MEMORY_PER_PEER)
+                .div_ceil(RESPONSE_QUOTA_UNIT),
+        };
         // Fail rather than wait: the response is already in memory, and waiting would keep it
         // there.
-        let Some(reservation) = quota.try_reserve(units) else {
+        let reserve = |reply: &Reply| {
+            let shared = match &reply.shared {
+                Some((_, it)) => Some(it.try_reserve(quota, units(it.bytes.len()))?),
+                None => None,
+            };
+            Some((quota.try_reserve(units(reply.own.len()))?, shared))
+        };
+        let reservation = outcome.as_ref().ok().map(reserve);
+        if matches!(reservation, Some(None)) {
             self.metrics.responses_rejected.inc();
             let message = "rpc: too many large responses are waiting to be sent, try again";
             let error = ServiceError::Method(message.to_owned());
             return write_response(stream, header, Err(error)).await;
-        };
+        }
         write_response(stream, header, outcome).await?;
         // The reservation can end before the flush, because the stream has its own limit on the
         // bytes that it buffers.
@@ -263,8 +271,7 @@ impl Drop for AbandonGuard<'_> {
     }
 }
 
-/// Writes a response. The header and the body go in a single write, unless the body is larger than
-/// `MAX_COALESCED_BYTES`.
+/// Writes a response. The header and the body go in a single write, unless the body is large.
 async fn write_response(
     stream: &mut impl IoStream,
     header: RequestHeader,
@@ -274,12 +281,19 @@ async fn write_response(
         Ok(body) => (String::new(), body),
         Err(ServiceError::Method(message) | ServiceError::BadRequest(message)) => {
             // The caller reads a body after every header, even after an error.
-            (message, EMPTY_BODY.to_vec())
+            (message, EMPTY_BODY.to_vec().into())
         }
     };
-    let coalesce = body.len() <= MAX_COALESCED_BYTES;
+    let length = body.parts().iter().map(|part| part.len()).sum::<usize>();
+    // A copy of shared bytes is charged to no quota, so it must be small.
+    let coalesce = length
+        <= if body.shared.is_some() {
+            UNMETERED_RESPONSE_BYTES
+        } else {
+            MAX_COALESCED_BYTES
+        };
     let strings_len = error.len() + header.method.len();
-    let mut buffer = Vec::with_capacity(64 + strings_len + if coalesce { body.len() } else { 0 });
+    let mut buffer = Vec::with_capacity(64 + strings_len + if coalesce { length } else { 0 });
     let header = ResponseHeader {
         error,
         method: header.method,
@@ -287,11 +301,15 @@ async fn write_response(
     };
     header.write(&mut buffer);
     if coalesce {
-        buffer.extend_from_slice(&body);
+        for part in body.parts() {
+            buffer.extend_from_slice(part);
+        }
         // Free the copied body now, since the write may wait for a slow peer.
         drop(body);
         return stream.write_all(&buffer).await;
     }
-    stream.write_all(&buffer).await?;
-    stream.write_all(&body).await
+    for part in std::iter::once(&*buffer).chain(body.parts()) {
+        stream.write_all(part).await?;
+    }
+    Ok(())
 }

@@ -35,6 +35,7 @@
 //! This file is long because it is the one place that lists all tables and their operations.
 
 pub mod acl;
+pub mod capacity;
 pub mod catalog;
 mod change;
 pub mod cluster;
@@ -137,7 +138,7 @@ pub enum Operation {
     RecordLeader(NodeName, u64),
     /// Sets the failover datacenters of a service name.
     Failover(Box<failover::Operation>),
-    /// Publishes the zone anew with the given settings, and with a serial no lower than the given
+    /// Publishes the zone again with the given settings, and with a serial no lower than the given
     /// one.
     Zone(zone::Version),
     /// Changes an object of access control.
@@ -321,6 +322,13 @@ impl State {
     /// snapshot with higher indexes has been restored.
     pub fn latest_index(&self) -> Index {
         Index(self.applied.0.saturating_add(self.cluster.index_offset()))
+    }
+
+    /// Returns the Raft index of a read that depends on `scopes`. It is never 0, which clients would
+    /// take for "no index", and stop blocking.
+    pub fn read_index(&self, scopes: &[Scope]) -> Index {
+        let indexes = scopes.iter().map(|scope| self.index_of(scope));
+        indexes.max().unwrap_or(Index(1))
     }
 
     /// Returns the last index that changed `scope`; at least 1. A restore changes every scope.

@@ -9,8 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-
+use herald_base::task::spawn_blocking;
 use herald_gossip::membership::Membership;
 use herald_gossip::tags::ROTATION;
 use herald_pki::{PkiError, Store};

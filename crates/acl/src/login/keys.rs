@@ -19,6 +19,7 @@ use x509_parser::oid_registry::{
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
 use herald_base::clock;
+use herald_base::task::spawn_blocking;
 use herald_base::tls::{TlsClient, TlsSettings};
 use herald_client::address::{HttpAddress, Target};
 use herald_client::http::HttpClient;
@@ -155,7 +156,7 @@ impl KeySource {
         if url.scheme() == "https" {
             let ca = self.ca.clone();
             // Loading the system's CAs reads files.
-            let tls = tokio::task::spawn_blocking(move || match &*ca {
+            let tls = spawn_blocking(move || match &*ca {
                 "" => TlsClient::new(&TlsSettings::default()),
                 pem => TlsClient::trusting(pem),
             });

@@ -3,6 +3,7 @@
 use itertools::{Itertools as _, chain};
 
 use herald_base::document::{from_field, quote_truncated};
+use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_store::acl::{Acl, Kind};
 use herald_types::Datacenter;
 use herald_wire::{decode, record};
@@ -114,14 +115,14 @@ pub(super) fn prepare_identities(
         instance.template.render(instance.name)?;
         validate_datacenters(instance.datacenters)?;
     }
-    services.sort_by(|left, right| left.name.cmp(&right.name));
+    services.order_by(|left, right| left.name.cmp(&right.name));
     services.dedup_by(|next, kept| {
         next.name == kept.name && merge(&mut kept.datacenters, &next.datacenters)
     });
-    nodes.sort_by_key(|it| (it.name.clone(), it.datacenter.clone()));
+    nodes.order_by_key(|it| (it.name.clone(), it.datacenter.clone()));
     nodes.dedup();
     let key = |it: &TemplatedPolicy| (it.id.clone(), it.variables.clone().map(|it| it.name));
-    templated.sort_by_key(key);
+    templated.order_by_key(key);
     templated.dedup_by(|next, kept| {
         key(next) == key(kept) && merge(&mut kept.datacenters, &next.datacenters)
     });
@@ -133,7 +134,7 @@ pub(super) fn prepare_identities(
 fn merge(datacenters: &mut Vec<String>, more: &[String]) -> bool {
     let is_limited = !datacenters.is_empty() && !more.is_empty();
     let both = chain(&*datacenters, more).filter(|_| is_limited);
-    *datacenters = both.cloned().sorted().dedup().collect();
+    *datacenters = both.cloned().ordered().dedup().collect();
     true
 }
 

@@ -3,7 +3,8 @@
 //!
 //! This module decides when to retry; the submodule `servers` holds the connections. The submodule
 //! `catalog_fetch` copies the parts of the catalog that the agent's own components need from the
-//! servers' responses, and `view_fetch` does the same for DNS.
+//! servers' responses, and `view_fetch` does the same for DNS. `coalesce` merges equal blocking
+//! queries.
 //!
 //! **Invariant**: a read is retried on another server when its connection breaks. A write is
 //! retried only if nothing was sent or no leader accepted it.
@@ -13,6 +14,7 @@
 //! Source: calls observed from Consul agents.
 
 mod catalog_fetch;
+mod coalesce;
 mod retries;
 mod servers;
 #[cfg(test)]
@@ -27,6 +29,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 pub use self::catalog_fetch::CatalogSubset;
+use self::coalesce::SharedQueries;
 use self::retries::RetryBudget;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
@@ -57,6 +60,7 @@ pub(super) struct Forwarder {
     /// The remote datacenter that views read from, if any. Views are this agent's copies of parts
     /// of a catalog, from which it answers DNS queries.
     view_datacenter: Option<Datacenter>,
+    shared_queries: Arc<SharedQueries>,
 }
 
 impl Forwarder {
@@ -66,6 +70,7 @@ impl Forwarder {
             config,
             home: None,
             view_datacenter: None,
+            shared_queries: Arc::default(),
         }
     }
 

@@ -1,14 +1,10 @@
 //! `Catalog.*` reads: nodes and services as registered.
 
-use std::sync::Arc;
-
 use herald_store::catalog::{NodeEntry, WatchKey};
 use herald_store::{Scope, State};
 use herald_types::{Address, Datacenter};
 
 use super::select::{NodeSelector, ServiceSelector, all_instances};
-use crate::MethodError;
-use crate::Viewer;
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
 use crate::method::{Lookup, Read};
 use crate::selection::Selection;
@@ -17,6 +13,7 @@ use crate::wire::{
     self, DatacenterRequest, Map, NamedService, Node, NodeRequest, NodeService, ServiceNode,
     ServiceRequest, Text,
 };
+use crate::{MethodError, Resource, Viewer};
 
 /// Lists the datacenter names, nearest first.
 #[derive(Debug)]
@@ -47,6 +44,10 @@ impl Read for ListNodes {
         let selection = Selection::new(&request.options, RowKind::Node)?
             .with_node_options(request.node_meta.as_ref(), &request.source);
         Ok(Self(selection))
+    }
+
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        self.0.shared_by()
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -92,6 +93,10 @@ impl Read for ListServices {
         Ok(Self(selection))
     }
 
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        self.0.shared_by()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.0.service_list_watch_keys()
     }
@@ -115,11 +120,10 @@ impl Read for ListServices {
                 .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
                 .collect()
         } else {
-            let to_owned_tags =
-                |tags: Vec<Arc<str>>| tags.iter().map(|tag| tag.to_string().into()).collect();
-            let entries = state.catalog.services();
-            let rows =
-                entries.map(|entry| (entry.name.as_str().into(), to_owned_tags(entry.tags())));
+            let rows = state.catalog.services().map(|entry| {
+                let tags = entry.tags().into_iter().map(Text::from);
+                (entry.name.as_str().into(), tags.collect())
+            });
             rows.collect()
         };
         let rotated = state.catalog.rotate_tags(services.into_iter());
@@ -192,6 +196,10 @@ impl Read for ServiceNodes {
             .filter(|_| !service.is_mesh_request)
             .map(|text| Address::from_text(text));
         Ok(Self { service, address })
+    }
+
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        self.service.selection.shared_by()
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {

@@ -18,7 +18,7 @@ use herald_gossip::pool::{self, Pool, Scope};
 use herald_gossip::serf::{self, LocalNode};
 use herald_gossip::{swim, wire};
 use herald_raft as raft;
-use herald_rpc::{Call, CallResult, Service as _};
+use herald_rpc::{Call, Service as _, ServiceError};
 use herald_store::acl::Mode;
 use herald_store::open_server;
 use herald_types::{Index, RequestContext};
@@ -29,6 +29,9 @@ use crate::{Api, Config};
 
 /// The server address in the recordings.
 const SERVER: &str = "127.0.0.81:27300";
+
+/// The encoded response to a call.
+pub(super) type CallResult = Result<Vec<u8>, ServiceError>;
 
 /// A server named `rsrv` in `dc1`.
 pub(super) struct Fixture {
@@ -55,7 +58,7 @@ impl Fixture {
         };
         let api = Api::new(config, reader, raft_node).with_gossip(Some(membership.clone()));
         Self {
-            service: RpcService::new(api, membership),
+            service: RpcService::new(api, membership, &metrics),
             tasks,
         }
     }
@@ -135,7 +138,7 @@ impl Fixture {
             peer,
             verified,
         };
-        self.service.call(call).await
+        Ok(self.service.call(call).await?.parts().concat())
     }
 
     /// Calls a method from the address `ip`.
@@ -146,7 +149,7 @@ impl Fixture {
             peer: ip.into(),
             verified: true,
         };
-        self.service.call(call).await
+        Ok(self.service.call(call).await?.parts().concat())
     }
 
     /// Encodes `request` and calls a method. Panics if the call fails.

@@ -5,11 +5,11 @@ use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, Status, StatusError};
 
 use super::select::{ServiceSelector, node_name};
-use crate::MethodError;
 use crate::filter::{HealthRow, RowKind, check_row};
 use crate::method::Read;
 use crate::selection::{HealthFilter, Selection, should_hide_unreachable};
 use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
+use crate::{MethodError, Resource};
 
 /// Lists the instances of a service with their nodes and checks.
 #[derive(Debug)]
@@ -37,6 +37,10 @@ impl Read for ServiceNodes {
             service,
             include_unreachable: request.include_unreachable,
         })
+    }
+
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        self.service.selection.shared_by()
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -150,6 +154,10 @@ impl Read for ServiceChecks {
         ServiceSelector::new(request, RowKind::Check).map(Self)
     }
 
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        self.0.selection.shared_by()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let key = self.0.watch_key(WatchKey::ServiceChecks);
         self.0.selection.watch_keys(key)
@@ -196,6 +204,10 @@ impl Read for ChecksInState {
             selection: Selection::new(&request.options, RowKind::Check)?
                 .with_node_options(request.node_meta.as_ref(), &request.source),
         })
+    }
+
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        self.selection.shared_by()
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {

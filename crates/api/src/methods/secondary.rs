@@ -39,7 +39,11 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
         let required = [Resource::Operator.write("")];
         let authorization = service.api.authorize(&context, &required).await;
         // Acknowledge and discard the report, so that the secondary stops retrying.
-        return Some(authorization.map(|_| encode(&true)).map_err(Into::into));
+        return Some(
+            authorization
+                .map(|_| encode(&true).into())
+                .map_err(Into::into),
+        );
     }
     let (_, key) = LISTS.iter().find(|(method, _)| *method == call.method)?;
     // Replication uses stale reads. Any other read comes from a user, who should learn that the
@@ -49,7 +53,7 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
         return None;
     }
     let response = empty_list(service, &context, *key).await;
-    Some(response.map_err(Into::into))
+    Some(response.map(Into::into).map_err(Into::into))
 }
 
 /// Returns an empty list under the response field `key`. A blocking query first waits for its

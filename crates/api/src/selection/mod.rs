@@ -9,6 +9,7 @@ use herald_types::{Datacenter, Node, NodeId, NodeName, ServiceName, Status};
 
 use super::error::MethodError;
 use super::wire::{Map, QueryOptions, QuerySource, Text};
+use crate::Resource;
 use crate::filter::{CatalogRow, Filter, NodeRow, Row, RowKind, ServiceRow};
 
 /// Selects instances by health. Node checks count as checks of each instance on the node.
@@ -117,6 +118,14 @@ impl Selection {
         Box::new(rows.into_iter())
     }
 
+    /// Implements [`Read::shared_by`](crate::Read::shared_by) for a read of the catalog.
+    pub(crate) fn shared_by(&self) -> Option<&'static [Resource]> {
+        // Coordinates change the order without raising the index of the read.
+        self.near
+            .is_none()
+            .then_some(&[Resource::Node, Resource::Service])
+    }
+
     /// Returns whether the result depends on node metadata. The filter expression is not
     /// considered: a read whose filter can refer to node fields already watches those nodes.
     pub(crate) fn depends_on_nodes(&self) -> bool {
@@ -182,8 +191,7 @@ impl Selection {
     /// Returns whether the node has all of the required metadata.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
         let mut required = self.node_meta.iter();
-        let is_readable =
-            |it: &crate::Viewer| it.allows(crate::Resource::Node.read(node.name.as_str()));
+        let is_readable = |it: &crate::Viewer| it.allows(Resource::Node.read(node.name.as_str()));
         self.viewer.as_ref().is_none_or(is_readable)
             && required.all(|(key, value)| node.meta.get(key) == Some(value))
     }

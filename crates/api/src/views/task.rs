@@ -17,6 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
+use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
 use herald_store::Reader;
 use herald_types::{Consistency, Index, SERVERS_SERVICE};
@@ -619,7 +620,7 @@ impl ViewTask {
         let mut oldest: Vec<_> = views
             .map(|(it, view)| (view.last_used, it.clone()))
             .collect();
-        oldest.sort_unstable_by_key(|(used, _)| *used);
+        oldest.order_by_key(|(used, _)| *used);
         oldest.into_iter().map(|(_, view_key)| view_key)
     }
 

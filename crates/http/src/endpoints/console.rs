@@ -17,7 +17,6 @@ use herald_types::{Consistency, MemberStatus};
 use crate::error::{ApiError, ApiResult};
 use crate::json;
 use crate::read::Get;
-use crate::reply::without_consistency_header;
 use crate::routes::Routes;
 
 /// Adds this group's routes.
@@ -40,21 +39,21 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// Answer: list of `ServiceSummary`.
 async fn services(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let request = ServiceDumpRequest {
         options: get.datacenter_request()?.options,
         ..ServiceDumpRequest::default()
     };
-    let result =
-        get.serve_with::<ServiceDump>(&request, |rows| json::list(ServiceSummary::all(rows)));
-    result.await.map(without_consistency_header)
+    get.serve_with::<ServiceDump>(&request, |rows| json::list(ServiceSummary::all(rows)))
+        .await
 }
 
 /// `GET /v1/internal/ui/nodes?filter`: Lists all nodes with their services and checks.
 ///
 /// Answer: list of `NodeInfo`.
 async fn nodes(get: Get) -> ApiResult<Response> {
-    let result = get.serve::<NodeDump>(&get.datacenter_request()?).await;
-    result.map(without_consistency_header)
+    let get = get.without_consistency_header();
+    get.serve::<NodeDump>(&get.datacenter_request()?).await
 }
 
 /// `GET /v1/internal/ui/node/:node`: Returns a node with its services and checks.
@@ -64,24 +63,25 @@ async fn nodes(get: Get) -> ApiResult<Response> {
 /// # Errors
 /// 404: there is no such node; the response still has an index.
 async fn node(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let result = get.read::<NodeInfo>(&get.node_request()?).await?;
     let encode = |mut rows: RowIter<'_, NodeInfo>| match rows.next() {
         Some(row) => json::to_vec(&row).map(json::body_response),
         None => Ok(StatusCode::NOT_FOUND.into_response()),
     };
-    let response = get.respond(result, encode).await;
-    response.map(without_consistency_header)
+    get.respond(result, encode).await
 }
 
 /// `GET /v1/internal/ui/catalog-overview`: Counts nodes, instances and checks by status.
 ///
 /// Answer: `CatalogSummary`.
 async fn catalog_overview(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let request = DatacenterRequest::default();
-    let result = get.serve_with::<NodeDump>(&request, |rows| {
+    get.serve_with::<NodeDump>(&request, |rows| {
         json::to_vec(&CatalogSummary::from_nodes(rows))
-    });
-    result.await.map(without_consistency_header)
+    })
+    .await
 }
 
 /// `GET /v1/internal/ui/overview`: Reports what is down, why and since when, and whether there is a

@@ -1,9 +1,9 @@
 //! `/v1/coordinate`: network coordinates, from which round-trip times between nodes are estimated.
 
-use axum::body::HttpBody as _;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
+use herald_api::RowIter;
 use herald_api::methods::coordinate::{
     CoordinateUpdate, CoordinateUpdateError, DatacenterRecord, GetNode, ListDatacenters, ListNodes,
     Update,
@@ -12,10 +12,9 @@ use herald_base::document::{Dialect, Fields};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{ApiBody, ApiJson, Call, LocalCall};
-use crate::json::{EMPTY_LIST, Json};
+use crate::json::{self, EMPTY_LIST, Json};
 use crate::query::{Query, quote_truncated};
 use crate::read::{Get, lookup_local};
-use crate::reply;
 use crate::routes::Routes;
 
 /// Adds this group's routes.
@@ -43,6 +42,7 @@ async fn datacenters(call: LocalCall) -> ApiResult<Json<Vec<DatacenterRecord>>> 
 ///
 /// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let response = if has_segment(&get.query)? {
         // Run the read anyway, so that the response has an index and blocking queries work.
         get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into()))
@@ -50,7 +50,7 @@ async fn nodes(get: Get) -> ApiResult<Response> {
     } else {
         get.serve::<ListNodes>(&get.datacenter_request()?).await?
     };
-    Ok(reply::without_consistency_header(response))
+    Ok(response)
 }
 
 /// `GET /v1/coordinate/node/:node`: Returns the network coordinate of a node.
@@ -63,13 +63,22 @@ async fn nodes(get: Get) -> ApiResult<Response> {
 /// # Errors
 /// 404: the node has no known coordinate.
 async fn node(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let (request, names_segment) = (get.node_request()?, has_segment(&get.query)?);
-    let response = get.serve::<GetNode>(&request).await?;
-    // The rows are already encoded, so an empty list is recognised by its length.
-    if names_segment || response.body().size_hint().exact() == Some(EMPTY_LIST.len() as u64) {
+    let result = get.read::<GetNode>(&request).await?;
+    let encode = |rows: RowIter<'_, GetNode>| {
+        let mut rows = rows.peekable();
+        if rows.peek().is_none() {
+            return Ok(StatusCode::NOT_FOUND.into_response());
+        }
+        json::list(rows).map(json::body_response)
+    };
+    let response = get.respond(result, encode).await?;
+    // As in Consul, this 404 has no index.
+    if names_segment || response.status() == StatusCode::NOT_FOUND {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
-    Ok(reply::without_consistency_header(response))
+    Ok(response)
 }
 
 /// Returns whether the query names a network segment. herald has no segments, so such a query

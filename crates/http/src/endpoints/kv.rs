@@ -1,12 +1,13 @@
 //! `/v1/kv`: the KV store and its locks.
 
+use std::iter::Peekable;
+
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use itertools::Itertools as _;
-use serde::Serialize;
 
 use herald_api::methods::kv::{self, Apply, ApplyRequest, KeyRecord, KeyRequest, ListKeysRequest};
 use herald_api::wire::Blob;
@@ -19,7 +20,6 @@ use crate::extract::{Call, RawBody};
 use crate::json::{self, Json};
 use crate::query::{Query, parse_bool};
 use crate::read::Get;
-use crate::reply;
 use crate::routes::Routes;
 
 /// Response header with the remaining lock-delay of a rejected lock attempt.
@@ -47,12 +47,13 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 404: there is no such key; the response still has an index.
 async fn read(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let (query, prefix) = (&get.query, get.tail.as_str());
     let request = KeyRequest {
         key: prefix.into(),
         ..KeyRequest::default()
     };
-    let response = if query.has("keys") {
+    if query.has("keys") {
         // Consul also accepts this misspelling.
         let separator = query.get("separator").or_else(|| query.get("seperator"));
         let result = get.read::<kv::ListKeys>(&ListKeysRequest {
@@ -62,11 +63,14 @@ async fn read(get: Get) -> ApiResult<Response> {
         });
         // Listing the root of an empty store returns `[]` rather than 404.
         let is_root = prefix.is_empty();
-        get.respond(result.await?, move |rows| list_response(rows, is_root))
-            .await
+        get.respond(result.await?, move |rows| {
+            list_response(rows, is_root, json::list)
+        })
+        .await
     } else if query.has("recurse") {
         let result = get.read::<kv::List>(&request).await?;
-        get.respond(result, |rows| list_response(rows, false)).await
+        get.respond(result, |rows| list_response(rows, false, json::record_list))
+            .await
     } else {
         get.required_tail("key name")?;
         let (result, is_raw) = (get.read::<kv::Get>(&request).await?, query.has("raw"));
@@ -74,26 +78,26 @@ async fn read(get: Get) -> ApiResult<Response> {
             if is_raw {
                 Ok(raw_response(rows))
             } else {
-                list_response(rows, false)
+                list_response(rows, false, json::record_list)
             }
         };
         get.respond(result, encode).await
-    };
-    response.map(reply::without_consistency_header)
+    }
 }
 
 /// Responds with the rows as a JSON list. Without rows, the response is 404 unless `may_be_empty`
 /// is set.
-fn list_response(
-    rows: impl Iterator<Item: Serialize>,
+fn list_response<I: Iterator>(
+    rows: I,
     may_be_empty: bool,
+    encode: fn(Peekable<I>) -> serde_json::Result<Vec<u8>>,
 ) -> serde_json::Result<Response> {
     let mut rows = rows.peekable();
     // Consul returns 404 rather than an empty list.
     if rows.peek().is_none() && !may_be_empty {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
-    json::list(rows).map(json::body_response)
+    encode(rows).map(json::body_response)
 }
 
 fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {

@@ -21,7 +21,6 @@ use crate::extract::{ApiBody, Call, RawBody, read_body};
 use crate::json::{self, Json};
 use crate::query::escape_truncated;
 use crate::read::Get;
-use crate::reply;
 use crate::routes::Routes;
 
 /// The default lock-delay of a session.
@@ -202,18 +201,18 @@ async fn renew(call: Call) -> ApiResult<Response> {
 ///
 /// Answer: list of `SessionRecord`.
 async fn info(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let request = SessionRequest::new(get.required_tail("session")?);
-    let response = get.serve::<session::Get>(&request).await;
-    response.map(reply::without_consistency_header)
+    get.serve::<session::Get>(&request).await
 }
 
 /// `GET /v1/session/node/:node`: Lists the sessions of a node.
 ///
 /// Answer: list of `SessionRecord`.
 async fn node(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let request = get.node_request()?;
-    let response = get.serve::<session::NodeSessions>(&request).await;
-    response.map(reply::without_consistency_header)
+    get.serve::<session::NodeSessions>(&request).await
 }
 
 /// `GET /v1/session/list`: Lists all sessions.
@@ -223,6 +222,7 @@ async fn node(get: Get) -> ApiResult<Response> {
 ///
 /// Answer: list of `SessionRecord`.
 async fn list(get: Get) -> ApiResult<Response> {
+    let get = get.without_consistency_header();
     let request = SessionRequest::default();
     let result = get.read::<session::List>(&request).await?;
     let mut time_left = HashMap::new();
@@ -240,6 +240,5 @@ async fn list(get: Get) -> ApiResult<Response> {
         });
         json::list(rows).map(json::body_response)
     };
-    let response = get.respond(result, encode).await;
-    response.map(reply::without_consistency_header)
+    get.respond(result, encode).await
 }

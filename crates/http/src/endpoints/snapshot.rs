@@ -38,7 +38,8 @@ async fn save(call: Call) -> ApiResult<Response> {
         .map_err(ApiError::from_read)?;
     let body = Body::from_stream(ReaderStream::with_capacity(archive, 64 << 10));
     let mut response = ([(CONTENT_TYPE, "application/x-gzip")], body).into_response();
-    reply::set_read_headers(response.headers_mut(), meta, call.context.consistency);
+    let consistency = Some(call.context.consistency);
+    reply::set_read_headers(response.headers_mut(), &call.app, meta, consistency);
     Ok(response)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use herald_base::clock;
 
@@ -175,6 +175,29 @@ impl<G: Unpin> HttpBody for ResponseBody<G> {
     }
 }
 
+/// A timer for hyper that never fires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NeverTimer;
+
+impl hyper::rt::Timer for NeverTimer {
+    fn sleep(&self, _: Duration) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        Box::pin(Self)
+    }
+    fn sleep_until(&self, _: std::time::Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        Box::pin(Self)
+    }
+}
+
+impl hyper::rt::Sleep for NeverTimer {}
+
+impl Future for NeverTimer {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+}
+
 /// The timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
@@ -193,8 +216,11 @@ pub(crate) struct TimeoutStream<S> {
     phase: Arc<Phase>,
     timeouts: Timeouts,
     metrics: HttpMetrics,
-    /// The timer of a pending read, with the phase in which it was started.
-    read_timer: Option<(u8, Pin<Box<Sleep>>)>,
+    /// The deadline of a pending read, with the phase in which it was set.
+    read_deadline: Option<(u8, Instant)>,
+    /// Fires at or before `read_deadline`. It is moved later only once it has fired, because moving
+    /// it for each request would lock the runtime's timers twice.
+    read_timer: Option<Pin<Box<Sleep>>>,
     /// The timer of a pending write.
     write_timer: Option<Pin<Box<Sleep>>>,
     /// Set when the client half-closes during a request. EOF is hidden from the HTTP server until
@@ -217,6 +243,7 @@ impl<S> TimeoutStream<S> {
             phase,
             timeouts,
             metrics,
+            read_deadline: None,
             read_timer: None,
             write_timer: None,
             half_closed: None,
@@ -256,17 +283,32 @@ impl<S> TimeoutStream<S> {
             HEADER => (self.timeouts.header, Limit::HeaderTime),
             // No read timeout during a request: a blocking query may take minutes.
             _ => {
-                self.read_timer = None;
+                self.read_deadline = None;
                 return Poll::Pending;
             }
         };
         // Restart only when the phase changes, so that a trickling client cannot extend its time.
-        let timer = match &mut self.read_timer {
-            Some((timer_phase, timer)) if *timer_phase == phase => timer,
-            timer => &mut timer.insert((phase, sleep(duration))).1,
+        let deadline = match self.read_deadline {
+            Some((set_in, deadline)) if set_in == phase => deadline,
+            _ => {
+                self.read_deadline
+                    .insert((phase, clock::now() + duration))
+                    .1
+            }
         };
-        std::task::ready!(timer.as_mut().poll(context));
-        self.expire(limit)
+        let timer = self
+            .read_timer
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        if timer.deadline() > deadline {
+            timer.as_mut().reset(deadline);
+        }
+        loop {
+            std::task::ready!(timer.as_mut().poll(context));
+            if timer.deadline() == deadline {
+                return self.expire(limit);
+            }
+            timer.as_mut().reset(deadline);
+        }
     }
 
     /// Reports the client's EOF if no request is being served, or once the half-close timeout has
@@ -327,6 +369,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
                 // The first byte of the next request starts the header timeout.
                 if self.phase.get() == IDLE && !buffer.filled().is_empty() {
                     self.phase.set(HEADER);
+                    self.read_deadline = None;
                 }
                 ready
             }

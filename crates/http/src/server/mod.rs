@@ -25,14 +25,13 @@ use axum::response::IntoResponse;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use herald_api::Api;
 use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::log::OncePerAddress;
@@ -41,12 +40,16 @@ use herald_base::rate_limit::{RequestKind, RequestPort};
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
-use self::connection::{Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger};
+use self::connection::{
+    NeverTimer, Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger,
+};
 use self::host::HostPolicy;
 use self::metrics::{HttpMetrics, Limit};
 use self::path::{KV_PREFIX, clean, escape_html};
 use self::response_budget::{OverBudget, ResponseBudget};
+use super::app::SharedApp;
 use super::authorize::has_valid_token;
+use super::encoded::cached_response;
 use super::error::{ApiError, ApiResult};
 use super::extract::ClientAddr;
 use super::{Config, StartError};
@@ -58,6 +61,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_PENDING_REJECTIONS: usize = 256;
 /// Smallest buffer that hyper accepts.
 const MIN_BUFFER_BYTES: usize = 8_192;
+/// hyper's default limit on the fields of a request header.
+const HYPER_MAX_HEADER_FIELDS: usize = 100;
 
 /// Binds every address.
 ///
@@ -95,7 +100,7 @@ pub(crate) fn serve(
     config: Config,
     listeners: Vec<(SocketAddr, TcpListener)>,
     tls_listeners: Vec<(SocketAddr, TcpListener)>,
-    (router, api): (Router, Api),
+    (router, app): (Router, SharedApp),
     metrics: HttpMetrics,
     tasks: &Tasks,
 ) -> Arc<ConnectionLimiter> {
@@ -111,7 +116,7 @@ pub(crate) fn serve(
         rejection_log: OncePerAddress::default(),
         response_budget: ResponseBudget::new(config.max_response_bytes),
         router,
-        api,
+        app,
         metrics,
         tasks: tasks.clone(),
         stopping: tasks.stopping(),
@@ -134,8 +139,7 @@ struct Server {
     config: Config,
     host_policy: HostPolicy,
     router: Router,
-    /// Resolves the token of a request whose host is not trusted.
-    api: Api,
+    app: SharedApp,
     metrics: HttpMetrics,
     clients: Arc<ConnectionLimiter>,
     /// Limits the HTTP/2 requests in flight, as `clients` does for HTTP/1.1.
@@ -272,16 +276,19 @@ impl Server {
     fn builder(&self) -> http1::Builder {
         let mut builder = http1::Builder::new();
         builder
-            .timer(TokioTimer::new())
+            .timer(NeverTimer)
             // `TimeoutStream` enforces the real timeouts. hyper's own timeout is set only because
             // it makes hyper read again after a response, and that read starts the stream's idle
             // timer.
             .header_read_timeout(self.config.idle_timeout + self.config.header_timeout)
-            .max_headers(self.config.max_header_fields)
             .max_header_size(self.config.max_header_bytes)
             .max_buf_size(self.config.max_header_bytes.max(MIN_BUFFER_BYTES))
             // Like Go, send `X-Consul-Index` rather than `x-consul-index`.
             .title_case_headers(true);
+        // With any explicit limit, hyper allocates and clears that many fields for each request.
+        if self.config.max_header_fields != HYPER_MAX_HEADER_FIELDS {
+            builder.max_headers(self.config.max_header_fields);
+        }
         builder
     }
 }
@@ -311,9 +318,11 @@ async fn serve_http1(
         .serve_connection(TokioIo::new(timed_stream), service);
     // Poll the connection without letting hyper shut down the stream, so that the stream can be
     // taken back to send a 408 or to close it with `linger`.
+    // Each poll locks the token, so a connection has one of its own.
+    let stopping = server.stopping.child_token();
     let result = tokio::select! {
         result = poll_fn(|context| connection.poll_without_shutdown(context)) => result,
-        () = server.stopping.cancelled() => {
+        () = stopping.cancelled() => {
             // The agent is stopping: give the request in flight a grace period.
             Pin::new(&mut connection).graceful_shutdown();
             let in_flight = poll_fn(|context| connection.poll_without_shutdown(context));
@@ -354,11 +363,13 @@ async fn handle_request(
     let mut checked = server.check_rate(client.ip(), is_read);
     if checked.is_ok() && server.host_policy.check(&request, local, false).is_err() {
         // A web page that rebinds its name has no token, so a request with one may use any name.
-        let has_token = has_valid_token(&server.api, request.uri(), request.headers()).await;
+        let has_token = has_valid_token(&server.app.api, request.uri(), request.headers()).await;
         checked = server.host_policy.check(&request, local, has_token);
     }
     let mut response = if let Err(error) = checked {
         error.into_response()
+    } else if let Some(response) = cached_response(&server.app, &request) {
+        response
     } else if let Some(response) = redirect(request.method(), request.uri()) {
         response
     } else {

@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Version};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 
-use herald_base::conn_limit::quota::{QuotaPool, Reservation};
+use herald_base::conn_limit::quota::{QuotaPool, SharedBytes, SharedReservation};
 
 use crate::error::{ApiError, ApiResult};
 
@@ -15,7 +15,7 @@ use crate::error::{ApiError, ApiResult};
 const MAX_EXEMPT_BYTES: usize = 64 * 1024;
 /// The same for HTTP/2. It is lower because flow control can keep even a small response in memory,
 /// for each of a connection's many streams.
-const MAX_EXEMPT_HTTP2_BYTES: usize = 4 * 1024;
+pub(crate) const MAX_EXEMPT_HTTP2_BYTES: usize = 4 * 1024;
 
 /// The memory budget shared by the responses of all connections.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct OverBudget(pub(crate) fn(&str) -> ApiError);
 /// A body that returns its memory to the budget when hyper has written its last byte.
 struct ReservedBody {
     bytes: Bytes,
-    _reservation: Reservation,
+    _reservation: SharedReservation,
 }
 
 impl AsRef<[u8]> for ReservedBody {
@@ -55,7 +55,8 @@ impl ResponseBudget {
     }
 
     /// Charges `response` to the budget until it is sent. A response that is larger than the quota
-    /// of one client address (half of the budget) is charged exactly that quota.
+    /// of one client address (half of the budget) is charged exactly that quota. A body that several
+    /// responses share, which a [`SharedBytes`] extension identifies, is charged once.
     ///
     /// # Errors
     /// 503: the budget is exhausted; safe to retry. If the response has an [`OverBudget`]
@@ -77,7 +78,12 @@ impl ResponseBudget {
             return Ok(response);
         }
         let charged = length.min(self.max_client_bytes);
-        let reservation = self.quotas.for_address(client).try_reserve(charged);
+        let quota = self.quotas.for_address(client);
+        let shared = response.extensions().get::<SharedBytes>();
+        let reservation = shared
+            .cloned()
+            .unwrap_or_default()
+            .try_reserve(&quota, charged);
         let reservation = reservation.ok_or_else(|| {
             let reason = "too many large responses are waiting to be read";
             if let Some(OverBudget(error)) = response.extensions().get::<OverBudget>() {

@@ -19,6 +19,7 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use herald_base::clock;
+use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
 
 use super::{CallError, Pool, RATE_LIMIT_EXCEEDED};
@@ -83,7 +84,7 @@ impl Rotation {
         let order = &mut *self.lock();
         for list in [&mut order.current, &mut order.preferred] {
             // The sort is stable, so both groups keep their relative order.
-            list.sort_by_key(|server| servers.contains(server));
+            list.order_by_key(|server| servers.contains(server));
         }
     }
 
@@ -100,7 +101,7 @@ impl Rotation {
     /// Returns all servers, sorted by address.
     pub fn all(&self) -> Vec<SocketAddr> {
         let mut all = self.lock().current.clone();
-        all.sort_unstable();
+        all.order();
         all
     }
 

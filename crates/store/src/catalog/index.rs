@@ -16,8 +16,8 @@
 
 use std::net::IpAddr;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
 use dashmap::DashMap;
@@ -47,6 +47,15 @@ pub struct DnsIndex {
     /// The owners of addresses, for reverse lookups on a client agent, whose partial catalog may
     /// not contain the true owner. `None` on a server.
     owners: Option<ArcSwap<Owners>>,
+    /// Set if answers are copied to where they can outlive their views.
+    pub copies: OnceLock<Arc<dyn AnswerCopies>>,
+}
+
+/// Copies of DNS answers, which must be gone before the views that they were built from change.
+pub trait AnswerCopies: std::fmt::Debug + Send + Sync {
+    /// Removes the copies that depend on the services and nodes with these lowercase names, or all for
+    /// `None`. Then calls `change`, and makes no new copy until it has returned.
+    fn invalidate(&self, names: Option<&[Box<[u8]>]>, change: Box<dyn FnOnce() + '_>);
 }
 
 /// Addresses whose owner a server has reported.

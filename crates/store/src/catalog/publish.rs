@@ -31,17 +31,29 @@ impl DnsIndex {
         new: &Arc<Catalog>,
         changes: &Changes,
     ) -> Result<(), InvariantViolation> {
-        let dirty_nodes = changes.dirty.nodes.iter();
-        let nodes = dirty_nodes.filter_map(|name| node_update(old, new, name));
-        let nodes = nodes.collect();
+        let (copies, mut changed_names) = (self.copies.get(), Vec::new());
+        let mut nodes = Vec::new();
+        for name in &changes.dirty.nodes {
+            let update = node_update(old, new, name);
+            changed_names.extend(copies.and(update.as_ref()).map(|_| name.folded()));
+            nodes.extend(update);
+        }
         // Build every update before storing any, so that an error leaves DNS untouched.
         let mut services = Vec::with_capacity(changes.dirty.instances.len());
         let mut yielder = Yielder::default();
         for (name, instance_keys) in &changes.dirty.instances {
             yielder.step();
-            services.extend(service_update(old, new, name, instance_keys)?);
+            let update = service_update(old, new, name, instance_keys)?;
+            changed_names.extend(copies.and(update.as_ref()).map(|_| name.folded()));
+            services.extend(update);
         }
-        self.commit(nodes, services, new);
+        match copies.filter(|_| !changed_names.is_empty()) {
+            Some(copies) => copies.invalidate(
+                Some(&changed_names),
+                Box::new(|| self.commit(nodes, services, new)),
+            ),
+            None => self.commit(nodes, services, new),
+        }
         Ok(())
     }
 

@@ -280,8 +280,8 @@ impl ServiceEntry {
         self.len() == 0
     }
     /// Returns the distinct tags of all instances, sorted and as registered.
-    pub fn tags(&self) -> Vec<Arc<str>> {
-        self.tags.keys().cloned().collect()
+    pub fn tags(&self) -> Vec<&str> {
+        self.tags.keys().map(|tag| &**tag).collect()
     }
 }
 

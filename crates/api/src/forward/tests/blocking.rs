@@ -1,8 +1,10 @@
-//! Tests of blocking queries whose server dies while they wait.
+//! Tests of blocking queries that share a call, and of those whose server dies while they wait.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::pin::pin;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 
 use herald_base::metrics::Metrics;
@@ -16,10 +18,10 @@ use crate::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest
 
 const WAIT: Duration = Duration::from_secs(60);
 
-/// A server that records the wait time of each read, in nanoseconds. It responds only if `responds`
-/// is set.
+/// A server that records the wait time of each read, in nanoseconds. It responds to a blocking query
+/// only once `responds` is set.
 struct WaitRecorder {
-    responds: bool,
+    responds: watch::Receiver<bool>,
     waits: watch::Sender<Vec<i64>>,
 }
 
@@ -29,8 +31,8 @@ impl Service for WaitRecorder {
         let wait = request.options.max_query_time;
         self.waits.send_modify(|waits| waits.push(wait));
         Box::pin(async move {
-            if !self.responds {
-                return std::future::pending().await;
+            if wait > 0 {
+                self.responds.clone().wait_for(|it| *it).await.unwrap();
             }
             Ok(encode(&CheckServiceNodesReply {
                 meta: QueryMeta {
@@ -38,7 +40,8 @@ impl Service for WaitRecorder {
                     ..QueryMeta::default()
                 },
                 ..CheckServiceNodesReply::default()
-            }))
+            })
+            .into())
         })
     }
 }
@@ -47,11 +50,12 @@ impl Service for WaitRecorder {
 struct TestServer {
     address: SocketAddr,
     waits: watch::Receiver<Vec<i64>>,
+    responds: watch::Sender<bool>,
     tasks: Tasks,
 }
 
 impl TestServer {
-    /// Starts a server. If `responds` is false, every call to it hangs.
+    /// Starts a server. If `responds` is false, every blocking query hangs.
     fn start(responds: bool) -> Self {
         let (sender, waits) = watch::channel(Vec::new());
         let listener = Listener::bind(rpc::Config {
@@ -66,8 +70,9 @@ impl TestServer {
         })
         .unwrap();
         let (address, tasks) = (listener.address(), Tasks::new());
+        let responds = watch::Sender::new(responds);
         let service = Arc::new(WaitRecorder {
-            responds,
+            responds: responds.subscribe(),
             waits: sender,
         });
         let handlers = Handlers {
@@ -79,9 +84,127 @@ impl TestServer {
         Self {
             address,
             waits,
+            responds,
             tasks,
         }
     }
+
+    /// Returns a forwarder whose only server is this one.
+    fn forwarder(&self, tasks: &Tasks) -> (Forwarder, Servers) {
+        let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), tasks);
+        servers.set(&[self.address], &[]);
+        let config = Config {
+            default_query_time: WAIT,
+            max_query_time: WAIT,
+            ..Config::new("dc1".parse().unwrap(), (Ipv4Addr::LOCALHOST, 1).into())
+        };
+        (Forwarder::new(servers.clone(), Arc::new(config)), servers)
+    }
+
+    /// Drives `reads`, which must not end, until this server has received `count` calls.
+    async fn expect_calls(&self, count: usize, reads: impl Future<Output: std::fmt::Debug>) {
+        let mut waits = self.waits.clone();
+        tokio::select! {
+            responses = reads => panic!("unexpected response: {responses:?}"),
+            requested = waits.wait_for(|waits| waits.len() >= count) => drop(requested.unwrap()),
+        }
+    }
+}
+
+fn blocking() -> RequestContext {
+    RequestContext {
+        index: Some(Index(5)),
+        wait: Some(WAIT),
+        consistency: Consistency::Stale,
+        ..RequestContext::default()
+    }
+}
+
+/// Sends a read that may share its call, and returns the index of the response.
+async fn read_shared(forwarder: &Forwarder, context: RequestContext) -> Index {
+    let request = encode(&ServiceRequest::default());
+    let response = forwarder.read_coalesced(&context, "Health.ServiceNodes", &request);
+    response.await.unwrap().1.index
+}
+
+#[tokio::test]
+async fn only_equal_blocking_queries_share_a_call() {
+    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let (forwarder, _) = server.forwarder(&tasks);
+    let contexts = [
+        blocking(),
+        RequestContext {
+            token: Some("other".into()),
+            ..blocking()
+        },
+        RequestContext {
+            index: Some(Index(6)),
+            ..blocking()
+        },
+    ];
+    let callers = contexts.iter().cycle().take(90).cloned();
+    let leader_read = RequestContext {
+        consistency: Consistency::Default,
+        ..blocking()
+    };
+    let callers = callers.chain([leader_read]);
+    let mut reads = pin!(
+        callers
+            .map(|it| read_shared(&forwarder, it))
+            .collect::<FuturesUnordered<_>>()
+            .collect::<Vec<_>>()
+    );
+    server.expect_calls(4, &mut reads).await;
+    server.responds.send_replace(true);
+    assert_eq!(reads.await, [Index(9); 91]);
+    assert_eq!(server.waits.borrow().len(), 4);
+}
+
+#[tokio::test]
+async fn caller_that_joins_keeps_its_own_wait() {
+    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let (forwarder, _) = server.forwarder(&tasks);
+    let mut patient = pin!(read_shared(&forwarder, blocking()));
+    server.expect_calls(1, &mut patient).await;
+    let wait = Some(Duration::from_millis(10));
+    tokio::select! {
+        _ = &mut patient => panic!("the first query has ended"),
+        index = read_shared(&forwarder, RequestContext { wait, ..blocking() }) => assert_eq!(index, Index(9)),
+    }
+    // The second caller has fetched the current rows without blocking.
+    assert_eq!(server.waits.borrow()[1..], [0]);
+}
+
+#[tokio::test]
+async fn next_caller_takes_over_when_the_sender_goes_away() {
+    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let (forwarder, _) = server.forwarder(&tasks);
+    let mut sender = Box::pin(read_shared(&forwarder, blocking()));
+    server.expect_calls(1, &mut sender).await;
+    let mut joiner = pin!(read_shared(&forwarder, blocking()));
+    assert!((&mut joiner).now_or_never().is_none());
+    drop(sender);
+    server.expect_calls(2, &mut joiner).await;
+    server.responds.send_replace(true);
+    assert_eq!(joiner.await, Index(9));
+}
+
+#[tokio::test]
+async fn default_caller_gets_no_response_to_a_call_from_before_it_arrived() {
+    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let (forwarder, _) = server.forwarder(&tasks);
+    let fresh = || RequestContext {
+        consistency: Consistency::Default,
+        ..blocking()
+    };
+    let mut early = pin!(read_shared(&forwarder, fresh()));
+    server.expect_calls(1, &mut early).await;
+    let late = (0..20).map(|_| read_shared(&forwarder, fresh()));
+    let mut late = pin!(futures_util::future::join_all(late));
+    assert!((&mut late).now_or_never().is_none());
+    server.responds.send_replace(true);
+    tokio::join!(early, late);
+    assert_eq!(server.waits.borrow().len(), 2);
 }
 
 #[tokio::test]
@@ -89,17 +212,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     // The first server never responds; the second does.
     let (first, second) = (TestServer::start(false), TestServer::start(true));
     let tasks = Tasks::new();
-    let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
-    servers.set(&[first.address], &[]);
-    let config = Config {
-        default_query_time: WAIT,
-        max_query_time: WAIT,
-        ..Config::new(
-            "dc1".parse().unwrap(),
-            SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
-        )
-    };
-    let forwarder = Forwarder::new(servers.clone(), Arc::new(config));
+    let (forwarder, servers) = first.forwarder(&tasks);
     let context = RequestContext {
         index: Some(Index(5)),
         wait: Some(WAIT),
@@ -107,12 +220,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     };
     let request = encode(&ServiceRequest::default());
     let mut reading = pin!(forwarder.read(&context, "Health.ServiceNodes", &request));
-    let mut waits = first.waits.clone();
-    // Drive the read until the first server has received it.
-    tokio::select! {
-        response = &mut reading => panic!("unexpected response: {response:?}"),
-        requested = waits.wait_for(|waits| waits.len() == 1) => drop(requested.unwrap()),
-    }
+    first.expect_calls(1, &mut reading).await;
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(20)).await;
     tokio::time::resume();

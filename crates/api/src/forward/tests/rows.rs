@@ -1,8 +1,10 @@
 //! Tests of the rows that forwarded reads return.
 
+use herald_response::{RowSource, Rows};
+
 use super::*;
 use crate::methods::{catalog, coordinate, health, internal};
-use crate::response::{ReadResponse, RowSource};
+use crate::response::ReadResponse;
 use crate::wire::{
     Decode as _, DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, decode, encode,
     response_field,
@@ -20,9 +22,12 @@ fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, 
     let response = ReadResponse {
         meta: QueryMeta::default().into(),
         method: M::new(&decode(&request)?).unwrap(),
-        source: RowSource::Forwarded(response.to_vec().into()),
-        datacenter: "dc1".parse().unwrap(),
-        viewer: Viewer::new(Arc::new(Permissions::unrestricted())),
+        rows: Rows {
+            origin: None,
+            source: RowSource::Forwarded(response.to_vec().into()),
+            datacenter: "dc1".parse().unwrap(),
+            viewer: Viewer::new(Arc::new(Permissions::unrestricted())),
+        },
         translate_addresses: false,
     };
     response.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())

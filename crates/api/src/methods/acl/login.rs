@@ -5,6 +5,7 @@ use herald_acl::object::{
     AuthMethod, Digest, Object as _, Token, is_builtin, is_uuid, missing_builtins,
 };
 use herald_acl::{AccessDenied, Permission};
+use herald_base::task::spawn_blocking;
 use herald_store::acl::{AclError, Kind, Mode, Operation};
 use herald_store::{State, StoreError};
 use herald_types::{Consistency, Index, Meta, RequestContext};
@@ -82,7 +83,7 @@ impl Write for Bootstrap {
             return Err(invalid(Kind::Token, "BootstrapSecret is not a valid UUID"));
         }
         let file = access.bootstrap_reset_file.clone();
-        let text = tokio::task::spawn_blocking(move || std::fs::read_to_string(file?).ok()).await;
+        let text = spawn_blocking(move || std::fs::read_to_string(file?).ok()).await;
         let reset = text
             .ok()
             .flatten()
@@ -115,7 +116,7 @@ impl Write for Bootstrap {
             .filter(|_| reset.is_some())
         {
             // A file that remains does no harm, because the reset index has changed.
-            drop(tokio::task::spawn_blocking(|| std::fs::remove_file(file)).await);
+            drop(spawn_blocking(|| std::fs::remove_file(file)).await);
         }
         tracing::info!(accessor = %token.accessor, "ACL bootstrap created a management token");
         Ok(token)

@@ -40,7 +40,8 @@ pub(super) const METHODS: &[MethodEntry] = &[
                 .peek(|it| Get::<Token>::is_in(&request, &it.acl));
             let primary = api.access().remote_primary().filter(|_| !is_here);
             let datacenter = primary.unwrap_or(api.datacenter()).to_string();
-            Ok(with_header(&reply, &Source { datacenter }).unwrap_or_else(|_| encode(&())))
+            let reply = with_header(&reply.parts().concat(), &Source { datacenter });
+            Ok(reply.unwrap_or_else(|_| encode(&())).into())
         })
     }),
     read::<List<Token>>(),

@@ -218,7 +218,7 @@ impl Read for ListServices {
                 wanted => pairs.find(|it| it.to_lowercase().contains(wanted))?,
             };
             let faults = faults.get(&service.name).map_or(&[][..], Vec::as_slice);
-            let tags = service.tags().into_iter().map(|tag| tag.to_string().into());
+            let tags = service.tags().into_iter().map(Into::into);
             Some(ServiceHealth {
                 tags: tags.collect(),
                 meta,

@@ -1,5 +1,6 @@
 //! Reports which servers are voters and which of them are alive. Works without a leader.
 
+use herald_base::sort::OrderSlice as _;
 use herald_gossip::tags;
 use herald_types::{Member, MemberStatus, RequestContext};
 
@@ -66,7 +67,7 @@ impl Api {
             }
         };
         let mut voters: Vec<_> = addresses.into_iter().map(to_voter).collect();
-        voters.sort_by(|left, right| left.name.cmp(&right.name));
+        voters.order_by(|left, right| left.name.cmp(&right.name));
         Ok(voters)
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use herald_base::sort::OrderSlice as _;
 use herald_types::Status;
 
 use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
@@ -72,7 +73,7 @@ impl<'a> ServiceSummary<'a> {
             }
         }
         services.into_iter().map(|(name, mut accumulator)| {
-            accumulator.nodes.sort_unstable();
+            accumulator.nodes.order();
             Self {
                 name,
                 tags: non_empty(accumulator.tags.into_iter().collect()),

@@ -306,7 +306,8 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
     Ok(encode(&KeyringReply {
         responses: results.iter().map(PoolKeys::to_response).collect(),
         meta: QueryMeta::default(),
-    }))
+    })
+    .into())
 }
 
 /// Parses the requested keyring operation.

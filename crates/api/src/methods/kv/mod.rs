@@ -237,6 +237,11 @@ impl Read for Get {
         vec![Resource::Key.read(&self.0)]
     }
 
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        // The required permission covers the only row.
+        Some(&[])
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![Entries::name_scope(&self.0)]
     }
@@ -276,6 +281,10 @@ impl Read for List {
     fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
         mark_if_restricted(viewer, &self.0);
         Ok(())
+    }
+
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        Some(&[Resource::Key])
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -329,6 +338,10 @@ impl Read for ListKeys {
         mark_if_restricted(viewer, &self.prefix);
         self.viewer = Some(viewer.clone());
         Ok(())
+    }
+
+    fn shared_by(&self) -> Option<&'static [Resource]> {
+        Some(&[Resource::Key])
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::seq::SliceRandom as _;
 
+use herald_base::sort::OrderSlice as _;
 use herald_rpc::{Call, CallResult};
 use herald_store::State;
 use herald_store::catalog::index::InstanceView;
@@ -203,7 +204,7 @@ pub(crate) async fn serve_execute(service: &RpcService, call: Call<'_>) -> CallR
     let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
     let (api, limiter) = (&service.api, &service.limiter);
     let response = api.execute_query(&context, &request, limiter, encoder);
-    Ok(response.await??)
+    Ok(response.await??.into())
 }
 
 /// Serves `PreparedQuery.ExecuteRemote`: executes a query sent by another datacenter, without
@@ -230,7 +231,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     let (query, datacenter) = (&request.query, api.datacenter());
     let execution = Execution::new(&state, query, &local_request, datacenter, permissions);
     let encoder = move |result: QueryResult<'_>| encode_result(&result, meta);
-    Ok(execution.run(&service.limiter, encoder).await??)
+    Ok(execution.run(&service.limiter, encoder).await??.into())
 }
 
 /// Finds a query by ID, or else by name.
@@ -350,7 +351,7 @@ impl Execution {
         let sorted = selection.sort_by_distance(state, instances.into_iter(), |(node, _)| node);
         let mut instances: Vec<_> = sorted.collect();
         // A node is nearest to itself, even before it has a coordinate.
-        instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
+        instances.order_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
         // Truncate last, so that the nearest instances remain.
         instances.truncate(self.limit.unwrap_or(usize::MAX));
         instances

@@ -163,7 +163,7 @@ pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResul
     // Read again, so that the metadata is current whichever branch ended the wait.
     let read = server.blocking_query(&non_blocking, &scopes).await;
     let (_, meta) = read.map_err(MethodError::from)?;
-    Ok(encode(&QueryMeta::from(meta)))
+    Ok(encode(&QueryMeta::from(meta)).into())
 }
 
 #[cfg(test)]

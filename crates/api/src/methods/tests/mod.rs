@@ -8,5 +8,6 @@ mod random;
 mod recordings;
 mod records;
 mod replay;
+mod response_cache;
 mod tree;
 mod wan;

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use herald_base::msgpack::Writer;
-use herald_rpc::{CallResult, ServiceError};
+use herald_rpc::ServiceError;
 use herald_store::Operation;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::Coordinate;
 
-use crate::methods::fixture::Fixture;
+use crate::methods::fixture::{CallResult, Fixture};
 use crate::methods::{METHODS, acl};
 use crate::wire;
 

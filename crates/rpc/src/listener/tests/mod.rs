@@ -53,12 +53,12 @@ impl Service for TestService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         Box::pin(async move {
             match call.method {
-                "Test.Echo" => Ok(call.body.to_vec()),
+                "Test.Echo" => Ok(call.body.to_vec().into()),
                 "Test.Fail" => Err(ServiceError::Method("no such node".to_owned())),
                 "Test.Park" => self.park().await,
                 "Test.Panic" => panic!("simulated bug in the service"),
-                "Test.Large" => Ok(large_value(call.body)),
-                "Status.Leader" => Ok(LEADER.to_vec()),
+                "Test.Large" => Ok(large_value(call.body).into()),
+                "Status.Leader" => Ok(LEADER.to_vec().into()),
                 method => Err(ServiceError::BadRequest(format!(
                     "rpc: can't find method {method}"
                 ))),

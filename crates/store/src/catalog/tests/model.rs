@@ -488,7 +488,12 @@ fn check_services(state: &State, model: &Model) {
             .instances()
             .flat_map(|i| i.service.tags.iter())
             .collect();
-        assert!(entry.tags().iter().eq(tags));
+        assert!(
+            entry
+                .tags()
+                .into_iter()
+                .eq(tags.into_iter().map(|tag| &**tag))
+        );
     }
 }
 

@@ -138,7 +138,7 @@ fn new_letter_case_of_a_name_is_stored() {
     let state = catalog.reader.state();
     assert_eq!(ids(&catalog, "web"), ["N1/A"]);
     let entry = state.catalog.service(&name("web")).unwrap();
-    assert_eq!(entry.tags(), ["BLUE".into()]);
+    assert_eq!(entry.tags(), ["BLUE"]);
     let instance = state.catalog.node(&name("n1")).unwrap();
     let instance = instance.instance(&name("a")).unwrap();
     assert_eq!(instance.service.name.as_str(), "WEB");

@@ -23,57 +23,64 @@ pub use worker::start;
 /// The location of a job in the KV store. This is the payload of the event that announces the job.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct JobLocation {
-    pub(crate) prefix: String,
-    pub(crate) session: String,
+pub struct JobLocation {
+    /// The folder of all jobs.
+    pub prefix: String,
+    /// The ID of the caller's session.
+    pub session: String,
 }
 
 /// A command for agents to run. The first of `script`, `args` and `command` that is set wins.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Job {
+pub struct Job {
     /// The content of a file to run, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) script: Option<String>,
+    pub script: Option<String>,
     /// A program with its arguments.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) args: Option<Vec<String>>,
+    pub args: Option<Vec<String>>,
     /// A command for a shell.
-    pub(crate) command: String,
+    pub command: String,
     /// Nanoseconds of silence after which an agent writes a heartbeat.
-    pub(crate) wait: u64,
+    pub wait: u64,
 }
 
 /// A key that an agent writes for a job. The variants are in the order in which they are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-pub(crate) enum Reply {
+pub enum Reply {
+    /// The agent has accepted the job.
     #[display("ack")]
     Ack,
+    /// The part of the output with this number.
     #[display("out/{_0:05x}")]
     Output(u32),
+    /// The exit code.
     #[display("exit")]
     Exit,
 }
 
 impl JobLocation {
     /// Returns the prefix of all the job's keys. Empty segments are dropped, as Consul agents do.
-    pub(crate) fn key_prefix(&self) -> String {
+    pub fn key_prefix(&self) -> String {
         let parts = self.prefix.split('/').chain([self.session.as_str()]);
         let parts = parts.filter(|part| !part.is_empty());
         parts.flat_map(|part| [part, "/"]).collect()
     }
 
-    pub(crate) fn job_key(&self) -> String {
+    /// Returns the key of the [`Job`].
+    pub fn job_key(&self) -> String {
         self.key_prefix() + "job"
     }
 
-    pub(crate) fn reply_key(&self, node: &str, reply: Reply) -> String {
+    /// Returns the key of a reply from `node`.
+    pub fn reply_key(&self, node: &str, reply: Reply) -> String {
         format!("{}{node}/{reply}", self.key_prefix())
     }
 
     /// Parses a reply key of this job into the node's name and the reply. Returns `None` for any
     /// other key.
-    pub(crate) fn parse_reply_key<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
+    pub fn parse_reply_key<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
         // Split from the right, so that a node named `out` is not mistaken for the output folder.
         match key.strip_prefix(&self.key_prefix())?.rsplit_once('/')? {
             (node, "ack") => Some((node, Reply::Ack)),

@@ -3,17 +3,17 @@
 //! A table at its limit stops growing, but still accepts deletions, status changes and other
 //! updates that add no bytes. Each table has its own limit, so that none can crowd out another.
 //!
-//! This module holds the limits and counts the bytes of writes in flight; `store` counts the bytes
+//! This module holds the limits and counts the bytes of writes in flight; each table counts the bytes
 //! that are stored. Writes that the servers make on their own (registering members with their
 //! `serfHealth` check, and the `consul` service) are not limited.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::catalog::{Catalog, NodeEntry, Operation, Registration};
+use crate::txn::Step;
+use crate::{self as store, Reader, State, session};
 use herald_base::metrics::Metrics;
-use herald_store::catalog::{Catalog, NodeEntry, Operation, Registration};
-use herald_store::txn::Step;
-use herald_store::{self as store, Reader, State, session};
 use herald_types::excerpt::truncate_utf8;
 use herald_types::{Check, NODE_MAINTENANCE, maintained_service};
 
@@ -78,7 +78,7 @@ pub struct TableBudget {
 
 /// The bytes reserved for a write in flight. Dropping the permit releases them.
 #[derive(Debug)]
-pub(super) struct CapacityPermit {
+pub struct CapacityPermit {
     budget: Arc<TableBudget>,
     bytes: u64,
 }
@@ -127,7 +127,7 @@ impl Capacity {
     }
 
     /// Returns the sum of the limits in bytes, or `None` if a table has no limit.
-    pub(super) fn total_bytes(&self) -> Option<u64> {
+    pub fn total_bytes(&self) -> Option<u64> {
         let limits = [&self.catalog, &self.kv, &self.sessions].map(|it| it.max_bytes());
         (!limits.contains(&0)).then(|| limits.into_iter().fold(0, u64::saturating_add))
     }
@@ -140,7 +140,7 @@ impl Capacity {
     ///
     /// # Errors
     /// [`TableFullError`] if the write would exceed a table's limit.
-    pub(super) fn admit(
+    pub fn admit(
         &self,
         reader: &Reader,
         operations: &mut [store::Operation],
@@ -351,7 +351,7 @@ fn is_maintenance(check: &Check) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use herald_store::open_server;
+    use crate::open_server;
     use herald_types::{Address, Index, Meta, Node};
 
     fn registration() -> Registration {
@@ -377,10 +377,8 @@ mod tests {
     #[test]
     fn in_flight_writes_count_against_the_limit() {
         let (_writer, reader) = open_server();
-        let (capacity, mut operations) = (
-            Arc::new(Capacity::default()),
-            [Operation::from(registration()).into()],
-        );
+        let capacity = Arc::new(Capacity::default());
+        let mut operations = [Operation::from(registration()).into()];
         // The limit has room for one such registration, but not for two.
         capacity
             .catalog
@@ -394,12 +392,10 @@ mod tests {
     #[test]
     fn in_flight_updates_do_not_count_against_the_limit() {
         let (mut writer, reader) = open_server();
-        let command = herald_store::Command::new(0, [Operation::from(registration())]);
+        let command = crate::Command::new(0, [Operation::from(registration())]);
         writer.apply(vec![(Index(1), command)]).unwrap();
-        let (capacity, mut register_n2) = (
-            Arc::new(Capacity::default()),
-            [Operation::from(node("n2")).into()],
-        );
+        let capacity = Arc::new(Capacity::default());
+        let mut register_n2 = [Operation::from(node("n2")).into()];
         // The limit has room for exactly one more node.
         capacity
             .catalog

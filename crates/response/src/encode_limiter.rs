@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use herald_base::conn_limit::quota::{Quota, Reservation};
+use herald_base::task::spawn_blocking;
 
 /// Maximum wait for a permit.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,7 +55,7 @@ impl EncodeLimiter {
     ///
     /// # Errors
     /// [`EncodeLimitError::Busy`].
-    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, EncodeLimitError> {
+    pub fn reserve(&self, bytes: usize) -> Result<Reservation, EncodeLimitError> {
         // Responses of up to `MAX_INLINE_ROWS` rows never wait, so only the bytes above that size
         // are counted. One response counts for at most half of `MAX_BACKLOG_BYTES`, so that even
         // the largest can be admitted.
@@ -94,7 +95,7 @@ impl EncodeLimiter {
             tokio::time::timeout(ACQUIRE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
         let permit = permit.map_err(|_| EncodeLimitError::Busy)?;
         let permit = permit.map_err(|_| EncodeLimitError::Stopping)?;
-        let encoded = tokio::task::spawn_blocking(move || {
+        let encoded = spawn_blocking(move || {
             let encoded = encode();
             drop(permit);
             encoded

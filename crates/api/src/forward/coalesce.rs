@@ -1,0 +1,166 @@
+//! Sends one blocking query for all callers who wait for the same change with the same token and
+//! consistency mode.
+//!
+//! The first caller sends the query, and the others wait for its response. If that caller goes away,
+//! the next one takes over.
+//!
+//! **Invariant**: unless it allows stale reads, a caller gets a response only to a call that was sent
+//! after it arrived, since it may have seen a write that an earlier call has missed. Those who have
+//! joined later share a second call, which returns at once.
+//!
+//! **Invariant**: each caller's own `wait` applies, however long the shared query waits.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep_until};
+
+use herald_base::clock;
+use herald_types::{Consistency, Datacenter, Index, RequestContext, TokenSecret};
+
+use super::Forwarder;
+use crate::wire::{QueryMeta, decode};
+use crate::{MethodError, ReadMeta};
+
+type ReadResult = Result<(Bytes, ReadMeta), MethodError>;
+
+/// The blocking queries in flight.
+#[derive(Debug, Default)]
+pub(super) struct SharedQueries(Mutex<HashMap<Arc<Key>, Arc<OnceCell<Outcome>>>>);
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Key {
+    method: &'static str,
+    request: Vec<u8>,
+    token: Option<TokenSecret>,
+    consistency: Consistency,
+    datacenter: Option<Datacenter>,
+    index: Index,
+}
+
+#[derive(Debug)]
+struct Outcome {
+    result: ReadResult,
+    sent_at: Instant,
+    /// Whether the query returned only because its sender's wait was over.
+    has_timed_out: bool,
+}
+
+/// One caller's share of a query. The last one removes the query.
+struct Share<'a> {
+    queries: &'a SharedQueries,
+    key: &'a Arc<Key>,
+    outcome: Arc<OnceCell<Outcome>>,
+}
+
+impl SharedQueries {
+    fn join<'a>(&'a self, key: &'a Arc<Key>) -> Share<'a> {
+        let mut queries = self.0.lock();
+        let outcome = queries.entry(Arc::clone(key)).or_default();
+        if outcome.initialized() {
+            *outcome = Arc::default();
+        }
+        Share {
+            queries: self,
+            key,
+            outcome: Arc::clone(outcome),
+        }
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        // Release the reference under the lock, so that exactly one caller finds itself the last.
+        let mut queries = self.queries.0.lock();
+        drop(std::mem::take(&mut self.outcome));
+        if queries
+            .get(self.key)
+            .is_some_and(|it| Arc::strong_count(it) == 1)
+        {
+            queries.remove(self.key);
+        }
+    }
+}
+
+impl Outcome {
+    /// Returns whether the response is fresh enough for a caller who arrived at `arrived_at`.
+    fn is_fresh_for(&self, consistency: Consistency, arrived_at: Instant) -> bool {
+        arrived_at <= self.sent_at || consistency == Consistency::Stale || self.result.is_err()
+    }
+}
+
+impl Forwarder {
+    /// Like [`Forwarder::read`], but equal blocking queries share one call.
+    pub(crate) async fn read_coalesced(
+        &self,
+        context: &RequestContext,
+        method: &'static str,
+        request: &[u8],
+    ) -> ReadResult {
+        let read = async |index, wait| {
+            let context = RequestContext {
+                index,
+                wait,
+                ..context.clone()
+            };
+            let bytes = Box::pin(self.read(&context, method, request)).await?;
+            let meta = ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?);
+            Ok((Bytes::from(bytes), meta))
+        };
+        let is_ordinary = context.peer.is_none() && context.deadline.is_none();
+        let Some(index) = context.index.filter(|it| *it > Index::ZERO && is_ordinary) else {
+            return read(context.index, context.wait).await;
+        };
+        let key = Arc::new(Key {
+            method,
+            request: request.to_vec(),
+            token: context.token.clone(),
+            consistency: context.consistency,
+            datacenter: context.datacenter.clone(),
+            index,
+        });
+        let arrived_at = clock::now();
+        let deadline = arrived_at + self.config.wait_time(context);
+        let jittered_deadline = arrived_at + self.config.jittered_wait(context);
+        loop {
+            let share = self.shared_queries.join(&key);
+            let is_sender = AtomicBool::new(false);
+            let send = async || {
+                is_sender.store(true, Ordering::Relaxed);
+                let sent_at = clock::now();
+                // A wait of zero would select the default.
+                let wait = (deadline - sent_at).max(Duration::from_nanos(1));
+                let result = read(Some(index), Some(wait)).await;
+                let is_unchanged = result.as_ref().is_ok_and(|(_, meta)| meta.index == index);
+                Outcome {
+                    result,
+                    sent_at,
+                    has_timed_out: is_unchanged && clock::now() >= deadline,
+                }
+            };
+            let timed_out = async {
+                sleep_until(jittered_deadline).await;
+                // The server ends the sender's wait.
+                if is_sender.load(Ordering::Relaxed) {
+                    pending::<()>().await;
+                }
+            };
+            let outcome = tokio::select! {
+                biased;
+                outcome = share.outcome.get_or_init(send) => outcome,
+                () = timed_out => break,
+            };
+            let keeps_waiting = outcome.has_timed_out && clock::now() < deadline;
+            if !keeps_waiting && outcome.is_fresh_for(context.consistency, arrived_at) {
+                return outcome.result.clone();
+            }
+        }
+        read(None, None).await
+    }
+}

@@ -1,0 +1,68 @@
+//! What a response reports besides its rows.
+
+use std::time::Duration;
+
+use herald_types::Index;
+use herald_wire::QueryMeta;
+
+/// The `last_contact` of a server that has never heard from a leader: the longest duration that
+/// agents can decode.
+const NO_CONTACT: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
+
+/// The Raft index and freshness of a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadMeta {
+    /// The last Raft index at which the result changed; at least 1.
+    pub index: Index,
+    /// Whether the server knew a leader.
+    pub known_leader: bool,
+    /// Time since the server last heard from the leader; zero on the leader.
+    pub last_contact: Duration,
+    /// An upper bound on the response's age, if it came from the agent's cache.
+    pub cache_age: Option<Duration>,
+    /// Whether the server that answered a forwarded read hid rows from the caller.
+    pub is_filtered: bool,
+}
+
+impl ReadMeta {
+    /// The metadata of a server that has no state and has never heard from a leader.
+    pub const NEVER_CONTACTED: Self = Self {
+        index: Index(1),
+        known_leader: false,
+        last_contact: NO_CONTACT,
+        cache_age: None,
+        is_filtered: false,
+    };
+
+    /// The metadata of a server that has just caught up with the leader.
+    pub const FRESH: Self = Self {
+        known_leader: true,
+        last_contact: Duration::ZERO,
+        ..Self::NEVER_CONTACTED
+    };
+}
+
+impl From<QueryMeta<'_>> for ReadMeta {
+    fn from(meta: QueryMeta<'_>) -> Self {
+        Self {
+            // Clients treat 0 as "no index" and would never block.
+            index: Index(meta.index.max(1)),
+            known_leader: meta.known_leader,
+            // A negative duration from a peer counts as zero.
+            last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
+            cache_age: None,
+            is_filtered: meta.is_filtered,
+        }
+    }
+}
+
+impl From<ReadMeta> for QueryMeta<'_> {
+    fn from(meta: ReadMeta) -> Self {
+        Self {
+            index: meta.index.0,
+            known_leader: meta.known_leader,
+            last_contact: meta.last_contact.as_nanos().try_into().unwrap_or(i64::MAX),
+            ..Self::default()
+        }
+    }
+}

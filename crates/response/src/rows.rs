@@ -1,0 +1,80 @@
+//! What a response is made from, and the job of encoding it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use herald_acl::Viewer;
+use herald_store::{Scope, State};
+use herald_types::{Datacenter, TokenSecret};
+use herald_wire::DecodeError;
+
+use super::encode_limiter::{EncodeLimitError, EncodeLimiter};
+
+/// What the rows of a response are made from.
+pub struct Rows {
+    /// The state or the bytes that hold them.
+    pub source: RowSource,
+    /// `None` if the response must not be cached.
+    pub origin: Option<Origin>,
+    /// The datacenter that was read.
+    pub datacenter: Datacenter,
+    /// Hides what the caller may not read.
+    pub viewer: Viewer,
+}
+
+/// Where the rows of a response come from.
+pub enum RowSource {
+    /// A state in this agent's memory.
+    State(Arc<State>),
+    /// A server's response, in msgpack.
+    Forwarded(Bytes),
+}
+
+/// Which server authorized a read.
+pub enum Origin {
+    /// This one. The read depends on these scopes of its state.
+    Local(Vec<Scope>),
+    /// Another one.
+    Remote {
+        /// The token that it was sent.
+        token: Option<TokenSecret>,
+        /// Whether equal reads have received the same buffer.
+        is_shared: bool,
+    },
+}
+
+/// A response was not encoded.
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    /// Too many large responses are being encoded.
+    #[error(transparent)]
+    Limit(#[from] EncodeLimitError),
+    /// A server's rows are malformed.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+}
+
+/// A response together with its encoder. The method's type is erased, so that the code that runs or
+/// caches the encoder is compiled once.
+pub struct Encoding<T> {
+    /// The number of typical rows that take as long to encode.
+    pub estimated_rows: usize,
+    /// The size of the forwarded response that occupies memory until it is encoded.
+    pub forwarded_bytes: usize,
+    /// Encodes the response.
+    pub encode: Box<dyn FnOnce() -> Result<T, DecodeError> + Send>,
+}
+
+impl<T: Send + 'static> Encoding<T> {
+    /// Runs the encoder. A large response first waits for a permit from the limiter.
+    ///
+    /// # Errors
+    /// [`EncodeError`].
+    pub async fn run(self, limiter: &EncodeLimiter) -> Result<T, EncodeError> {
+        let _reservation = limiter.reserve(self.forwarded_bytes)?;
+        Ok(limiter
+            .run_sized(self.estimated_rows, self.encode)
+            .await??)
+    }
+}
