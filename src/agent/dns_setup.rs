@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 
 use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_base::task::{Tasks, spawn_blocking};
 use herald_dns as dns;
 use herald_leader as leader;
 use herald_store as store;
@@ -26,6 +26,7 @@ pub(super) struct ActiveDnsSettings {
     /// Origins of the static zones, which are loaded from zone files once, at startup.
     static_origins: Vec<String>,
     recursors: dns::Recursors,
+    catalog: store::Reader,
 }
 
 /// Validated settings that are not active yet, and the zone that the leader will publish for zone
@@ -51,7 +52,11 @@ impl PendingDnsSettings {
 }
 
 impl ActiveDnsSettings {
-    fn new(options: dns::Options, recursors: dns::Recursors) -> Result<Self, dns::SettingsError> {
+    fn new(
+        options: dns::Options,
+        recursors: dns::Recursors,
+        catalog: store::Reader,
+    ) -> Result<Self, dns::SettingsError> {
         let static_origins = options.static_zones.clone();
         let PendingDnsSettings(settings, zone) = PendingDnsSettings::new(options)?;
         Ok(Self {
@@ -59,6 +64,7 @@ impl ActiveDnsSettings {
             zone: watch::Sender::new(zone),
             static_origins,
             recursors,
+            catalog,
         })
     }
 
@@ -75,7 +81,11 @@ impl ActiveDnsSettings {
 
     /// Activates the settings and flushes the recursor cache.
     pub(super) fn apply(&self, PendingDnsSettings(settings, zone): PendingDnsSettings) {
-        self.settings.store(Arc::new(settings));
+        let activate = || self.settings.store(Arc::new(settings));
+        match self.catalog.dns().copies.get() {
+            Some(copies) => copies.invalidate(None, Box::new(activate)),
+            None => activate(),
+        }
         self.recursors.flush();
         self.zone.send_replace(zone);
     }
@@ -105,13 +115,13 @@ pub(super) async fn start(
         freshness.require_access();
     }
     let zones = match config.zones_dir.clone() {
-        Some(path) => tokio::task::spawn_blocking(move || dns::StaticZones::load(&path)).await??,
+        Some(path) => spawn_blocking(move || dns::StaticZones::load(&path)).await??,
         None => dns::StaticZones::none(),
     };
     let mut options = config.dns_options.clone();
     options.static_zones = zones.origins().to_vec();
     let recursors = dns::Recursors::new(listen.slow.max_forwarded, metrics, tasks);
-    let active = ActiveDnsSettings::new(options, recursors.clone())?;
+    let active = ActiveDnsSettings::new(options, recursors.clone(), catalog.clone())?;
     let settings = Arc::clone(&active.settings);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     // Only a server is a primary for zone transfers.
@@ -143,7 +153,8 @@ pub(super) async fn start(
         partial_answer_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
-    let handle = dns::start_responders(listen, slow_path_sources, sources, metrics, tasks)?;
+    let handle = dns::start_responders(listen, slow_path_sources, sources.clone(), metrics, tasks)?;
+    herald_kernel::start(&listen.kernel_interfaces, &handle, sources, metrics, tasks);
     Ok(Some(DnsHandles {
         handle,
         settings: active,

@@ -25,6 +25,8 @@ async fn recursor(address: &str) -> TestAgent {
     let zones = Directory::new();
     let mut zone = format!("{APEX}www A {address}\nalias CNAME www\nbrief 0 A {address}\n");
     (0..200).for_each(|host| writeln!(zone, "many A 10.1.0.{host}").unwrap());
+    (0..3).for_each(|host| writeln!(zone, "*.few A 10.2.0.{host}").unwrap());
+    zone += "*.one A 10.3.0.1\n*.alias CNAME www\n";
     zones.write("example.zone", &zone);
     zones.write(
         "2.0.192.in-addr.arpa.zone",
@@ -131,6 +133,76 @@ async fn positive_and_negative_answers_are_relayed_then_cached() {
     let failed = agent.query("brief.example A").await;
     assert_eq!(failed.code(), ResponseCode::ServFail);
     assert!(failed.message.recursion_available && failed.message.edns.is_some());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn worker_answers_a_cached_name_as_the_slow_path_did() {
+    let upstream = recursor("192.0.2.7").await;
+    let agent = agent_with_recursors(&[upstream.dns()], json!({})).await;
+    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    socket.connect(agent.dns()).await.unwrap();
+    let exchange = async |query: &Message| {
+        let mut buffer = [0; 4_096];
+        socket.send(&query.to_vec().unwrap()).await.unwrap();
+        let length = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
+        let mut response = Message::from_vec(&buffer[..length]).unwrap();
+        response.answers.sort();
+        // The comparison of records ignores the TTL, and that of names the case.
+        assert!(
+            response
+                .all_sections()
+                .all(|it| (1..=300).contains(&it.ttl))
+        );
+        (response.queries[0].name.to_ascii(), response)
+    };
+    for flags in 0..32 {
+        // Each name is new, so that its first answer comes from the slow path.
+        for name in [
+            "oNe.Example",
+            "alias.example",
+            "few.example",
+            "none.example",
+        ]
+        .map(|it| format!("n{flags}.{it}."))
+        {
+            let is_set = |bit: u8| flags >> bit & 1 == 1;
+            let mut query = Message::query();
+            query.add_query(Query::query(
+                hickory_proto::rr::Name::from_ascii(name).unwrap(),
+                RecordType::A,
+            ));
+            query.metadata.recursion_desired = is_set(0);
+            query.metadata.authentic_data = is_set(1);
+            query.metadata.checking_disabled = is_set(2);
+            if is_set(3) {
+                query
+                    .edns
+                    .insert(hickory_proto::op::Edns::new())
+                    .set_dnssec_ok(is_set(4));
+            }
+            assert_eq!(exchange(&query).await, exchange(&query).await, "{query}");
+        }
+    }
+    assert_eq!(
+        metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
+        128
+    );
+    // Each address comes first now and then.
+    let mut firsts = std::collections::BTreeSet::new();
+    eventually(async || {
+        firsts.insert(
+            agent.query("a.few.example A").await.message.answers[0]
+                .data
+                .ip_addr(),
+        );
+        firsts.len() == 3
+    })
+    .await;
+    upstream.stop().await;
     agent.stop().await;
 }
 

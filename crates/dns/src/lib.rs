@@ -14,6 +14,9 @@
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
+//! A worker also answers the external names that `Recursors` has cached. The crate `herald-kernel`
+//! can have the kernel answer the most used names, with answers from [`Responder::precompute`].
+//!
 //! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to
 //! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
 //! memory, which reports what it lacks as a `LookupMiss`. `Upstream` resolves each miss through the
@@ -35,7 +38,7 @@
 //!
 //! - In the steady state, steps 3 and 4 do not lock, allocate or await. hickory allocates for every
 //!   record, so it stays off this path.
-//! - A worker takes no lock that a writer of the catalog holds, and updates only its own metrics.
+//! - A worker takes no lock that a writer of the catalog holds, and never waits for another.
 //! - A record that cannot be encoded is omitted; the query is still answered.
 //! - An unresponsive remote datacenter delays no local name.
 //! - For a given serial, the zone has the same content on all servers, whatever their own

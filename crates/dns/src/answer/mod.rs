@@ -16,6 +16,7 @@ mod dispatch;
 pub(crate) mod instances;
 pub(crate) mod partial;
 pub(crate) mod partial_answer_log;
+pub mod precompute;
 pub(crate) mod prepared;
 pub(crate) mod query_name;
 pub(crate) mod records;

@@ -25,6 +25,7 @@ use super::instances::random::Random;
 use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
 use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
+use super::precompute::Lookups;
 use super::restriction::Restriction;
 use crate::config::settings::Settings;
 use crate::upstream::remote_dc::Datacenters;
@@ -62,6 +63,8 @@ pub(crate) struct WorkerState {
     pub(crate) datacenters: Datacenters,
     /// Hides what the DNS token may not read. The servers of a remote datacenter do that themselves.
     pub(crate) restriction: Option<Arc<Restriction>>,
+    /// Set while an answer is precomputed.
+    pub(crate) lookups: Option<Box<Lookups>>,
 }
 
 /// What a worker has found out about its current query. It is reset as a whole for each query.
@@ -72,6 +75,8 @@ pub(crate) struct QueryState {
     pub(crate) pending_alias: Option<PendingAlias>,
     /// Why no instance of the queried service is eligible.
     pub(crate) exclusions: Exclusions,
+    /// Whether that is the case.
+    pub(crate) has_no_instance: bool,
     /// Whether the answer is marked as stale.
     pub(crate) stale: bool,
     /// Whether the answer omits instances.
@@ -225,6 +230,7 @@ impl WorkerState {
             negative_cache: None,
             datacenters: Datacenters::default(),
             restriction: None,
+            lookups: None,
             catalog,
             services: SlotCache::new(random.next_u64()),
             nodes: SlotCache::new(random.next_u64()),
@@ -267,6 +273,9 @@ impl WorkerState {
             Some((dns.service(folded)?, settings.service_ttls.get(folded)))
         });
         let is_missing = found.is_none();
+        if let Some(lookups) = &mut self.lookups {
+            lookups.record(folded, !is_missing);
+        }
         let visible = match &self.restriction {
             None => found.map(|(view, ttl, _)| (view, ttl)),
             Some(restriction) => restriction.service(folded, found, &mut self.query.is_filtered),
@@ -289,6 +298,9 @@ impl WorkerState {
         // The cache also stores a TTL, which is used only for services, so nodes store 0.
         let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
         let is_missing = found.is_none();
+        if let Some(lookups) = &mut self.lookups {
+            lookups.record(folded, !is_missing);
+        }
         let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
         if is_missing && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Node));
@@ -308,6 +320,9 @@ impl WorkerState {
         let find = || Some((dns.node(folded)?, 0));
         let found = is_usable.then(|| self.nodes.view(folded, find)).flatten();
         let exists = found.is_some();
+        if let Some(lookups) = &mut self.lookups {
+            lookups.record(folded, exists);
+        }
         let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
         if exists {
             return visible.ok_or(Rcode::NxDomain);

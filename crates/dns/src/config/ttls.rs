@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use herald_base::sort::OrderSlice as _;
+
 /// The TTLs of services, in seconds.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceTtls {
@@ -33,7 +35,7 @@ impl ServiceTtls {
             }
         }
         // With the longest prefix first, the first match in `entry` is the most specific.
-        prefixes.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
+        prefixes.order_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         Self { exact, prefixes }
     }
 

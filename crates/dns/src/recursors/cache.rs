@@ -7,15 +7,19 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
-use hickory_proto::op::{Message, ResponseCode};
+use arrayvec::ArrayVec;
+use hickory_proto::op::{Edns, Message, MessageType, ResponseCode};
 use hickory_proto::rr::RecordType;
-use parking_lot::Mutex;
+use hickory_proto::serialize::binary::BinEncodable as _;
+use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use herald_base::clock;
 
+use super::cached_answer::CachedAnswer;
 use super::exchange::Request;
-use crate::wire::response::{has_type, shuffle_addresses};
+use crate::wire::name::MAX_NAME_BYTES;
+use crate::wire::response::{extended_errors, has_type, shuffle_addresses};
 
 /// Maximum size of a cached response.
 const MAX_RESPONSE_BYTES: usize = 1_232;
@@ -25,22 +29,48 @@ const MAX_RESPONSE_BYTES: usize = 1_232;
 pub(super) struct Cache {
     /// Maximum number of entries per generation.
     generation_entries: usize,
-    generations: Mutex<Generations>,
+    generations: RwLock<Generations>,
 }
 
 #[derive(Default)]
 struct Generations {
-    young: HashMap<Request, Entry>,
-    old: HashMap<Request, Entry>,
+    young: HashMap<Box<[u8]>, Entry>,
+    old: HashMap<Box<[u8]>, Entry>,
 }
 
 #[derive(Clone)]
 struct Entry {
-    /// The response is stored in wire format, since a decoded message takes up to twenty times the
-    /// memory.
-    response: Arc<[u8]>,
+    answer: Arc<CachedAnswer>,
     stored_at: Instant,
     ttl_seconds: u32,
+}
+
+/// The name of a request in lower case and wire format, its type, and its DO, AD and CD flags. EDNS
+/// alone does not affect the records.
+pub(super) struct Key(ArrayVec<u8, { MAX_NAME_BYTES + 5 }>);
+
+impl Key {
+    pub(super) fn new(name: &[u8], query_type: u16, flags: [bool; 3]) -> Option<Self> {
+        let mut key = ArrayVec::new();
+        for part in [name, &query_type.to_be_bytes(), &flags.map(u8::from)] {
+            key.try_extend_from_slice(part).ok()?;
+        }
+        Some(Self(key))
+    }
+
+    fn of(request: &Request) -> Option<Self> {
+        let name = request.question.name.to_lowercase().to_bytes().ok()?;
+        Self::new(&name, request.question.query_type.into(), request.flags())
+    }
+}
+
+impl Entry {
+    /// Returns the age in seconds, unless the entry has expired. An expired entry is not removed; it
+    /// is overwritten, or evicted with its generation.
+    fn age(&self) -> Option<u32> {
+        let age = u32::try_from((clock::now() - self.stored_at).as_secs()).ok();
+        age.filter(|age| *age < self.ttl_seconds)
+    }
 }
 
 impl Cache {
@@ -49,25 +79,23 @@ impl Cache {
     pub(super) fn new(max_entries: usize) -> Self {
         Self {
             generation_entries: max_entries.div_ceil(2),
-            generations: Mutex::default(),
+            generations: RwLock::default(),
         }
     }
 
     /// Returns the cached response with its remaining TTLs and its addresses reshuffled.
     pub(super) fn get(&self, request: &Request) -> Option<Message> {
-        let key = request.cache_key();
+        let Key(key) = Key::of(request)?;
         let entry = {
-            let mut generations = self.generations.lock();
+            let mut generations = self.generations.write();
             // Promote a hit, so that it survives the next eviction.
-            if let Some(entry) = generations.old.remove(&key) {
-                generations.insert(key.clone(), entry, self.generation_entries);
+            if let Some((key, entry)) = generations.old.remove_entry(&*key) {
+                generations.insert(key, entry, self.generation_entries);
             }
-            generations.young.get(&key)?.clone()
+            generations.young.get(&*key)?.clone()
         };
-        // An expired entry is not removed here; it is overwritten or evicted with its generation.
-        let age = u32::try_from((clock::now() - entry.stored_at).as_secs()).ok();
-        let age = age.filter(|age| *age < entry.ttl_seconds)?;
-        let mut response = Message::from_vec(&entry.response).ok()?;
+        let age = entry.age()?;
+        let mut response = Message::from_vec(&entry.answer.message).ok()?;
         let sections = [
             &mut response.answers,
             &mut response.authorities,
@@ -78,6 +106,18 @@ impl Cache {
         }
         shuffle_addresses(&mut response.answers);
         Some(response)
+    }
+
+    /// Calls `inspect` with the cached answer and its age in seconds. This never waits: it returns
+    /// `None` if the cache is being changed, or if the answer must first be promoted by [`Cache::get`].
+    pub(super) fn try_inspect<T>(
+        &self,
+        Key(key): &Key,
+        inspect: impl FnOnce(&CachedAnswer, u32) -> Option<T>,
+    ) -> Option<T> {
+        let generations = self.generations.try_read()?;
+        let entry = generations.young.get(&**key)?;
+        inspect(&entry.answer, entry.age()?)
     }
 
     /// Caches a NOERROR or NXDOMAIN response if it is not truncated, is small, and has a TTL above
@@ -91,26 +131,34 @@ impl Cache {
         {
             return;
         }
-        if let Ok(encoded) = response.to_vec()
-            && encoded.len() <= MAX_RESPONSE_BYTES
+        // Some servers omit the question. Of the OPT record, only the extended errors are passed on.
+        let (mut stored, errors) = (response.clone(), extended_errors(response));
+        (stored.queries, stored.edns) = (vec![request.question.clone()], None);
+        stored.metadata.message_type = MessageType::Response;
+        if !errors.is_empty() {
+            stored.edns.insert(Edns::new()).options_mut().options = errors;
+        }
+        if let (Some(Key(key)), Some(answer)) = (Key::of(request), CachedAnswer::new(&stored))
+            && answer.message.len() <= MAX_RESPONSE_BYTES
         {
             let entry = Entry {
-                response: encoded.into(),
+                answer: Arc::new(answer),
                 stored_at: clock::now(),
                 ttl_seconds,
             };
-            let mut generations = self.generations.lock();
-            generations.insert(request.cache_key(), entry, self.generation_entries);
+            self.generations
+                .write()
+                .insert(key.as_slice().into(), entry, self.generation_entries);
         }
     }
 
     pub(super) fn clear(&self) {
-        *self.generations.lock() = Generations::default();
+        *self.generations.write() = Generations::default();
     }
 }
 
 impl Generations {
-    fn insert(&mut self, key: Request, entry: Entry, generation_entries: usize) {
+    fn insert(&mut self, key: Box<[u8]>, entry: Entry, generation_entries: usize) {
         self.old.remove(&key);
         // Rotating drops the old generation, which holds the entries unused since the last
         // rotation.
@@ -171,7 +219,7 @@ mod tests {
             assert!(cache.get(&used).is_some());
         }
         assert!(cache.get(&unused).is_none());
-        let generations = cache.generations.lock();
+        let generations = cache.generations.read();
         assert!(generations.young.len() + generations.old.len() <= 8);
     }
 }

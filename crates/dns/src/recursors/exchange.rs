@@ -67,13 +67,9 @@ impl Request {
         }
     }
 
-    /// Returns the key under which the answer is cached. It ignores `has_edns`, because EDNS alone
-    /// does not affect the records.
-    pub(super) fn cache_key(&self) -> Self {
-        Self {
-            has_edns: false,
-            ..self.clone()
-        }
+    /// Returns the flags DO, AD and CD.
+    pub(super) fn flags(&self) -> [bool; 3] {
+        [self.dnssec_ok, self.authentic_data, self.checking_disabled]
     }
 
     fn encode(&self, id: u16) -> io::Result<Vec<u8>> {

@@ -1,36 +1,41 @@
 //! Resolves names outside herald's zones by forwarding them to the configured name servers, the
-//! recursors. All of it runs on the slow path, that is, in tokio tasks and not on the UDP worker
-//! threads.
+//! recursors. The UDP worker threads answer most cached names themselves (`cached_answer`). The rest
+//! runs on the slow path, that is, in tokio tasks.
 //!
 //! The submodule `resolver` picks the recursor, `cache` stores the answers, `server` tracks whether
 //! a recursor is responsive, and `exchange` does the socket I/O.
 
 mod cache;
+mod cached_answer;
 mod exchange;
 mod resolver;
 mod server;
 
 use std::sync::Arc;
 
+use arc_swap::ArcSwapOption;
 use hickory_proto::op::Message;
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 
+use self::cache::Key;
+use self::cached_answer::{AUTHENTIC_DATA, CHECKING_DISABLED, CachedAnswer};
 use self::exchange::Request;
 use self::resolver::{RecursorMetrics, Resolver};
-use super::handler::Transport;
+use super::handler::{ReceivedQuery, Transport};
 use crate::config::options::RecursorOptions;
-use crate::wire::edns::EdeCode;
+use crate::config::settings::Settings;
+use crate::wire::edns::{EdeCode, Edns};
+use crate::wire::question::{Packet, QuestionBuffers, decode};
 use crate::wire::response;
 
 /// A handle to the recursors. Clones share the cache and the concurrency limit.
 #[derive(Clone, Debug)]
 pub struct Recursors {
     /// Created by the first query, and again after a reload changes the options.
-    resolver: Arc<Mutex<Option<Arc<Resolver>>>>,
+    resolver: Arc<ArcSwapOption<Resolver>>,
     in_flight: Arc<Semaphore>,
     metrics: RecursorMetrics,
     tasks: Tasks,
@@ -50,9 +55,45 @@ impl Recursors {
 
     /// Clears the cache.
     pub fn flush(&self) {
-        if let Some(resolver) = &*self.resolver.lock() {
+        if let Some(resolver) = &*self.resolver.load() {
             resolver.cache.clear();
         }
+    }
+
+    /// Overwrites the query in `buffer` with its cached answer, and returns the length of that.
+    /// Never waits or allocates. Returns `None` if the query needs [`Recursors::resolve`].
+    #[inline(never)]
+    pub(super) fn answer_in_place(
+        &self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        settings: &Settings,
+    ) -> Option<usize> {
+        let (resolver, mut question) = (self.resolver.load(), QuestionBuffers::default());
+        let resolver = resolver
+            .as_ref()
+            .filter(|it| it.options == settings.recursors)?;
+        let Packet::Query(query) = decode(buffer, received.length, &mut question) else {
+            return None;
+        };
+        let edns = question.edns.as_ref();
+        let has_flag = |flag| buffer[3] & flag != 0;
+        let flags = [
+            edns.is_some_and(|it| it.dnssec_ok),
+            has_flag(AUTHENTIC_DATA),
+            has_flag(CHECKING_DISABLED),
+        ];
+        let key = Key::new(question.name.suffix(0), query.qtype, flags)?;
+        // The slow path echoes a client subnet, and truncates what does not fit.
+        let max_bytes = usize::from(received.max_answer_bytes(edns.map(|it| it.size), settings));
+        let write = |answer: &CachedAnswer, age| {
+            let fits = answer.message.len() + edns.map_or(0, Edns::encoded_len) <= max_bytes;
+            (fits && edns.is_none_or(|it| it.subnet.is_none()))
+                .then(|| answer.write(buffer, (query.end, edns), age, settings))?
+        };
+        let length = resolver.cache.try_inspect(&key, write)?;
+        resolver.hits.inc();
+        Some(length)
     }
 
     /// Answers `query` from the cache or a recursor. The response is NOERROR or NXDOMAIN if a
@@ -72,11 +113,16 @@ impl Recursors {
 
     /// Returns the resolver for `options`, and creates it if necessary.
     fn resolver(&self, options: &RecursorOptions) -> Arc<Resolver> {
-        let mut current = self.resolver.lock();
         // The cached answers and the health state belong to the old recursors, so a change of the
         // options replaces the whole resolver.
-        current.take_if(|resolver| resolver.options != *options);
-        let create = || Arc::new(Resolver::new(options, self.metrics.clone(), &self.tasks));
-        Arc::clone(current.get_or_insert_with(create))
+        loop {
+            let current = self.resolver.load();
+            if let Some(resolver) = current.as_ref().filter(|it| it.options == *options) {
+                return Arc::clone(resolver);
+            }
+            let created = Resolver::new(options, self.metrics.clone(), &self.tasks);
+            self.resolver
+                .compare_and_swap(&current, Some(Arc::new(created)));
+        }
     }
 }

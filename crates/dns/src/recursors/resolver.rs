@@ -54,6 +54,8 @@ pub(super) struct Resolver {
     pub(super) options: RecursorOptions,
     #[debug(skip)]
     pub(super) cache: Cache,
+    /// The counter of the lookups that the cache has answered.
+    pub(super) hits: Counter,
     servers: Vec<Arc<Server>>,
     /// The lookups in flight. Each holds a permit of the `in_flight` semaphore that is passed to
     /// `resolve`, which bounds their number.
@@ -66,9 +68,11 @@ pub(super) struct Resolver {
 impl Resolver {
     pub(super) fn new(options: &RecursorOptions, metrics: RecursorMetrics, tasks: &Tasks) -> Self {
         let server = |address: &SocketAddr| Arc::new(Server::new(*address, options.timeout, tasks));
+        let hits = metrics.lookups.with(["cached"]).clone();
         Self {
             options: options.clone(),
             cache: Cache::new(options.cache_entries),
+            hits,
             servers: options.addresses.iter().map(server).collect(),
             lookups: Mutex::default(),
             metrics,
@@ -89,7 +93,7 @@ impl Resolver {
         // Check the cache before taking a permit, so that cached names are answered during an
         // outage.
         if let Some(cached) = self.cache.get(&request) {
-            count("cached");
+            self.hits.inc();
             return cached;
         }
         // Fail fast instead of queueing behind a dead recursor.

@@ -26,9 +26,14 @@ keys! {
         workers: Option<NonZeroUsize>
             => key_with("dns_config.workers", |it| it.integer(0..=1_024).map(NonZeroUsize::new)),
         /// Raises the priority of the UDP threads by this many `nice` levels, relative to the rest
-        /// of the agent, so that floods on other ports do not delay answers. Requires Linux, and
-        /// root or `LimitNICE`; otherwise it has no effect.
+        /// of the agent, so that floods on other ports do not delay answers. A thread with more than
+        /// 20,000 queries a second gives this up while it keeps pace and the agent is otherwise calm,
+        /// which saves CPU time. Requires Linux, and root or `LimitNICE`; otherwise it has no effect.
         worker_priority: u8 = 10 => integer("dns_config.worker_priority", 0..=20),
+        /// The network interfaces, such as `lo` and `eth0`, on which the kernel answers queries for
+        /// frequently used names, ahead of the host's firewall. See
+        /// [Answers from the kernel](kernel.md).
+        kernel_interfaces: Vec<String> => key("dns_config.kernel_interfaces"),
         /// Whether to send and receive datagrams in batches, where the system supports it.
         batching: bool = true,
         /// Size of a UDP socket's receive buffer, as the kernel accounts for it (a small query

@@ -94,6 +94,8 @@ pub(crate) struct DnsMetrics {
     workers: Vec<MetricsShard>,
     /// Datagrams answered by the slow path.
     pub(crate) slow: MetricsShard,
+    /// Datagrams answered in the kernel.
+    pub(crate) kernel: MetricsShard,
     /// Queries over TCP, including those that the slow path answers.
     pub(crate) tcp: MetricsShard,
     pub(crate) engine: EngineMetrics,
@@ -133,7 +135,7 @@ impl ShardCounter {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -174,6 +176,17 @@ impl MetricsShard {
             add(count, 1);
         }
         add(&self.nanoseconds, nanoseconds);
+    }
+
+    /// Records `count` queries of type `qtype` that got NOERROR after an unknown time.
+    pub(crate) fn record_answered(&self, qtype: u16, count: u64) {
+        for counter in [
+            &self.received,
+            &self.questions[type_index(qtype)],
+            &self.answers[0],
+        ] {
+            counter.add_atomic(count);
+        }
     }
 
     fn answered(&self) -> u64 {
@@ -220,6 +233,7 @@ impl DnsMetrics {
         let dns_metrics = Arc::new(Self {
             workers: (0..workers).map(|_| MetricsShard::default()).collect(),
             slow: MetricsShard::default(),
+            kernel: MetricsShard::default(),
             tcp: MetricsShard::default(),
             engine: EngineMetrics::new(metrics),
             sockets,
@@ -289,7 +303,12 @@ impl DnsMetrics {
     /// Sums the value that `pick` reads over all shards of `transport`.
     fn sum(&self, transport: Transport, pick: impl Fn(&MetricsShard) -> u64) -> u64 {
         match transport {
-            Transport::Udp => self.workers.iter().chain([&self.slow]).map(pick).sum(),
+            Transport::Udp => self
+                .workers
+                .iter()
+                .chain([&self.slow, &self.kernel])
+                .map(pick)
+                .sum(),
             Transport::Tcp => pick(&self.tcp),
         }
     }

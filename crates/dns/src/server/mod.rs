@@ -78,6 +78,11 @@ impl Handle {
         self.workers
     }
 
+    /// Counts `count` queries of type `qtype` that the kernel has answered with NOERROR.
+    pub fn record_kernel_answers(&self, qtype: u16, count: u64) {
+        self.metrics.kernel.record_answered(qtype, count);
+    }
+
     /// Returns the datagram totals by outcome.
     pub fn totals(&self) -> DatagramTotals {
         self.metrics.totals()
@@ -152,6 +157,7 @@ pub fn start<H: Handler>(
             slow_path: slow_path.clone(),
             limiter: Arc::clone(&limiter),
             metrics: Arc::clone(&dns_metrics),
+            runtime: runtime.metrics(),
             stop: Arc::clone(&stop),
         };
         let (config, runtime) = (config.clone(), runtime.clone());

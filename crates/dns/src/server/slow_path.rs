@@ -95,6 +95,24 @@ pub struct SlowPathSources {
 }
 
 impl SlowPathSources {
+    /// Returns `action`, unless it forwards a query whose answer the recursors' cache can write to
+    /// `buffer` at once.
+    #[inline]
+    pub fn skip_if_cached(
+        &self,
+        action: Action,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+    ) -> Action {
+        if action != Action::Forward {
+            return action;
+        }
+        let length = self
+            .recursors
+            .answer_in_place(received, buffer, &self.settings.load());
+        length.map_or(action, Action::Send)
+    }
+
     /// Passes the request of a secondary name server to the code that serves zone transfers, and
     /// returns the stream of response messages.
     pub async fn transfer(

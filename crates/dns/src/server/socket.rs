@@ -153,7 +153,12 @@ fn bind_tcp(
         // Hand a new listener to the service manager, so that the next agent can inherit it.
         None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
     };
-    let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    let bound = listener.and_then(|listener| {
+        // Answers are written whole, so Nagle's algorithm would only add delay. Connections inherit
+        // this option, which saves each a system call.
+        socket2::SockRef::from(&listener).set_tcp_nodelay(true)?;
+        Ok((listener.local_addr()?, listener))
+    });
     bound.map_err(|source| BindError {
         address,
         transport: "tcp",

@@ -172,8 +172,6 @@ impl<H: Handler> Server<H> {
             }
             return;
         };
-        // Answers are written whole, so Nagle's algorithm would only add delay.
-        let _ = stream.set_nodelay(true);
         let guards = (GaugeGuard::new(&self.metrics.engine.connections), permit);
         let server = Arc::clone(self);
         // The connection watches the stop signal itself, and finishes the answers in flight.
@@ -347,6 +345,10 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         };
         let next_step = server.handlers.with_handler(query, |handler, buffer| {
             let action = handler.handle(&received, buffer);
+            let action = server
+                .slow_path
+                .sources()
+                .skip_if_cached(action, &received, buffer);
             let summary = handler.summary();
             shard.record_query(summary, ShardCounter::add_atomic);
             let bytes = match action {

@@ -20,6 +20,7 @@ use super::handler::{Action, ReceivedQuery};
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::wire::response;
 use entries::ZoneFileError;
+use herald_base::sort::OrderSlice as _;
 use zone::Zone;
 
 mod entries;
@@ -88,7 +89,7 @@ impl StaticZones {
             }
         }
         // Directory order is arbitrary; sorting makes the origins and the first error reproducible.
-        paths.sort();
+        paths.order();
         let mut zones = HashMap::new();
         let mut origins = Vec::new();
         for path in paths {

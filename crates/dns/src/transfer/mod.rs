@@ -32,6 +32,7 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics, set_count};
+use herald_base::task::spawn_blocking;
 use herald_store::zone::Serial;
 use herald_store::{Reader, State};
 
@@ -127,10 +128,10 @@ impl Primary {
                 if let Ok(Ok(permit)) = tokio::time::timeout(PERMIT_TIMEOUT, permit).await {
                     let primary = self.clone();
                     // The thread exits when the connection closes, because its next send fails.
-                    tokio::task::spawn_blocking(move || {
+                    drop(spawn_blocking(move || {
                         primary.transfer(from, &settings, response, &sender);
                         drop(permit);
-                    });
+                    }));
                     return messages;
                 }
                 self.count("busy");

@@ -1,11 +1,13 @@
 //! Tracks how far this server's memory may lag behind the cluster.
 
 use std::sync::atomic::{AtomicI64, AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::sync::SetOnce;
 
 use herald_base::clock;
+use herald_store::catalog::index::AnswerCopies;
 
 /// Sentinel stored instead of a time while this server is the leader.
 const LEADING: i64 = i64::MAX;
@@ -28,6 +30,8 @@ pub struct Freshness {
     last_contact: AtomicI64,
     #[default(clock::monotonic())]
     start: Instant,
+    /// Set if answers are copied to where they can outlive their freshness.
+    pub copies: OnceLock<Arc<dyn AnswerCopies>>,
 }
 
 impl Freshness {
@@ -36,6 +40,9 @@ impl Freshness {
     /// the setting `max_stale`, the age above which queries wait for a leader. So by default such a
     /// server answers without waiting.
     pub const MAX_AGE: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+    /// The age can rise to this at any time, even if it has just been lower.
+    pub(crate) const RECENT: Duration = Duration::from_millis(500);
 
     /// Creates a tracker with no state loaded. The server counts as the leader until notified
     /// otherwise.
@@ -88,7 +95,14 @@ impl Freshness {
     pub fn set_last_contact(&self, ago: Duration) {
         // The contact may predate `start`, which is why the stored time is signed.
         let then = self.now().saturating_sub(millis(ago.min(Self::MAX_AGE)));
-        self.last_contact.store(then, Ordering::Relaxed);
+        let store = || self.last_contact.store(then, Ordering::Relaxed);
+        match self.copies.get() {
+            // The copies allow only for the age that passing time adds.
+            Some(copies) if ago > self.age().max(Self::RECENT) => {
+                copies.invalidate(None, Box::new(store));
+            }
+            _ => store(),
+        }
     }
 
     fn now(&self) -> i64 {

@@ -19,6 +19,8 @@ pub(crate) struct Edns {
     pub(crate) size: u16,
     /// The EDNS version. herald supports version 0.
     pub(crate) version: u8,
+    /// The DO flag: the client wants signatures (RFC 3225).
+    pub(crate) dnssec_ok: bool,
     /// The client subnet, which is echoed in the answer.
     pub(crate) subnet: Option<Subnet>,
 }
@@ -27,10 +29,11 @@ impl Edns {
     /// Parses an OPT record, or returns `None` if it is malformed. Options are skipped for versions
     /// other than 0, since their format is unknown.
     pub(crate) fn parse(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
-        let [_, version, _, _] = ttl;
+        let [_, version, flags, _] = ttl;
         let mut edns = Self {
             size: class,
             version,
+            dnssec_ok: flags & 0x80 != 0,
             subnet: None,
         };
         if version == 0 {

@@ -65,7 +65,7 @@ fn final_opt_data(message: &[u8]) -> Option<usize> {
 }
 
 /// Returns the offset after the name that starts at `offset`.
-pub(super) fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
+pub(crate) fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
     loop {
         match *message.get(offset)? {
             0 => return Some(offset + 1),
@@ -77,7 +77,7 @@ pub(super) fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
 }
 
 /// Reads the 16-bit number at `offset`.
-pub(super) fn number(message: &[u8], offset: usize) -> Option<usize> {
+pub(crate) fn number(message: &[u8], offset: usize) -> Option<usize> {
     Some(u16::from_be_bytes(*message.get(offset..)?.first_chunk()?).into())
 }
 

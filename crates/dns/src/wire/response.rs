@@ -116,12 +116,14 @@ pub(crate) fn match_zone<'s>(name: &rr::Name, settings: &'s Settings) -> ZoneMat
 
 /// Shuffles each set of addresses, since most clients connect to the first.
 pub(crate) fn shuffle_addresses(records: &mut [Record]) {
-    let is_same_set = |a: &Record, b: &Record| {
-        a.data.ip_addr().is_some() && a.record_type() == b.record_type() && a.name == b.name
-    };
-    for set in records.chunk_by_mut(is_same_set) {
+    for set in records.chunk_by_mut(is_same_address_set) {
         set.shuffle(&mut rand::rng());
     }
+}
+
+/// Returns whether both records are addresses of the same name and type.
+pub(crate) fn is_same_address_set(a: &Record, b: &Record) -> bool {
+    a.data.ip_addr().is_some() && a.record_type() == b.record_type() && a.name == b.name
 }
 
 /// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record.

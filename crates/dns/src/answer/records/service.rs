@@ -30,6 +30,7 @@ pub(crate) fn answer(
         // Every eligible instance has an SRV record, so this counts them all.
         if found.candidates.count(context, state, RecordKind::Target) == 0 {
             state.query.exclusions = found.exclusions(state);
+            state.query.has_no_instance = true;
             return None;
         }
         Some(write_records(context, state, message, &found, implied))

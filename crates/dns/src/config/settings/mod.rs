@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald_base::rate_limit::Rate;
+use herald_base::sort::OrderSlice as _;
 use herald_store::zone;
 use herald_types::{Datacenter, Network, Visibility};
 
@@ -407,7 +408,7 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
         }
         zones.push(Zone::reverse(wire));
     }
-    zones.sort_by_key(|zone| std::cmp::Reverse(zone.label_count));
+    zones.order_by_key(|zone| std::cmp::Reverse(zone.label_count));
     Ok(zones)
 }
 

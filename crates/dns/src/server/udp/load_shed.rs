@@ -100,6 +100,11 @@ impl LoadShedder {
         ShedDecision { max_wait, resize }
     }
 
+    /// Returns whether the queue is standing.
+    pub(crate) fn is_standing(&self) -> bool {
+        self.is_standing
+    }
+
     fn is_shrunk(&self) -> bool {
         self.buffer_bytes < self.max_buffer_bytes
     }

@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arrayvec::ArrayVec;
 use nix::cmsg_space;
 use nix::libc;
 use nix::sys::socket::{
@@ -17,6 +18,8 @@ use nix::sys::socket::{
     SockaddrLike, recvmmsg, sendmmsg,
 };
 use nix::sys::time::TimeSpec;
+use rustix::net::addr::SocketAddrArg as _;
+use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags};
 
 use super::batch::{BATCH_SIZE, Batch, BatchIo, Slot, Wait};
 use crate::server::socket::system::PacketInfo;
@@ -190,6 +193,9 @@ impl<A: AddressFamily> Headers<A> {
     }
 
     fn send(&mut self, batch: &mut Batch) -> u64 {
+        if !self.socket.is_wildcard() {
+            return send_from_bound_address(&self.socket, batch);
+        }
         let mut rejected = 0;
         let mut from = 0;
         let mut pending = [false; BATCH_SIZE];
@@ -219,6 +225,49 @@ impl<A: AddressFamily> Headers<A> {
         }
         rejected
     }
+}
+
+/// Implements [`BatchIo::send`] for a socket that is bound to one address. musl's `sendmmsg`, which
+/// nix calls, makes a system call for each datagram. rustix makes one in all, but cannot set the
+/// source address.
+fn send_from_bound_address(socket: &DnsSocket, batch: &mut Batch) -> u64 {
+    let mut rejected = ArrayVec::<usize, BATCH_SIZE>::new();
+    {
+        let mut replies = ArrayVec::<_, BATCH_SIZE>::new();
+        for (index, (slot, bytes)) in batch
+            .entries()
+            .enumerate()
+            .filter(|(_, (slot, _))| slot.reply_length > 0)
+        {
+            let reply = [IoSlice::new(
+                bytes.get(..slot.reply_length).unwrap_or_default(),
+            )];
+            replies.push((index, slot.source.as_any(), reply));
+        }
+        let mut controls: ArrayVec<_, BATCH_SIZE> = replies
+            .iter()
+            .map(|_| SendAncillaryBuffer::default())
+            .collect();
+        let parts = replies.iter().zip(&mut controls);
+        let headers = parts
+            .map(|((_, target, reply), control)| MMsgHdr::new_with_addr(target, reply, control));
+        let (mut headers, mut done) = (headers.collect::<ArrayVec<_, BATCH_SIZE>>(), 0);
+        while let Some(unsent @ [_, ..]) = headers.get_mut(done..) {
+            // The call stops at a datagram that the kernel rejects, and fails if that is the first.
+            if let Ok(sent @ 1..) =
+                rustix::net::sendmmsg(socket.socket(), unsent, SendFlags::empty())
+            {
+                done += sent;
+            } else {
+                rejected.extend(replies.get(done).map(|(index, ..)| *index));
+                done += 1;
+            }
+        }
+    }
+    for index in &rejected {
+        batch.slots_mut()[*index].reply_length = 0;
+    }
+    rejected.len() as u64
 }
 
 /// The slots sent by one `sendmmsg` call.

@@ -14,6 +14,7 @@ pub(crate) mod load_shed;
 #[cfg(target_os = "linux")]
 pub(crate) mod mmsg;
 pub(crate) mod portable;
+mod priority;
 
 use std::io;
 use std::os::fd::AsFd;
@@ -28,6 +29,7 @@ use herald_base::clock;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
+use self::priority::{Load, PriorityPolicy, ThreadPriority};
 use super::config::Config;
 use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
 use super::rate_limit::ResponseLimiter;
@@ -58,6 +60,8 @@ pub(crate) struct Worker<H> {
     pub(crate) limiter: Arc<ResponseLimiter>,
     /// The engine's metrics.
     pub(crate) metrics: Arc<DnsMetrics>,
+    /// The runtime on which the rest of the agent runs.
+    pub(crate) runtime: tokio::runtime::RuntimeMetrics,
     /// Set when the worker should stop.
     pub(crate) stop: Arc<AtomicBool>,
 }
@@ -91,11 +95,6 @@ struct WorkerLoop<'a, H> {
 impl<H: Handler> Worker<H> {
     /// Answers queries until stopped, then drains the queued ones for at most [`POLL_TIMEOUT`].
     pub(crate) fn run(self, config: &Config) {
-        // Only Linux has per-thread priorities.
-        #[cfg(target_os = "linux")]
-        if let Err(error) = rustix::process::nice(-i32::from(config.worker_priority)) {
-            tracing::debug!(%error, "cannot raise the priority of a DNS worker");
-        }
         #[cfg(target_os = "linux")]
         if config.batching {
             return self.serve(config, self::mmsg::MmsgSocket::new);
@@ -131,7 +130,23 @@ impl<H: Handler> Worker<H> {
         } else {
             Wait::No
         };
+        let load = |at| Load {
+            at,
+            queries: shard.received.get(),
+            agent_busy: (0..self.runtime.num_workers())
+                .map(|it| self.runtime.worker_total_busy_duration(it))
+                .sum(),
+        };
+        let priority = ThreadPriority::raise(config.worker_priority);
+        let mut policy = PriorityPolicy::new(load(clock::monotonic()));
         while !self.stop.load(Ordering::Relaxed) {
+            if let Some(priority) = &priority
+                && let Some(now) = Some(clock::monotonic()).filter(|now| policy.is_due(*now))
+                && let Some(raise) =
+                    policy.update(load(now), entries.iter().any(|it| it.shedder.is_standing()))
+            {
+                priority.set(raise);
+            }
             let mut is_idle = true;
             for entry in &mut entries {
                 is_idle &= worker.poll_socket(entry, &mut batch, wait_mode) == 0;
@@ -264,6 +279,10 @@ impl<H: Handler> WorkerLoop<'_, H> {
             source: slot.source,
         };
         let action = self.handler.handle(&received, buffer);
+        let action = self
+            .slow_path
+            .sources()
+            .skip_if_cached(action, &received, buffer);
         self.shard
             .record_query(self.handler.summary(), ShardCounter::add);
         match action {

@@ -1,0 +1,30 @@
+//! Compiles the tc program, if the feature `bpf` is enabled.
+
+use std::env::{var, var_os};
+use std::path::Path;
+use std::process::Command;
+
+fn main() {
+    println!("cargo::rerun-if-changed=src/answer.bpf.c");
+    println!("cargo::rerun-if-env-changed=CLANG");
+    if var_os("CARGO_FEATURE_BPF").is_none() {
+        return;
+    }
+    let is_big_endian = var("CARGO_CFG_TARGET_ENDIAN").is_ok_and(|it| it == "big");
+    let object = Path::new(&var_os("OUT_DIR").expect("cargo sets this")).join("answer.o");
+    let status = Command::new(var_os("CLANG").unwrap_or_else(|| "clang".into()))
+        .args(["-target", if is_big_endian { "bpfeb" } else { "bpfel" }])
+        .args([
+            "-O2",
+            "-Wall",
+            "-Werror",
+            "-ffreestanding",
+            "-c",
+            "src/answer.bpf.c",
+            "-o",
+        ])
+        .arg(object)
+        .status()
+        .expect("the feature kernel needs clang: install it, or name it in CLANG");
+    assert!(status.success(), "clang cannot compile the tc program");
+}

@@ -1,0 +1,68 @@
+//! Answers frequently used DNS names in the Linux kernel, before the queries reach a socket.
+//!
+//! A tc program (`answer.bpf.c`) counts the questions that arrive on an interface, and answers those
+//! that it finds in a table. Four times a second, a thread takes the counts, has a DNS `Responder`
+//! answer the frequent questions in several orders, and puts these answers into the table.
+//!
+//! The program needs the Cargo feature `bpf`, Linux 6.6, `CAP_BPF` and `CAP_NET_ADMIN`.
+//!
+//! # Invariants
+//!
+//! - An answer leaves the table before the socket would answer with a change of its name or of the
+//!   settings.
+//! - An answer expires within a second, so a frozen agent stops answering. The program is detached
+//!   when the process ends, however it ends.
+//! - A packet that is not answered continues unchanged.
+
+#[cfg(feature = "bpf")]
+mod maps;
+#[cfg(feature = "bpf")]
+mod table;
+
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns::{Handle, Sources};
+
+/// Why the kernel does not answer. Nothing is attached, and the sockets answer as usual.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The program was not compiled.
+    #[error("this binary was built without the Cargo feature `kernel`")]
+    NotBuilt,
+    /// The kernel did not accept the program.
+    #[error("cannot load the program, which needs Linux 6.6, CAP_BPF and CAP_NET_ADMIN: {0}")]
+    Load(String),
+    /// The program cannot run on this interface, for this reason.
+    #[error("cannot attach the program to {0}: {1}")]
+    Attach(String, String),
+    /// The thread cannot be spawned.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+}
+
+/// Has the kernel answer on `interfaces` for the DNS server `dns`, from its `sources`, until `tasks`
+/// stop. Does nothing without interfaces. If it is not possible, logs why.
+pub fn start(
+    interfaces: &[String],
+    dns: &Handle,
+    sources: Sources,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) {
+    if interfaces.is_empty() {
+        return;
+    }
+    #[cfg(feature = "bpf")]
+    let started = table::start(interfaces, dns, sources, metrics, tasks);
+    #[cfg(not(feature = "bpf"))]
+    let started = Err::<(), _>((StartError::NotBuilt, dns, sources, metrics, tasks).0);
+    match started {
+        Ok(()) => tracing::info!(
+            "the kernel answers frequent DNS queries on {}",
+            interfaces.join(", ")
+        ),
+        Err(error) => tracing::warn!(
+            "dns_config.kernel_interfaces has no effect, and the sockets answer all queries: {error}"
+        ),
+    }
+}

@@ -1,0 +1,236 @@
+//! Loads the tc program, and encodes the keys and values of its maps. `answer.bpf.c` has the same
+//! layouts.
+
+use std::error::Error;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use aya::Ebpf;
+use aya::maps::{HashMap, MapData, PerCpuArray};
+use aya::programs::tc::TcAttachOptions;
+use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
+use nix::ifaddrs::getifaddrs;
+use nix::libc::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
+
+use crate::StartError;
+
+/// The number of answers to each question, of which the program picks one at random.
+pub(crate) const ORDERS: usize = 16;
+/// Every client accepts an answer of this size.
+pub(crate) const MAX_ANSWER_BYTES: usize = 512;
+/// The query types that are answered: A, AAAA and SRV.
+pub(crate) const QUERY_TYPES: [u16; 3] = [1, 28, 33];
+
+const MAX_NAME_BYTES: usize = 120;
+const HEADER_BYTES: usize = 12;
+const LENGTHS_OFFSET: usize = 16;
+const MESSAGES_OFFSET: usize = LENGTHS_OFFSET + 2 * ORDERS;
+
+/// `struct question`.
+pub(crate) type Question = [u8; MAX_NAME_BYTES + 8];
+/// `struct answers`.
+pub(crate) type Answers = [u8; MESSAGES_OFFSET + ORDERS * MAX_ANSWER_BYTES];
+/// `struct listener`.
+pub(crate) type Listener = [u8; 20];
+
+/// The attached program, which is detached when this is dropped, and its maps.
+pub(crate) struct Program {
+    pub(crate) attached: Ebpf,
+    pub(crate) answers: HashMap<MapData, Question, Answers>,
+    pub(crate) demand: HashMap<MapData, Question, u32>,
+    pub(crate) listeners: HashMap<MapData, Listener, u32>,
+    /// The number of answers sent, by position in [`QUERY_TYPES`].
+    pub(crate) answered: PerCpuArray<MapData, u64>,
+}
+
+impl Program {
+    /// Loads the program and attaches it to `interfaces`.
+    pub(crate) fn attach(interfaces: &[String]) -> Result<Self, StartError> {
+        let load = || -> Result<Self, Box<dyn Error>> {
+            let mut ebpf = Ebpf::load(aya::include_bytes_aligned!(concat!(
+                env!("OUT_DIR"),
+                "/answer.o"
+            )))?;
+            classifier(&mut ebpf).load()?;
+            let mut map = |name| ebpf.take_map(name).expect("the program has this map");
+            Ok(Self {
+                answers: map("answers").try_into()?,
+                demand: map("demand").try_into()?,
+                listeners: map("listeners").try_into()?,
+                answered: map("answered").try_into()?,
+                attached: ebpf,
+            })
+        };
+        let mut program = load().map_err(|error| StartError::Load(describe(&*error)))?;
+        for name in interfaces {
+            let failed = |reason| StartError::Attach(name.clone(), reason);
+            let mut named = getifaddrs()
+                .into_iter()
+                .flatten()
+                .filter(|it| it.interface_name == *name);
+            match named.find_map(|it| Some(it.address?.as_link_addr()?.hatype())) {
+                Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => {}
+                Some(_) => return Err(failed("it is neither Ethernet nor loopback".to_owned())),
+                None => return Err(failed("there is no such interface".to_owned())),
+            }
+            // Unlike the older tc filters, a tcx link ends with its process.
+            let options = TcAttachOptions::TcxOrder(LinkOrder::last());
+            let attached = classifier(&mut program.attached).attach_with_options(
+                name,
+                TcAttachType::Ingress,
+                options,
+            );
+            attached
+                .map_err(|error| failed(format!("{}; this needs Linux 6.6", describe(&error))))?;
+        }
+        Ok(program)
+    }
+}
+
+fn classifier(ebpf: &mut Ebpf) -> &mut SchedClassifier {
+    let program = ebpf.program_mut("answer").and_then(|it| it.try_into().ok());
+    program.expect("the object has this classifier")
+}
+
+/// Returns the root cause of `error`, with the verifier's objection if there is one.
+fn describe(mut error: &dyn Error) -> String {
+    let text = error.to_string();
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    // The verifier's log ends with its objection, and then with statistics.
+    match text
+        .split_once("\nverification time")
+        .and_then(|(log, _)| log.lines().last())
+    {
+        Some(objection) => format!("{error}: {objection}"),
+        None => error.to_string(),
+    }
+}
+
+/// Returns the keys for the DNS server at `addresses`. A wildcard stands for the host's own addresses,
+/// since a packet on its way to another host must not be answered.
+pub(crate) fn listeners(addresses: &[SocketAddr]) -> Vec<Listener> {
+    let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
+    let mut keys = Vec::new();
+    for address in addresses {
+        let mut ips = vec![address.ip()];
+        if address.ip().is_unspecified() {
+            let own = getifaddrs()
+                .into_iter()
+                .flatten()
+                .filter_map(|it| it.address);
+            let own = own.filter_map(|it| {
+                it.as_sockaddr_in()
+                    .map(|it| IpAddr::from(it.ip()))
+                    .or_else(|| Some(it.as_sockaddr_in6()?.ip().into()))
+            });
+            // `::` covers IPv4 too, unless that has an address of its own.
+            ips = own
+                .filter(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4)
+                .collect();
+        }
+        for ip in ips {
+            let mapped = match ip {
+                IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+                IpAddr::V6(ip) => ip,
+            };
+            // A loopback address is not reachable through other interfaces.
+            for is_via_loopback in u16::from(ip.is_loopback())..=1 {
+                let parts = [
+                    &mapped.octets()[..],
+                    &address.port().to_be_bytes(),
+                    &is_via_loopback.to_ne_bytes(),
+                ];
+                keys.push(parts.concat().try_into().expect("the parts fill a key"));
+            }
+        }
+    }
+    keys
+}
+
+/// A query that stands for all those with the same [`Question`].
+pub(crate) struct Query {
+    pub(crate) message: Vec<u8>,
+    question_end: usize,
+    /// The position of its type in [`QUERY_TYPES`].
+    type_index: u32,
+}
+
+impl Query {
+    /// Builds the query, unless `question` is malformed or of another type.
+    pub(crate) fn new(question: &Question) -> Option<Self> {
+        let (
+            name,
+            &[
+                type0,
+                type1,
+                class0,
+                class1,
+                flags0,
+                flags1,
+                has_edns,
+                edns_flags,
+            ],
+        ) = question.split_last_chunk()?;
+        let mut name_end = 0;
+        while let length @ 1..=63 = *name.get(name_end)? {
+            name_end += 1 + usize::from(length);
+        }
+        // The program takes the first zero byte for the end of the name.
+        name.iter()
+            .position(|byte| *byte == 0)
+            .filter(|at| *at == name_end)?;
+        let type_index = (0..)
+            .zip(QUERY_TYPES)
+            .find(|(_, it)| it.to_be_bytes() == [type0, type1])?
+            .0;
+        let header = [0, 0, flags0, flags1, 0, 1, 0, 0, 0, 0, 0, has_edns];
+        let mut message = [
+            &header[..],
+            // No other name in the answer to such a question points into it, so that none takes on the
+            // spelling of a client.
+            &name[..=name_end].to_ascii_uppercase(),
+            &[type0, type1, class0, class1],
+        ]
+        .concat();
+        let question_end = message.len();
+        if has_edns == 1 {
+            // The largest size, so that only an answer from which nothing was omitted fits the table.
+            message.extend([0, 0, 41, 0xff, 0xff, 0, 0, edns_flags, 0, 0, 0]);
+        }
+        Some(Self {
+            message,
+            question_end,
+            type_index,
+        })
+    }
+
+    /// Returns a value without messages that expires at `expires_at` on the boot clock.
+    pub(crate) fn empty_answers(&self, expires_at: Duration) -> Answers {
+        let mut answers = [0; _];
+        answers[..8].copy_from_slice(
+            &u64::try_from(expires_at.as_nanos())
+                .unwrap_or(0)
+                .to_ne_bytes(),
+        );
+        answers[8..12].copy_from_slice(&self.type_index.to_ne_bytes());
+        answers
+    }
+
+    /// Stores `message` as the answer with the number `order`. Returns `None` if it is too long.
+    pub(crate) fn set_answer(
+        &self,
+        answers: &mut Answers,
+        order: usize,
+        message: &[u8],
+    ) -> Option<()> {
+        let stored = answers[MESSAGES_OFFSET + order * MAX_ANSWER_BYTES..][..MAX_ANSWER_BYTES]
+            .get_mut(..message.len())?;
+        stored.copy_from_slice(message);
+        stored.get_mut(HEADER_BYTES..self.question_end)?.fill(0);
+        let length = u16::try_from(message.len()).ok()?;
+        answers[LENGTHS_OFFSET + 2 * order..][..2].copy_from_slice(&length.to_ne_bytes());
+        Some(())
+    }
+}

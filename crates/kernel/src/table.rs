@@ -1,0 +1,252 @@
+//! Keeps the kernel's table filled with the current answers to the frequent questions.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aya::maps::{self, MapData, PerCpuArray};
+use nix::time::ClockId;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_base::metrics::{Metrics, metrics, set_count};
+use herald_base::task::Tasks;
+use herald_dns::answer::precompute::Dependencies;
+use herald_dns::{Handle, Responder, Sources};
+use herald_store::catalog::index::AnswerCopies;
+
+use crate::StartError;
+use crate::maps::{Answers, Listener, ORDERS, Program, QUERY_TYPES, Query, Question, listeners};
+
+/// The interval at which the answers are renewed, in new orders.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the kernel uses an answer that is not renewed.
+const LIFETIME: Duration = Duration::from_millis(900);
+/// Queries per interval from which a question is answered in the kernel. Rarer ones are not worth the
+/// renewals.
+const MIN_QUERIES: u32 = 4;
+/// Intervals without a query after which a question is dropped.
+const MAX_IDLE_INTERVALS: u32 = 8;
+
+metrics! {
+    struct KernelMetrics {
+        answers: Counter = "dns_kernel_answers", "Queries that the kernel has answered; dns_queries includes them";
+        questions: Gauge = "dns_kernel_questions", "Questions that the kernel can answer";
+    }
+}
+
+/// The kernel's table of answers. The lock is held from computing an answer until it is stored, and
+/// during every change of what answers are computed from.
+struct Table(Mutex<Entries>);
+
+struct Entries {
+    answers: maps::HashMap<MapData, Question, Answers>,
+    dependencies: HashMap<Question, Dependencies>,
+    /// The reverse of `dependencies`.
+    by_name: HashMap<Box<[u8]>, HashSet<Question>>,
+}
+
+/// The thread that renews the table.
+struct Refresher {
+    table: Arc<Table>,
+    responder: Responder,
+    buffer: Vec<u8>,
+    dns: Handle,
+    demand: maps::HashMap<MapData, Question, u32>,
+    listeners: maps::HashMap<MapData, Listener, u32>,
+    answered: PerCpuArray<MapData, u64>,
+    /// The answers of each query type that the metrics have counted.
+    counted: [u64; QUERY_TYPES.len()],
+    /// The frequent questions, each with the intervals since it was last asked.
+    frequent: HashMap<Question, u32>,
+    metrics: KernelMetrics,
+}
+
+pub(crate) fn start(
+    interfaces: &[String],
+    dns: &Handle,
+    sources: Sources,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<(), StartError> {
+    let program = Program::attach(interfaces)?;
+    let entries = Entries {
+        answers: program.answers,
+        dependencies: HashMap::new(),
+        by_name: HashMap::new(),
+    };
+    let table = Arc::new(Table(Mutex::new(entries)));
+    for copies in [&sources.catalog.dns().copies, &sources.freshness.copies] {
+        copies.get_or_init(|| Arc::<Table>::clone(&table));
+    }
+    let mut refresher = Refresher {
+        table,
+        // The socket reports partial answers when it sends them.
+        responder: Responder::new(Sources {
+            partial_answer_log: None,
+            ..sources
+        }),
+        buffer: vec![0; u16::MAX.into()],
+        dns: dns.clone(),
+        demand: program.demand,
+        listeners: program.listeners,
+        answered: program.answered,
+        counted: [0; _],
+        frequent: HashMap::new(),
+        metrics: KernelMetrics::new(metrics),
+    };
+    let (attached, stopping) = (program.attached, tasks.stopping());
+    Ok(tasks.spawn_thread("dns-kernel", move || {
+        // The program sees no query before its listeners are set. So the first answer is computed an
+        // interval later, when a change that began without knowing of this table has ended.
+        while !stopping.is_cancelled() {
+            refresher.refresh();
+            std::thread::sleep(REFRESH_INTERVAL);
+        }
+        drop(attached);
+    })?)
+}
+
+impl Refresher {
+    fn refresh(&mut self) {
+        self.take_demand();
+        let table = Arc::clone(&self.table);
+        let questions = self.frequent.keys().copied().collect::<Vec<_>>();
+        for question in questions {
+            // Lock for one question at a time, so that a write waits for microseconds.
+            let mut entries = table.0.lock();
+            if self.store(&question, &mut entries).is_none() {
+                entries.remove(&question);
+                self.frequent.remove(&question);
+            }
+        }
+        self.update_listeners();
+        self.update_metrics();
+    }
+
+    /// Updates the frequent questions from the kernel's counts, and resets those.
+    fn take_demand(&mut self) {
+        self.frequent.values_mut().for_each(|idle| *idle += 1);
+        // Changing the map restarts an iteration, so read it first.
+        for (question, count) in self.demand.iter().map_while(Result::ok).collect::<Vec<_>>() {
+            if count >= MIN_QUERIES || (count > 0 && self.frequent.contains_key(&question)) {
+                self.frequent.insert(question, 0);
+            }
+            // A frequent question keeps its place, even if a flood of random names fills the map.
+            drop(if self.frequent.contains_key(&question) {
+                self.demand.insert(question, 0, 0)
+            } else {
+                self.demand.remove(&question)
+            });
+        }
+    }
+
+    /// Computes and stores the answers to `question`. Returns `None` if the socket should answer it.
+    fn store(&mut self, question: &Question, entries: &mut Entries) -> Option<()> {
+        let query =
+            Query::new(question).filter(|_| self.frequent[question] < MAX_IDLE_INTERVALS)?;
+        // This clock also advances while the machine is suspended.
+        let now = Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
+        let (mut answers, mut names) = (query.empty_answers(now + LIFETIME), Dependencies::new());
+        for order in 0..ORDERS {
+            self.buffer[..query.message.len()].copy_from_slice(&query.message);
+            let (length, used) =
+                self.responder
+                    .precompute(&mut self.buffer, query.message.len(), LIFETIME)?;
+            query.set_answer(&mut answers, order, &self.buffer[..length])?;
+            names.extend(used);
+        }
+        names.sort_unstable();
+        names.dedup();
+        // This fails if the table is full.
+        entries.answers.insert(question, answers, 0).ok()?;
+        entries.set_dependencies(question, names);
+        Some(())
+    }
+
+    fn update_listeners(&mut self) {
+        let wanted = listeners(self.dns.addresses());
+        let known: Vec<_> = self.listeners.keys().map_while(Result::ok).collect();
+        for gone in known.iter().filter(|it| !wanted.contains(it)) {
+            drop(self.listeners.remove(gone));
+        }
+        // The queries to an address for which there is no space go to the socket.
+        for new in wanted.iter().filter(|it| !known.contains(it)) {
+            drop(self.listeners.insert(new, 0, 0));
+        }
+    }
+
+    fn update_metrics(&mut self) {
+        for ((per_cpu, counted), query_type) in
+            self.answered.iter().zip(&mut self.counted).zip(QUERY_TYPES)
+        {
+            let total = per_cpu.map_or(*counted, |it| it.iter().sum());
+            let added = total - std::mem::replace(counted, total);
+            self.dns.record_kernel_answers(query_type, added);
+            self.metrics.answers.inc_by(added);
+        }
+        set_count(&self.metrics.questions, self.frequent.len());
+    }
+}
+
+impl Entries {
+    fn remove(&mut self, question: &Question) {
+        if self.dependencies.contains_key(question) {
+            if let Err(error) = self.answers.remove(question) {
+                tracing::error!(
+                    "cannot remove a DNS answer from the kernel, where it expires within a second: {error}"
+                );
+            }
+            self.set_dependencies(question, Dependencies::new());
+        }
+    }
+
+    /// Records the names that `question` depends on. Without names, it is forgotten.
+    fn set_dependencies(&mut self, question: &Question, names: Dependencies) {
+        for name in self.dependencies.remove(question).unwrap_or_default() {
+            if self
+                .by_name
+                .get_mut(&name)
+                .is_some_and(|it| it.remove(question) && it.is_empty())
+            {
+                self.by_name.remove(&name);
+            }
+        }
+        for name in &names {
+            self.by_name
+                .entry(name.clone())
+                .or_default()
+                .insert(*question);
+        }
+        if !names.is_empty() {
+            self.dependencies.insert(*question, names);
+        }
+    }
+}
+
+impl AnswerCopies for Table {
+    fn invalidate(&self, names: Option<&[Box<[u8]>]>, change: Box<dyn FnOnce() + '_>) {
+        let mut entries = self.0.lock();
+        let outdated: Vec<Question> = match names {
+            Some(names) => names
+                .iter()
+                .filter_map(|it| entries.by_name.get(it))
+                .flatten()
+                .copied()
+                .collect(),
+            None => entries.dependencies.keys().copied().collect(),
+        };
+        for question in &outdated {
+            entries.remove(question);
+        }
+        change();
+    }
+}
+
+impl fmt::Debug for Table {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Table { .. }")
+    }
+}
