@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use http_body_util::{BodyExt, Full};
-use hyper::body::Bytes;
-use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -25,6 +25,8 @@ const BLOCKING_TIMEOUT: Duration = Duration::from_secs(640);
 pub(crate) struct Connection {
     address: SocketAddr,
     sender: SendRequest<Full<Bytes>>,
+    /// Further headers for every request.
+    pub(crate) headers: Vec<(&'static str, String)>,
     /// Drives the socket, and closes it when dropped.
     _driver: JoinSet<()>,
 }
@@ -34,19 +36,28 @@ impl Connection {
         let stream = TcpStream::connect(address).await;
         let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+        // With hyper's default, a thousand connections would take 400 MB, and longer than the server.
+        let handshake = Builder::new()
+            .max_buf_size(32 << 10)
+            .handshake(TokioIo::new(stream));
+        let (sender, connection) = handshake.await?;
         let mut driver = JoinSet::new();
         // An error here also fails the request in flight, which reports it.
         driver.spawn(async move { drop(connection.await) });
         Ok(Self {
             address,
             sender,
+            headers: Vec::new(),
             _driver: driver,
         })
     }
 
     pub(crate) async fn reconnect(&mut self) -> Result<()> {
-        *self = Self::open(self.address).await?;
+        let headers = std::mem::take(&mut self.headers);
+        *self = Self {
+            headers,
+            ..Self::open(self.address).await?
+        };
         Ok(())
     }
 
@@ -64,9 +75,24 @@ impl Connection {
         self.send(Method::GET, path, String::new(), TIMEOUT).await
     }
 
-    pub(crate) async fn blocking_query(&mut self, path: &str) -> Result<Response<Bytes>> {
-        self.send(Method::GET, path, String::new(), BLOCKING_TIMEOUT)
-            .await
+    /// Reads `path`, which may be a blocking query, without keeping the body. Returns the
+    /// `X-Consul-Index` and the length of the body.
+    pub(crate) async fn skim(&mut self, path: &str) -> Result<(u64, usize)> {
+        let count = async |mut body: Incoming| {
+            let mut length = 0;
+            while let Some(frame) = body.frame().await {
+                length += frame?.data_ref().map_or(0, Bytes::len);
+            }
+            Ok(length)
+        };
+        let response = self
+            .exchange(Method::GET, path, String::new(), BLOCKING_TIMEOUT, count)
+            .await?;
+        let index = response
+            .headers()
+            .get("X-Consul-Index")
+            .context("no index")?;
+        Ok((index.to_str()?.parse()?, *response.body()))
     }
 
     async fn send(
@@ -76,7 +102,23 @@ impl Connection {
         body: String,
         timeout: Duration,
     ) -> Result<Response<Bytes>> {
-        let request = Request::builder()
+        let collect = async |body: Incoming| Ok(body.collect().await?.to_bytes());
+        self.exchange(method, path, body, timeout, collect).await
+    }
+
+    async fn exchange<T>(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: String,
+        timeout: Duration,
+        read_body: impl AsyncFnOnce(Incoming) -> Result<T>,
+    ) -> Result<Response<T>> {
+        let mut builder = Request::builder();
+        for (name, value) in &self.headers {
+            builder = builder.header(*name, value);
+        }
+        let request = builder
             .method(&method)
             .uri(path)
             .header("Host", self.address.to_string())
@@ -85,13 +127,11 @@ impl Connection {
         let exchange = async {
             self.sender.ready().await?;
             let (head, body) = self.sender.send_request(request).await?.into_parts();
-            let (status, body) = (head.status, body.collect().await?.to_bytes());
-            ensure!(
-                status == 200,
-                "{status}: {}",
-                String::from_utf8_lossy(&body)
-            );
-            Ok(Response::from_parts(head, body))
+            if head.status != 200 {
+                let text = body.collect().await?.to_bytes();
+                bail!("{}: {}", head.status, String::from_utf8_lossy(&text));
+            }
+            Ok(Response::from_parts(head, read_body(body).await?))
         };
         // `scaled` multiplies the timeout by the environment variable `HERALD_TIME_SCALE`.
         let result = tokio::time::timeout(scaled(timeout), exchange).await;

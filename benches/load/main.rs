@@ -65,6 +65,10 @@ struct Cli {
 enum Command {
     /// The main results of several measurements from one run, as shown in the README
     Summary(cluster::summary::Options),
+    /// CPU per read, write and DNS answer, and the size, compared with Consul, etcd, Knot, NSD and Unbound
+    Speed(cluster::speed::Options),
+    /// Errors, memory and DNS latency under 10,000 blocking queries on a large service that keeps changing
+    Readers(cluster::speed::readers::Options),
     /// CPU per DNS query, compared with Knot, NSD, Consul and an echo server
     Peers(dns::peers::Options),
     /// CPU per DNS query in small and large catalogs
@@ -126,7 +130,7 @@ fn main() -> Result<()> {
         Some(Command::Serve(options)) => dns::engine::serve(&options),
         Some(command) => {
             if matches!(&command, Command::Deaths(options) if options.filters_packets())
-                || matches!(command, Command::Summary(_))
+                || matches!(command, Command::Summary(_) | Command::Speed(_))
             {
                 cluster::deaths::enter_network_namespace(cli.in_namespace)?;
             }
@@ -152,6 +156,8 @@ fn main() -> Result<()> {
 async fn measure(bench: &Bench, command: Command) -> Result<()> {
     match command {
         Command::Summary(options) => cluster::summary::run(bench, &options).await,
+        Command::Speed(options) => cluster::speed::run(bench, &options).await,
+        Command::Readers(options) => cluster::speed::readers::run(bench, &options).await,
         Command::Peers(options) => dns::peers::run(bench, &options).await,
         Command::Growth(options) => dns::growth::run(bench, &options).await,
         Command::Instructions(options) => dns::instructions::run(bench, &options).await,

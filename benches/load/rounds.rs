@@ -1,10 +1,20 @@
 //! Runs the rounds of a comparison. The speed of a machine drifts over time, so every program
 //! finishes one round before any program starts the next.
 
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
 use anyhow::Result;
 use futures_util::future::try_join_all;
 
 use crate::stats::Samples;
+
+/// How often and for how long each subject is measured.
+#[derive(Clone, Copy)]
+pub(crate) struct Rounds {
+    pub(crate) count: usize,
+    pub(crate) time: Duration,
+}
 
 /// Measures the subjects (the programs or clusters being compared) one after another, and repeats
 /// that `rounds` times. `measure` receives the subject and the round number, starting at 0. Returns
@@ -45,7 +55,7 @@ pub(crate) async fn side_by_side<S, T>(
 }
 
 fn report_progress(round: usize, rounds: usize) {
-    if rounds > 1 {
+    if rounds > 1 && std::io::stderr().is_terminal() {
         eprintln!("round {} of {rounds}", round + 1);
     }
 }

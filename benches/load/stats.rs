@@ -20,6 +20,15 @@ impl Latencies {
         self.0.len()
     }
 
+    /// Returns a quantile in milliseconds, or NaN without latencies.
+    pub(crate) fn quantile(&self, quantile: f64) -> f64 {
+        let Some(last) = self.0.len().checked_sub(1) else {
+            return f64::NAN;
+        };
+        let rank = (last as f64 * quantile).round() as usize;
+        f64::from(*self.0.clone().select_nth_unstable(rank).1) / 1e3
+    }
+
     pub(crate) fn count_above(&self, limit: Duration) -> usize {
         let is_above = |micros: &&u32| u128::from(**micros) > limit.as_micros();
         self.0.iter().filter(is_above).count()
@@ -29,14 +38,10 @@ impl Latencies {
 /// Shows p50, p99 and the maximum.
 impl fmt::Display for Latencies {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(last) = self.0.len().checked_sub(1) else {
+        if self.0.is_empty() {
             return formatter.write_str("none");
-        };
-        let mut micros = self.0.clone();
-        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| {
-            let rank = (last as f64 * quantile).round() as usize;
-            f64::from(*micros.select_nth_unstable(rank).1) / 1e3
-        });
+        }
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|it| self.quantile(it));
         write!(formatter, "{p50:.3}, {p99:.3}, {max:.1} ms")
     }
 }

@@ -97,11 +97,15 @@ impl Table {
         self.row(format!("{title}: p50, p99, max"), cells)
     }
 
-    pub(crate) fn print(self) {
+    pub(crate) fn print(&self) {
         let has_ratios = self.rows.iter().any(|row| !row.ratios.is_empty());
         let has_targets = self.rows.iter().any(|row| !row.target.is_empty());
+        let empty = String::new();
         let print_row = |row: &Row| {
-            let cells = [&row.title].into_iter().chain(&row.cells);
+            // The last programs may not have been measured for this row.
+            let missing =
+                std::iter::repeat_n(&empty, self.columns.len().saturating_sub(row.cells.len()));
+            let cells = [&row.title].into_iter().chain(&row.cells).chain(missing);
             let cells = cells.chain(has_ratios.then_some(&row.ratios));
             let mut cells = cells
                 .map(String::as_str)
@@ -112,9 +116,9 @@ impl Table {
             1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_targets);
         println!();
         print_row(&Row {
-            title: self.title,
+            title: self.title.clone(),
             ratios: format!("{} / {}", self.columns[0], self.columns[1..].join(", ")),
-            cells: self.columns,
+            cells: self.columns.clone(),
             target: "target",
         });
         println!("|{}", "---|".repeat(column_count));

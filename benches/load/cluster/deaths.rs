@@ -105,8 +105,10 @@ pub(crate) fn enter_network_namespace(in_namespace: bool) -> Result<()> {
         return output(&["ip", "link", "set", "lo", "up"]).map(drop);
     }
     let mut unshare = Command::new("unshare");
+    // A user namespace would take from root the rights to raise priorities and to load BPF programs.
     unshare
-        .args(["--net", "--map-root-user"])
+        .args((!nix::unistd::geteuid().is_root()).then_some("--map-root-user"))
+        .arg("--net")
         .arg(std::env::current_exe()?);
     unshare
         .args(std::env::args_os().skip(1))

@@ -10,6 +10,7 @@ pub(crate) mod keys;
 pub(crate) mod kills;
 pub(crate) mod registrations;
 pub(crate) mod restart;
+pub(crate) mod speed;
 pub(crate) mod storm;
 pub(crate) mod summary;
 pub(crate) mod tokens;

@@ -24,7 +24,7 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::{CONVERGENCE, retry, seconds};
 
-const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }
+pub(super) const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }
     key_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
 const DENY_SOME: &str =
     r#"service_prefix "x" { policy = "deny" } node_prefix "x" { policy = "deny" }"#;
@@ -50,16 +50,7 @@ pub(crate) struct Options {
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     // A smoke run does not wait for Consul's client agents to forget a token.
     let ttl = full_or_smoke("30s", "1s");
-    // Requests without a token, such as those that set the agents up, use the management token.
-    let acl = format!(
-        r#"-hcl=acl {{ enabled = true default_policy = "deny" token_ttl = "{ttl}"
-            tokens {{ master = "root" default = "root" }} }}"#
-    );
-    let with_tokens = |name, program: &Program| Program {
-        name,
-        flags: vec![acl.clone()],
-        ..program.clone()
-    };
+    let with_tokens = |name, program| with_acls(name, program, ttl);
     let mut programs = vec![
         with_tokens("tokens", &bench.herald),
         Program {
@@ -73,8 +64,22 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     requests(bench, &programs, options).await
 }
 
+/// Returns `program` with ACLs enabled. Client agents cache a token for `ttl`.
+pub(super) fn with_acls(name: &'static str, program: &Program, ttl: &str) -> Program {
+    // Requests without a token, such as those that set the agents up, use the management token.
+    let acl = format!(
+        r#"-hcl=acl {{ enabled = true default_policy = "deny" token_ttl = "{ttl}"
+            tokens {{ master = "root" default = "root" }} }}"#
+    );
+    Program {
+        name,
+        flags: vec![acl],
+        ..program.clone()
+    }
+}
+
 /// Returns the accessor ID or the secret of token `number`.
-fn token_id(number: usize, is_accessor: bool) -> String {
+pub(super) fn token_id(number: usize, is_accessor: bool) -> String {
     format!(
         "{number:08x}-0000-4000-800{}-000000000000",
         u8::from(is_accessor)
@@ -82,7 +87,11 @@ fn token_id(number: usize, is_accessor: bool) -> String {
 }
 
 /// Creates the policy `p{number}`, and ten tokens for it from `10 * number` on.
-async fn create_tokens(connection: &mut Connection, number: usize, rules: &str) -> Result<()> {
+pub(super) async fn create_tokens(
+    connection: &mut Connection,
+    number: usize,
+    rules: &str,
+) -> Result<()> {
     let name = format!("p{number}");
     let rules = format!(
         r#"{rules} key_prefix "{name}/" {{ policy = "write" }} service "{name}" {{ policy = "write" }}"#

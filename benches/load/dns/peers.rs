@@ -7,7 +7,7 @@
 //! - Consul.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -28,17 +28,20 @@ use crate::stats::Samples;
 use crate::table::Table;
 use crate::time::seconds;
 
-/// A zone file with the records that herald serves in [`Mode::Single`].
+/// A zone file with the records that herald serves in [`Mode::Single`], and one that can be cached.
 const ZONE: &str = "\
-$ORIGIN consul.
 $TTL 0
 @           SOA ns hostmaster 1 3600 600 86400 0
 web.service SRV 1 1 8080 n1.node.dc1
 web.service A   10.0.0.1
 n1.node.dc1 A   10.0.0.1
+www   86400 A   192.0.2.1
 ";
 
-const KNOT_CONFIG: &str = "\
+pub(super) const KNOT: &[&str] = &["knotd", "-c"];
+pub(super) const NSD: &[&str] = &["nsd", "-d", "-c"];
+
+pub(super) const KNOT_CONFIG: &str = "\
 server:
     rundir: DIRECTORY
     listen: ADDRESS@8600
@@ -59,7 +62,7 @@ zone:
     journal-content: none
 ";
 
-const NSD_CONFIG: &str = r#"
+pub(super) const NSD_CONFIG: &str = r#"
 server:
     ip-address: ADDRESS@8600
     server-count: 1
@@ -129,8 +132,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let herald = Engine::start(bench, Mode::Single).await?;
     let identity = Engine::start(bench, Mode::Identity).await?;
     let echo = Engine::start(bench, Mode::Echo).await?;
-    let (knot_address, knot) = start_name_server(bench, &["knotd", "-c"], KNOT_CONFIG)?;
-    let (nsd_address, nsd) = start_name_server(bench, &["nsd", "-d", "-c"], NSD_CONFIG)?;
+    let start = |command, config| {
+        start_name_server(bench, bench.new_address(), taskset(bench), command, config)
+    };
+    let (knot_address, knot) = start(KNOT, KNOT_CONFIG)?;
+    let (nsd_address, nsd) = start(NSD, NSD_CONFIG)?;
     let consul = match consul {
         Some(program) => Some(start_agent(bench, program, options.consul_threads).await?),
         None => None,
@@ -173,19 +179,21 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Starts Knot or NSD on the core reserved for servers, and returns its DNS address and process.
+/// Starts a name server at `ip` under the command `wrapper`, and returns its DNS address and process.
 /// `ADDRESS` and `DIRECTORY` in `config` are placeholders.
-fn start_name_server(
+pub(super) fn start_name_server(
     bench: &Bench,
+    ip: Ipv4Addr,
+    wrapper: Vec<String>,
     command: &[&str],
     config: &str,
 ) -> Result<(SocketAddr, Daemon)> {
-    let (ip, directory) = (bench.new_address(), bench.new_directory()?);
+    let directory = bench.new_directory()?;
     let config = config.replace("ADDRESS", &ip.to_string());
     let config = config.replace("DIRECTORY", &directory.to_string_lossy());
     fs::write(directory.join("config"), config)?;
     fs::write(directory.join("consul.zone"), ZONE)?;
-    let mut arguments = taskset(bench);
+    let mut arguments = wrapper;
     arguments.extend(command.iter().map(ToString::to_string));
     arguments.push(directory.join("config").display().to_string());
     Ok(((ip, 8600).into(), Daemon::spawn(bench, arguments)?))
@@ -198,6 +206,15 @@ pub(crate) async fn start_agent(bench: &Bench, program: &Program, threads: usize
     launch
         .wrapper
         .extend(["env".to_owned(), format!("GOMAXPROCS={threads}")]);
+    start_with_web(bench, program, launch).await
+}
+
+/// Starts a single server, and registers one instance of `web`.
+pub(super) async fn start_with_web(
+    bench: &Bench,
+    program: &Program,
+    launch: Launch,
+) -> Result<Agent> {
     let agent = Agent::start_single(bench, program, launch).await?;
     let service = json!({"ID": "web", "Service": "web", "Port": 8080});
     let body = json!({"Node": "n1", "Address": "10.0.0.1", "Service": service});
@@ -243,7 +260,7 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
 }
 
 /// Returns the IDs of a process and its descendants. NSD answers queries in a grandchild process.
-fn process_tree(root: u32) -> Vec<u32> {
+pub(super) fn process_tree(root: u32) -> Vec<u32> {
     // pgrep fails if there are no children.
     let children = output(&["pgrep", "-P", &root.to_string()]).unwrap_or_default();
     let children = children.lines().filter_map(|line| line.parse().ok());

@@ -26,10 +26,10 @@ use crate::time::seconds;
 /// The size of the values that are stored before the measurement starts.
 const STORED_BYTES: usize = 100;
 /// The size of the values that the write load sends.
-const WRITTEN_BYTES: usize = 200;
+pub(super) const WRITTEN_BYTES: usize = 200;
 const CONNECTIONS: usize = 64;
 /// Operations per transaction: the most that Consul accepts.
-const OPERATIONS: usize = 64;
+pub(super) const OPERATIONS: usize = 64;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -227,7 +227,7 @@ async fn overhead(bench: &Bench, program: &Program, keys: usize) -> Result<f64> 
 }
 
 /// Writes the first `keys` keys in transactions.
-async fn fill(leader: &Agent, keys: usize) -> Result<()> {
+pub(super) async fn fill(leader: &Agent, keys: usize) -> Result<()> {
     let transact = async |connection: &mut Connection, number: usize| {
         set_all(
             connection,
@@ -242,7 +242,7 @@ async fn fill(leader: &Agent, keys: usize) -> Result<()> {
 }
 
 /// Writes new values to the keys with these `numbers`, in one transaction.
-async fn set_all(connection: &mut Connection, numbers: Range<usize>) -> Result<()> {
+pub(super) async fn set_all(connection: &mut Connection, numbers: Range<usize>) -> Result<()> {
     let mut operations = numbers.map(|number| {
         let (key, value) = (
             key(number),
@@ -269,7 +269,7 @@ fn key(number: usize) -> String {
 
 /// Returns a unique value of `bytes` bytes. Rewriting an unchanged value would be cheaper for the
 /// server than a real write.
-fn new_value(bytes: usize) -> String {
+pub(super) fn new_value(bytes: usize) -> String {
     static COUNT: AtomicUsize = AtomicUsize::new(0);
     // The value is a counter, padded with `v` to the requested length.
     format!("{:v>bytes$}", COUNT.fetch_add(1, Ordering::Relaxed))

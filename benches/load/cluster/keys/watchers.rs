@@ -20,7 +20,7 @@ use crate::stats::Latencies;
 use crate::time::scaled;
 
 /// Maximum number of watchers of unchanged keys that connect to the leader. The rest connect to a
-/// follower. A herald server accepts 8,192 HTTP connections, or only 7,500 if its limit on open
+/// follower. A herald server accepts 16,384 HTTP connections, or only 7,500 if its limit on open
 /// files is 20,000.
 pub(super) const MAX_AT_LEADER: usize = 7_400;
 /// Number of watchers of the key that changes.
@@ -64,12 +64,8 @@ impl Watcher {
     /// Waits for the next response, and returns whether its `X-Consul-Index` has grown.
     async fn wait(&mut self) -> Result<bool> {
         let path = format!("{}?index={}&wait=10m", self.path, self.index);
-        let response = self.connection.blocking_query(&path).await?;
-        let index = response
-            .headers()
-            .get("X-Consul-Index")
-            .context("no index")?;
-        let previous = std::mem::replace(&mut self.index, index.to_str()?.parse()?);
+        let (index, _) = self.connection.skim(&path).await?;
+        let previous = std::mem::replace(&mut self.index, index);
         Ok(self.index > previous)
     }
 }

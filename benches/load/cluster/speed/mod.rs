@@ -1,0 +1,180 @@
+//! The speed targets of `docs/benchmarks.md`, in one run: the CPU time of all three servers for each
+//! kind of read and write, that of a DNS answer on each path, and the size.
+
+mod etcd;
+pub(crate) mod readers;
+mod reads;
+mod writes;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures_util::future::try_join_all;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep_until};
+
+use herald_base::clock;
+
+use super::tokens::with_acls;
+use super::{Cluster, idle};
+use crate::agent::connect;
+use crate::bench::{Bench, Program, full_or_smoke, locate};
+use crate::dns::{kernel, paths};
+use crate::http::Connection;
+use crate::rounds::{Rounds, side_by_side};
+use crate::table::Table;
+use crate::throughput::{Throughput, drive, during};
+use crate::time::seconds;
+
+/// The number of connections, unless a row names another.
+const CONNECTIONS: usize = 64;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Measure only these parts
+    parts: Vec<Part>,
+    /// Rounds
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
+    rounds: usize,
+    /// Seconds for each program and row in a round
+    #[arg(long = "seconds", value_parser = seconds, default_value = full_or_smoke("1", "0.1"))]
+    time: Duration,
+    /// The result of a plain `cargo build --release`, to set beside a static --herald [default: --herald]
+    #[arg(long, value_name = "PATH")]
+    glibc: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Part {
+    Reads,
+    /// The reads with ACLs enabled
+    Tokens,
+    Writes,
+    Size,
+    Dns,
+    Kernel,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let has = |part| options.parts.is_empty() || options.parts.contains(&part);
+    let rounds = Rounds {
+        count: options.rounds,
+        time: options.time,
+    };
+    let path = options.glibc.as_ref().unwrap_or(&bench.herald.path);
+    let path = locate(path).with_context(|| format!("there is no {path}"))?;
+    let glibc = Program {
+        name: "glibc",
+        path,
+        ..bench.herald.clone()
+    };
+    let programs = bench.programs()?;
+    // Allocators take a while to release the memory of startup, which the other parts put to use.
+    let sized: Vec<_> = [&glibc]
+        .into_iter()
+        .chain(bench.builds())
+        .filter(|_| has(Part::Size))
+        .collect();
+    let idle = try_join_all(sized.iter().map(|it| idle::start(bench, it, 1))).await?;
+    let idle_at = clock::now() + Duration::from_secs(full_or_smoke(60, 0));
+    if has(Part::Reads) {
+        reads::run(Cluster::start_each(bench, &programs).await?, false, rounds).await?;
+    }
+    if has(Part::Size) {
+        print_sizes(&sized, idle, idle_at).await?;
+    }
+    if has(Part::Tokens) {
+        let programs: Vec<_> = programs
+            .iter()
+            .map(|it| with_acls(it.name, it, "30s"))
+            .collect();
+        let clusters = Cluster::start_each(bench, &Vec::from_iter(&programs)).await?;
+        reads::run(clusters, true, rounds).await?;
+    }
+    if has(Part::Writes) {
+        writes::run(bench, &programs, rounds).await?;
+    }
+    if has(Part::Dns) {
+        paths::on_shared_cores(bench, rounds).await?;
+    }
+    // The rest runs last, because the load generator stays pinned to one core.
+    bench.pin_load()?;
+    if has(Part::Dns) {
+        paths::on_one_core(bench, &glibc, rounds).await?;
+    }
+    if has(Part::Kernel) {
+        kernel::run(bench, rounds).await?;
+    }
+    Ok(())
+}
+
+async fn print_sizes(
+    programs: &[&Program],
+    mut clusters: Vec<Cluster>,
+    idle_at: Instant,
+) -> Result<()> {
+    sleep_until(idle_at).await;
+    let resident = async |it: &mut Cluster, _| {
+        Ok([
+            idle::max_megabytes(&it.servers)?,
+            idle::max_megabytes(&it.clients)?,
+        ])
+    };
+    let resident = side_by_side(1, &mut clusters, resident).await?;
+    let size = async |it: &mut &Program, _| Ok(std::fs::metadata(&it.path)?.len() as f64 / 1e6);
+    let sizes = side_by_side(1, &mut programs.to_vec(), size).await?;
+    let mut table = Table::new("size, MB", programs.iter().map(|it| it.name));
+    table
+        .median("binary", &sizes, |it| *it)
+        .target("glibc <= 22");
+    table
+        .median("RSS of an idle server", &resident, |it| it[0])
+        .target("glibc <= 20");
+    table
+        .median("RSS of an idle client agent", &resident, |it| it[1])
+        .target("glibc <= 17");
+    table.print();
+    Ok(())
+}
+
+impl Cluster {
+    /// Opens `count` connections to the leader, whose requests have `headers`.
+    async fn connect_to_leader(
+        &self,
+        count: usize,
+        headers: &[(&'static str, String)],
+    ) -> Result<Vec<Connection>> {
+        let mut connections = connect([self.leader().await?], count).await?;
+        for connection in &mut connections {
+            connection.headers = headers.to_vec();
+        }
+        Ok(connections)
+    }
+
+    /// Repeats `request` on `connections` for `time`. Returns the CPU time of all servers for each, in
+    /// microseconds.
+    async fn cpu_per_request(
+        &self,
+        connections: Vec<Connection>,
+        time: Duration,
+        request: impl AsyncFn(&mut Connection, usize) -> Result<()>,
+    ) -> Result<f64> {
+        let load = drive(connections, during(time), request);
+        Ok(Throughput::measure(&self.servers, load)
+            .await?
+            .server_micros())
+    }
+}
+
+/// Builds the registration of instance `number` of `service`, on a node of its own. Its check has `output`.
+fn instance(service: &str, number: usize, output: usize) -> Value {
+    json!({
+        "Node": format!("node-{number}"),
+        "Address": format!("10.0.{}.{}", number / 250, number % 250),
+        "Service": {"ID": service, "Service": service, "Port": 8080, "Tags": ["bench"]},
+        "Check": {
+            "CheckID": format!("service:{service}"), "Name": "Service check",
+            "Status": "passing", "ServiceID": service, "Output": output.to_string(),
+        },
+    })
+}

@@ -1,0 +1,187 @@
+//! Many blocking queries on one large service that changes every second, spread over three servers.
+//! Any error fails the run.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
+use tokio::sync::Semaphore;
+
+use super::instance;
+use crate::agent::{Agent, CATALOG_REGISTER, wait_until_idle};
+use crate::bench::{Bench, Program, full_or_smoke};
+use crate::cluster::Cluster;
+use crate::dns::generator::{Generator, LoadStats};
+use crate::rounds::interleave;
+use crate::stats::Latencies;
+use crate::table::Table;
+
+const PATH: &str = "/v1/health/service/large";
+/// DNS queries per second.
+const DNS_RATE: f64 = 5_000.0;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Blocking queries
+    #[arg(long, default_value_t = full_or_smoke(10_000, 30))]
+    queries: usize,
+    /// Instances of the service
+    #[arg(long, default_value_t = full_or_smoke(1_000, 20))]
+    instances: usize,
+    /// Rounds, each with a calm phase and one with changes
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
+    rounds: usize,
+    /// Seconds of each phase
+    #[arg(long, default_value_t = full_or_smoke(5, 1))]
+    seconds: u64,
+    /// Do not accept gzip, unlike the clients for Go and Python
+    #[arg(long)]
+    plain: bool,
+}
+
+#[derive(Default)]
+struct Sample {
+    changes: usize,
+    responses: usize,
+    calm: Latencies,
+    changing: Latencies,
+    lost_queries: usize,
+    /// The highest resident memory of a server before the readers came, and after each round.
+    megabytes: Vec<f64>,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let mut programs = vec![&bench.herald];
+    let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
+    let results = interleave(1, &mut programs, measure).await?;
+    let sample = &results[0].0[0];
+    let title = format!(
+        "{} blocking queries on {} instances",
+        options.queries, options.instances
+    );
+    let mut table = Table::new(title, ["herald"]);
+    table.row("changes", [sample.changes]);
+    table.row("responses, none of them an error", [sample.responses]);
+    let megabytes: Vec<_> = sample
+        .megabytes
+        .iter()
+        .map(|it| format!("{it:.0}"))
+        .collect();
+    table.row(
+        "peak RSS of a server at the start and after each round, MB",
+        [megabytes.join(", ")],
+    );
+    table.latencies("DNS without changes", &results, |it| &it.calm);
+    table.latencies("DNS with changes", &results, |it| &it.changing);
+    let ratio = sample.changing.quantile(0.99) / sample.calm.quantile(0.99);
+    table
+        .row("… ratio of p99", [format!("{ratio:.2}")])
+        .target("<= 1.1");
+    table.row("… unanswered", [sample.lost_queries]).target("0");
+    table.print();
+    Ok(())
+}
+
+async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
+    let cluster = Cluster::start(bench, program, 3).await?;
+    let leader = cluster.leader().await?;
+    leader
+        .register_all(options.instances, |number| instance("large", number, 0))
+        .await?;
+    leader.register(instance("web", 0, 0).to_string()).await?;
+    let mut sample = Sample {
+        megabytes: vec![peak_megabytes(&cluster)?],
+        ..Sample::default()
+    };
+    let (connecting, opened, responses) = (Semaphore::new(64), Cell::new(0), Cell::new(0));
+    let (first_index, _) = leader.connect().await?.skim(PATH).await?;
+    let watch = async |server: &Agent| -> Result<()> {
+        let permit = connecting.acquire().await?;
+        let mut connection = server.connect().await?;
+        drop(permit);
+        opened.update(|count| count + 1);
+        connection
+            .headers
+            .extend((!options.plain).then(|| ("Accept-Encoding", "gzip".to_owned())));
+        let mut index = first_index;
+        loop {
+            (index, _) = connection
+                .skim(&format!("{PATH}?index={index}&wait=10m"))
+                .await?;
+            responses.update(|count| count + 1);
+        }
+    };
+    let servers = cluster.servers.iter().cycle().take(options.queries);
+    let mut readers: FuturesUnordered<_> = servers.map(watch).collect();
+    let rounds = async {
+        while opened.get() < options.queries {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        for _ in 0..options.rounds {
+            run_round(&cluster, options.seconds, &mut sample).await?;
+        }
+        wait_until_idle(&cluster.servers).await
+    };
+    tokio::select! {
+        result = rounds => result?,
+        ended = readers.try_next() => bail!("a reader has ended: {ended:?}"),
+    };
+    Ok(Sample {
+        responses: responses.get(),
+        ..sample
+    })
+}
+
+/// Queries DNS at the leader without changes, and then with one each second.
+async fn run_round(cluster: &Cluster, seconds: u64, sample: &mut Sample) -> Result<()> {
+    let leader = cluster.leader().await?;
+    wait_until_idle(&cluster.servers).await?;
+    let calm = query_dns(leader, seconds).await?;
+    let change = async {
+        let mut ticks = tokio::time::interval(Duration::from_secs(1));
+        let mut writer = leader.connect().await?;
+        for _ in 0..seconds {
+            ticks.tick().await;
+            sample.changes += 1;
+            writer
+                .put(
+                    CATALOG_REGISTER,
+                    instance("large", 0, sample.changes).to_string(),
+                )
+                .await?;
+        }
+        Ok(())
+    };
+    let (changing, ()) = tokio::try_join!(query_dns(leader, seconds), change)?;
+    sample.calm.merge(&calm.latencies);
+    sample.changing.merge(&changing.latencies);
+    sample.lost_queries += changing.sent - changing.responses();
+    sample.megabytes.push(peak_megabytes(cluster)?);
+    Ok(())
+}
+
+async fn query_dns(server: &Agent, seconds: u64) -> Result<LoadStats> {
+    let address = server.dns();
+    let query = move || {
+        let mut generator = Generator::new(address, crate::dns::QUESTION)?;
+        let mut stats = LoadStats::default();
+        generator.open_loop(DNS_RATE, Duration::from_secs(seconds), &mut stats)?;
+        generator.drain(&mut stats);
+        Ok(stats)
+    };
+    tokio::task::spawn_blocking(query).await?
+}
+
+fn peak_megabytes(cluster: &Cluster) -> Result<f64> {
+    let peaks = cluster
+        .servers
+        .iter()
+        .map(|it| it.daemon.peak_resident_bytes());
+    Ok(peaks
+        .collect::<Result<Vec<_>>>()?
+        .into_iter()
+        .max()
+        .unwrap_or(0) as f64
+        / 1e6)
+}

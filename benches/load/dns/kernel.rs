@@ -1,0 +1,175 @@
+//! The part of `speed` in which the kernel answers. It needs root, and herald's feature `kernel`.
+//!
+//! Each server has a network namespace behind a veth pair whose ends receive in threads of their own.
+//! That moves the kernel's work for a query out of the sender's system call, to where it can be counted.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use herald_base::clock::monotonic;
+use herald_testkit::cpu_time;
+
+use super::QUESTION;
+use super::generator::encode_query;
+use super::paths::{Server, compare};
+use super::peers::{KNOT, KNOT_CONFIG, start_name_server};
+use crate::agent::Launch;
+use crate::bench::{Bench, Program, require};
+use crate::daemon::{output, pin, taskset};
+use crate::rounds::Rounds;
+use crate::stats::micros_each;
+use crate::time::scaled;
+
+/// Clients with one query in flight each, as resolvers have.
+const SOCKETS: usize = 200;
+/// Time until the agent has noticed a frequent question.
+const WARM_UP: Duration = Duration::from_millis(600);
+
+/// Connects the namespaces of process `$2` and of this shell by link number `$1`, then runs the rest.
+const LINK_SCRIPT: &str = r#"
+link=$1 outer=$2
+shift 2
+ip link set lo up
+ip link add s$link type veth peer name c$link netns $outer
+configure='mount -t sysfs sysfs /sys; ip address add $1/24 dev $0; ip link set $0 up
+    ethtool -K $0 gro on tso off tx-udp-segmentation off; echo 1 >/sys/class/net/$0/threaded'
+sh -ec "$configure" s$link 10.9.$link.1
+nsenter --target $outer --net unshare --mount sh -ec "$configure" c$link 10.9.$link.2
+exec "$@"
+"#;
+
+pub(crate) async fn run(bench: &Bench, rounds: Rounds) -> Result<()> {
+    require("ethtool", "ethtool")?;
+    let with_kernel = |interface: &str| Program {
+        name: "kernel",
+        flags: vec![format!(
+            r#"-hcl=dns_config {{ kernel_interfaces = ["{interface}"] }}"#
+        )],
+        ..bench.herald.clone()
+    };
+    let sockets = Program {
+        name: "socket",
+        ..bench.herald.clone()
+    };
+    let pinned = || Launch::default().pinned(bench);
+    let kernel = Server::agent(bench, &with_kernel("lo"), pinned()).await?;
+    if let Some(line) = kernel
+        .daemon
+        .log_tail()
+        .lines()
+        .find(|it| it.contains("kernel_interfaces"))
+    {
+        println!("\nThe kernel's answers are not measured: {line}");
+        return Ok(());
+    }
+    let servers = vec![kernel, Server::agent(bench, &sockets, pinned()).await?];
+    let round_trip = async |it: &Server| {
+        exchange(it.address, 1, WARM_UP)?;
+        Ok(micros_each(
+            rounds.time,
+            exchange(it.address, 1, rounds.time)?,
+        ))
+    };
+    let row = (
+        "round trip of one lookup on loopback",
+        "<= 0.25 times socket",
+    );
+    compare(row, servers, QUESTION, rounds, round_trip).await?;
+
+    let mut servers = Vec::new();
+    for (link, program) in [(1, &with_kernel("s1")), (2, &sockets)] {
+        let (ip, wrapper) = behind_link(bench, link);
+        let launch = Launch {
+            ip: Some(ip),
+            wrapper,
+            ..Launch::default()
+        };
+        servers.push(Server::agent(bench, program, launch).await?);
+    }
+    let (ip, wrapper) = behind_link(bench, 3);
+    let (address, daemon) = start_name_server(bench, ip, wrapper, KNOT, KNOT_CONFIG)?;
+    servers.push(Server {
+        name: "Knot",
+        address,
+        daemon,
+    });
+    let row = (
+        "CPU per answer over veth, with the kernel's receive thread",
+        "<= 0.45 times Knot",
+    );
+    compare(row, servers, QUESTION, rounds, async |it| {
+        cpu_per_answer(bench, it, rounds.time)
+    })
+    .await
+}
+
+/// Returns the address of the server behind link number `link`, and the command that runs it there.
+fn behind_link(bench: &Bench, link: u8) -> (Ipv4Addr, Vec<String>) {
+    let (number, outer) = (link.to_string(), std::process::id().to_string());
+    let shell = [
+        "unshare",
+        "--net",
+        "--mount",
+        "sh",
+        "-ec",
+        LINK_SCRIPT,
+        "sh",
+        &number,
+        &outer,
+    ];
+    let wrapper = shell.map(String::from).into_iter().chain(taskset(bench));
+    (Ipv4Addr::new(10, 9, link, 1), wrapper.collect())
+}
+
+/// Returns the CPU time of the server and of its link's receive thread per answer, in microseconds.
+fn cpu_per_answer(bench: &Bench, server: &Server, time: Duration) -> Result<f64> {
+    let address = server.address.ip().to_string();
+    let link = address
+        .split('.')
+        .nth(2)
+        .context("the address has no link number")?;
+    let thread = |end| -> Result<u32> {
+        Ok(output(&["pgrep", "-n", &format!("^napi/{end}{link}-")])?
+            .trim()
+            .parse()?)
+    };
+    let counted = [server.daemon.process.id(), thread("s")?];
+    pin(thread("c")?, bench.load_cpu)?;
+    for process in counted {
+        pin(process, bench.server_cpu)?;
+    }
+    let total = || {
+        counted
+            .iter()
+            .map(|&id| Ok(cpu_time(id)?))
+            .sum::<Result<Duration>>()
+    };
+    exchange(server.address, SOCKETS, WARM_UP)?;
+    let before = total()?;
+    let answers = exchange(server.address, SOCKETS, time)?;
+    Ok(micros_each(total()?.saturating_sub(before), answers))
+}
+
+/// Keeps one query in flight on each of `count` sockets for `time`. Returns the number of answers.
+fn exchange(server: SocketAddr, count: usize, time: Duration) -> Result<usize> {
+    let query = encode_query(QUESTION)?;
+    let mut sockets = Vec::new();
+    for _ in 0..count {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.connect(server)?;
+        socket.set_read_timeout(Some(scaled(Duration::from_secs(1))))?;
+        socket.send(&query)?;
+        sockets.push(socket);
+    }
+    let (start, mut answers) = (monotonic(), 0);
+    while start.elapsed() < time {
+        for socket in &sockets {
+            socket.recv(&mut [0; 512]).context("a query was lost")?;
+            socket.send(&query)?;
+        }
+        answers += count;
+    }
+    Ok(answers)
+}

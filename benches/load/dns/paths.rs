@@ -1,0 +1,261 @@
+//! The DNS part of `speed`: CPU per answer on the paths that `peers` does not measure.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use herald_client::Transport;
+use herald_client::dns::send_query;
+use herald_testkit::cpu_time;
+
+use super::generator::encode_query;
+use super::peers::{
+    KNOT, KNOT_CONFIG, NSD, NSD_CONFIG, process_tree, start_name_server, start_with_web,
+};
+use super::{Cost, Load, QUESTION};
+use crate::agent::Launch;
+use crate::bench::{Bench, Program, require};
+use crate::daemon::{Daemon, pin, taskset};
+use crate::rounds::{Rounds, interleave};
+use crate::stats::micros_each;
+use crate::table::Table;
+use crate::throughput::{drive, during};
+
+const OUTSIDE_QUESTION: &str = "www.example A";
+
+const UNBOUND_CONFIG: &str = r#"
+server:
+    interface: ADDRESS@8600
+    num-threads: 1
+    username: ""
+    chroot: ""
+    directory: "DIRECTORY"
+    pidfile: ""
+    use-syslog: no
+    so-rcvbuf: 4m
+    do-not-query-localhost: no
+    module-config: "iterator"
+forward-zone:
+    name: "example."
+    forward-addr: RECURSOR@8600
+"#;
+
+/// A running DNS server.
+pub(super) struct Server {
+    pub(super) name: &'static str,
+    pub(super) address: SocketAddr,
+    pub(super) daemon: Daemon,
+}
+
+impl Server {
+    /// Starts a `-dev` agent with one instance of `web`.
+    pub(super) async fn agent(
+        bench: &Bench,
+        program: &Program,
+        mut launch: Launch,
+    ) -> Result<Self> {
+        "agent".clone_into(&mut launch.name);
+        launch
+            .flags
+            .extend(["-dev", "-log-level=warn"].map(String::from));
+        let agent = start_with_web(bench, program, launch).await?;
+        Ok(Self {
+            name: program.name,
+            address: agent.dns(),
+            daemon: agent.daemon,
+        })
+    }
+
+    /// Starts another name server on a loopback address.
+    fn peer(
+        bench: &Bench,
+        name: &'static str,
+        wrapper: Vec<String>,
+        command: &[&str],
+        config: &str,
+    ) -> Result<Self> {
+        let (address, daemon) =
+            start_name_server(bench, bench.new_address(), wrapper, command, config)?;
+        Ok(Self {
+            name,
+            address,
+            daemon,
+        })
+    }
+
+    pub(super) async fn wait_for_answer(&self, question: &str) -> Result<()> {
+        let question = question.parse()?;
+        let answers = async || {
+            let response = send_query(
+                self.address,
+                Transport::Udp,
+                &question,
+                Duration::from_secs(1),
+            )
+            .await?;
+            ensure!(
+                !response.message.answers.is_empty(),
+                "{}: {}",
+                self.name,
+                response.code()
+            );
+            Ok(())
+        };
+        self.daemon.wait_until(answers).await
+    }
+
+    /// Returns a function that reads the CPU time of the server's processes.
+    fn cpu_clock(&self) -> impl Fn() -> Result<Duration> + use<> {
+        let processes = process_tree(self.daemon.process.id());
+        move || processes.iter().map(|&id| Ok(cpu_time(id)?)).sum()
+    }
+}
+
+/// Starts an agent of each of `programs`, with the options that `launch` returns.
+async fn agents(
+    bench: &Bench,
+    programs: &[&Program],
+    launch: impl Fn() -> Launch,
+) -> Result<Vec<Server>> {
+    let mut servers = Vec::new();
+    for program in programs {
+        servers.push(Server::agent(bench, program, launch()).await?);
+    }
+    Ok(servers)
+}
+
+/// Prints a table of one row: the median of `measure` for each server, once all answer `question`.
+pub(super) async fn compare(
+    (title, target): (&str, &'static str),
+    mut servers: Vec<Server>,
+    question: &str,
+    rounds: Rounds,
+    measure: impl AsyncFn(&Server) -> Result<f64>,
+) -> Result<()> {
+    for server in &servers {
+        server.wait_for_answer(question).await?;
+    }
+    let results = interleave(rounds.count, &mut servers, async |it, _| measure(it).await).await?;
+    let mut table = Table::new("DNS, µs", servers.iter().map(|it| it.name));
+    table.median(title, &results, |it| *it).target(target);
+    table.print();
+    Ok(())
+}
+
+/// Measures herald's defaults with nothing pinned, so that server and client share the cores.
+pub(crate) async fn on_shared_cores(bench: &Bench, rounds: Rounds) -> Result<()> {
+    require("nsd", "nsd")?;
+    require("dnsperf", "dnsperf")?;
+    let mut servers = agents(bench, &bench.builds(), Launch::default).await?;
+    // herald has a worker for each core.
+    let cores = std::thread::available_parallelism()?;
+    let per_core = NSD_CONFIG.replace("server-count: 1", &format!("server-count: {cores}"));
+    servers.push(Server::peer(bench, "NSD", Vec::new(), NSD, &per_core)?);
+    servers.push(Server::peer(
+        bench,
+        "NSD, one process",
+        Vec::new(),
+        NSD,
+        NSD_CONFIG,
+    )?);
+    let questions = bench.new_directory()?.join("questions");
+    std::fs::write(&questions, format!("{QUESTION}\n"))?;
+    let measure = async |it: &Server| {
+        Ok(Cost::measure(
+            it.address,
+            Load::Dnsperf(&questions),
+            rounds.time,
+            it.cpu_clock(),
+        )?
+        .micros())
+    };
+    let row = (
+        "CPU per answer over UDP, on cores shared with dnsperf",
+        "<= 1 times NSD",
+    );
+    compare(row, servers, QUESTION, rounds, measure).await
+}
+
+/// Measures with the servers on one core. The load must be pinned to another.
+pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) -> Result<()> {
+    require("knotd", "knot")?;
+    require("unbound", "unbound")?;
+    let pinned = || Launch::default().pinned(bench);
+    let saturate = |server: &Server, question| {
+        Ok(Cost::measure(
+            server.address,
+            Load::Saturating(question),
+            rounds.time,
+            server.cpu_clock(),
+        )?
+        .micros())
+    };
+
+    let zone = KNOT_CONFIG.replace("domain: consul.", "domain: example.");
+    let recursor = Server::peer(bench, "recursor", Vec::new(), KNOT, &zone)?;
+    recursor.wait_for_answer(OUTSIDE_QUESTION).await?;
+    let forwarding = || Launch {
+        flags: vec![format!("-recursor={}", recursor.address)],
+        ..pinned()
+    };
+    let mut servers = agents(bench, &bench.builds(), forwarding).await?;
+    let config = UNBOUND_CONFIG.replace("RECURSOR", &recursor.address.ip().to_string());
+    servers.push(Server::peer(
+        bench,
+        "Unbound",
+        taskset(bench),
+        &["unbound", "-d", "-c"],
+        &config,
+    )?);
+    let row = (
+        "CPU per answer for a cached outside name",
+        "<= 1 times Unbound",
+    );
+    compare(row, servers, OUTSIDE_QUESTION, rounds, async |it| {
+        saturate(it, OUTSIDE_QUESTION)
+    })
+    .await?;
+
+    let mut servers = agents(bench, &bench.builds(), pinned).await?;
+    let knot = Server::peer(bench, "Knot", taskset(bench), KNOT, KNOT_CONFIG)?;
+    knot.wait_for_answer(QUESTION).await?;
+    // Knot sets the CPU affinity of its own threads.
+    pin(knot.daemon.process.id(), bench.server_cpu)?;
+    servers.push(knot);
+    let row = (
+        "CPU per answer over TCP, with a connection for each",
+        "<= 1 times Knot",
+    );
+    compare(row, servers, QUESTION, rounds, async |it| {
+        connect_each_time(it, rounds.time).await
+    })
+    .await?;
+
+    let programs: Vec<_> = bench.builds().into_iter().chain([glibc]).collect();
+    let servers = agents(bench, &programs, pinned).await?;
+    let row = ("CPU per answer over UDP, saturated", "<= 1.02 times glibc");
+    compare(row, servers, QUESTION, rounds, async |it| {
+        saturate(it, QUESTION)
+    })
+    .await
+}
+
+/// Has 16 clients open a connection for each query. Returns the CPU per answer, in microseconds.
+async fn connect_each_time(server: &Server, time: Duration) -> Result<f64> {
+    let query = encode_query(QUESTION)?;
+    let framed = [&(query.len() as u16).to_be_bytes()[..], &query].concat();
+    let exchange = async |(): &mut (), _| {
+        let mut stream = TcpStream::connect(server.address).await?;
+        stream.write_all(&framed).await?;
+        let length = stream.read(&mut [0; 512]).await?;
+        ensure!(length > framed.len(), "{} sent {length} bytes", server.name);
+        Ok(())
+    };
+    let cpu_time = server.cpu_clock();
+    let before = cpu_time()?;
+    let answers = drive(vec![(); 16], during(time), exchange).await?.len();
+    Ok(micros_each(cpu_time()?.saturating_sub(before), answers))
+}
