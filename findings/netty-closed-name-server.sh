@@ -3,7 +3,7 @@
 #
 # The host answers "port unreachable" at once, and a connected UDP socket learns that in less than a
 # millisecond. Netty 4.2.21 does not: it waits its whole time for an answer before it asks the second
-# server, in each look-up anew, so a stopped first name server makes every new name 5 s slow.
+# server, again in each lookup, so a stopped first name server makes every new name 5 s slow.
 #
 # Where it matters: programs that resolve by Netty, with two name servers of which the first is
 # stopped or restarted.

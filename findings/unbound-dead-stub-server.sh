@@ -63,7 +63,7 @@ def is_answered(port):
 
 good, log = bound(), Path("unbound.log")
 Thread(target=serve, args=[good], daemon=True).start()
-# Unbound draws its servers at random, and avoids a dead one after a while: each round starts it anew.
+# Unbound draws its servers at random, and avoids a dead one after a while: each round restarts it.
 for start in range(1, 61):
     port = free_port()
     Path("unbound.conf").write_text(f"""server:
