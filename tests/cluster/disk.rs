@@ -278,6 +278,8 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     let text = rejected.to_string();
     assert!(text.contains("the disk of this server is full"), "{text}");
     assert_eq!(server.addresses("before").await, [service_ip.to_string()]);
+    let summary = server.get("/v1/operator/summary").await.unwrap();
+    assert_eq!(summary["Servers"][0]["DiskLow"], true);
     disk.free_space();
     wait_until(async || server.register("after", service_ip).await.is_ok()).await;
     // Acknowledged writes survive a restart, with their Raft indexes. `register` has put each

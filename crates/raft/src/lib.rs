@@ -350,6 +350,11 @@ impl Raft {
         self.node.core.leased_read_index()
     }
 
+    /// Returns whether the log is waiting for space on the disk.
+    pub fn is_disk_full(&self) -> bool {
+        *self.node.core.log_status.borrow() == log_store::LogStatus::DiskFull
+    }
+
     /// Waits until [`Status::leader_lost`] is true.
     pub async fn leader_lost(&self) {
         self.node.core.leader_lost().await;

@@ -59,7 +59,8 @@ fn raft_directory(path: &Path) -> &Path {
 pub(crate) fn remedy(directory: &Path) -> String {
     format!(
         "move the directory {} away and start again: the server then starts empty, copies everything \
-         from the others, and does not vote until it has caught up",
+         from the others, and does not vote until it has caught up; if no majority of the servers \
+         has an intact log, recover or restore a backup instead (docs/operating.md)",
         directory.display(),
     )
 }

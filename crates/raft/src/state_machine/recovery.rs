@@ -143,7 +143,8 @@ fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Chunk>) -> io::
 /// Returns an error that says why the server cannot start, and what to do about it.
 fn unrecoverable(cause: &str) -> io::Error {
     io::Error::other(format!(
-        "{cause}; start the release that the other servers run or, if this is that release, move the directory \
-         raft in the data directory away: the server then gets everything from the others"
+        "{cause}; start the newest release that this cluster has run; if this is that release and a majority of \
+         the servers is running, move the directory raft in the data directory away: the server then gets \
+         everything from the others"
     ))
 }

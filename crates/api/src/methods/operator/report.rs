@@ -91,7 +91,7 @@ impl Lookup for GetReport {
                 .unwrap_or_default(),
             address: server.config.address.to_string(),
             time: clock::timestamp().0,
-            is_disk_low: server.capacity.is_disk_low(),
+            is_disk_low: server.capacity.is_disk_low() || server.raft.is_disk_full(),
             is_outside: !status.servers.iter().any(|it| it.id == server.raft.id()),
             backup,
             ..ServerReport::default()
