@@ -22,8 +22,8 @@ use crate::rounds::Rounds;
 use crate::stats::micros_each;
 use crate::time::scaled;
 
-/// Clients with one query in flight each, as resolvers have.
-const SOCKETS: usize = 200;
+/// Clients with one query in flight each, as resolvers have. More would overflow Knot's socket buffer.
+const SOCKETS: usize = 128;
 /// Time until the agent has noticed a frequent question.
 const WARM_UP: Duration = Duration::from_millis(600);
 
@@ -170,6 +170,10 @@ fn exchange(server: SocketAddr, count: usize, time: Duration) -> Result<usize> {
             socket.send(&query)?;
         }
         answers += count;
+    }
+    // Together with those of the next call, the queries in flight would overflow the link's queue.
+    for socket in &sockets {
+        socket.recv(&mut [0; 512]).context("a query was lost")?;
     }
     Ok(answers)
 }

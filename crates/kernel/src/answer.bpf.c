@@ -201,6 +201,9 @@ INLINE long turn_around(struct skb *skb, struct datagram *it, uint32_t answer_by
     return failed | l4_csum_replace(skb, checksum_at, before, after, MANGLED_ZERO | PSEUDO_HEADER | 2);
 }
 
+// Checksums are computed over 32-bit words. The buffers are padded with zeros.
+INLINE uint64_t whole_words(uint64_t bytes) { return (bytes + 3) / 4 * 4; }
+
 SECTION("classifier") int answer(struct skb *skb) {
     struct datagram it = {};
     // Only a single, untagged packet that is addressed to this host.
@@ -216,23 +219,28 @@ SECTION("classifier") int answer(struct skb *skb) {
     if (question_end <= HEADER_BYTES || question_end > sizeof query) return TCX_NEXT;
     if (it.listener.is_via_loopback && !is_client_connected(skb, &it)) return TCX_NEXT;
 
-    uint32_t *count = map_lookup(&demand, &question), one = 1;
-    if (!count) map_update(&demand, &question, &one, NO_EXIST);
-    else if (*count < 255) ++*count;
     struct answers *found = map_lookup(&answers, &question);
+    uint32_t random = random32(), one = 1;
+    // A sample is enough to keep a question in the table.
+    if (!found || random / ORDERS % 4 == 0) {
+        uint32_t *count = map_lookup(&demand, &question);
+        if (!count) map_update(&demand, &question, &one, NO_EXIST);
+        else if (*count < 255) ++*count;
+    }
     if (!found || boot_nanoseconds() >= found->expires_at) return TCX_NEXT;
 
-    uint32_t order = random32() % ORDERS, query_type = found->query_type;
+    uint32_t order = random % ORDERS, query_type = found->query_type;
     uint8_t *message = found->messages[order];
     uint64_t answer_bytes = found->lengths[order];
     OPAQUE(answer_bytes);
     if (answer_bytes <= HEADER_BYTES || answer_bytes > MAX_ANSWER_BYTES) return TCX_NEXT;
     // Reduce the query to what the answer takes from it: the ID, and the question as the client spelled it.
-    uint32_t sum_change = csum_diff(query, sizeof query, 0, 0, 0);
+    uint32_t sum_change = csum_diff(query, whole_words(query_bytes), 0, 0, 0);
     __builtin_memset(query + HEADER_BYTES, 0, sizeof query - HEADER_BYTES);
     if (load_bytes(skb, at, query, question_end)) return TCX_NEXT;
     __builtin_memset(query + 2, 0, HEADER_BYTES - 2);
-    sum_change = csum_diff(0, 0, message, MAX_ANSWER_BYTES, csum_diff(0, 0, query, sizeof query, sum_change));
+    sum_change = csum_diff(0, 0, query, whole_words(question_end), sum_change);
+    sum_change = csum_diff(0, 0, message, whole_words(answer_bytes), sum_change);
     __builtin_memcpy(query + 2, message + 2, HEADER_BYTES - 2);
 
     if (change_tail(skb, at + answer_bytes, 0)) return TCX_NEXT;

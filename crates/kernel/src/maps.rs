@@ -1,6 +1,7 @@
 //! Loads the tc program, and encodes the keys and values of its maps. `answer.bpf.c` has the same
 //! layouts.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -62,16 +63,20 @@ impl Program {
             })
         };
         let mut program = load().map_err(|error| StartError::Load(describe(&*error)))?;
-        for name in interfaces {
+        // The kernel refuses to attach a program to the same interface twice.
+        for name in BTreeSet::from_iter(interfaces) {
             let failed = |reason| StartError::Attach(name.clone(), reason);
-            let mut named = getifaddrs()
-                .into_iter()
-                .flatten()
-                .filter(|it| it.interface_name == *name);
-            match named.find_map(|it| Some(it.address?.as_link_addr()?.hatype())) {
+            let all = getifaddrs().into_iter().flatten();
+            let named: Vec<_> = all.filter(|it| it.interface_name == *name).collect();
+            match named
+                .iter()
+                .find_map(|it| Some(it.address?.as_link_addr()?.hatype()))
+            {
                 Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => {}
-                Some(_) => return Err(failed("it is neither Ethernet nor loopback".to_owned())),
-                None => return Err(failed("there is no such interface".to_owned())),
+                None if named.is_empty() => {
+                    return Err(failed("there is no such interface".to_owned()));
+                }
+                _ => return Err(failed("it is neither Ethernet nor loopback".to_owned())),
             }
             // Unlike the older tc filters, a tcx link ends with its process.
             let options = TcAttachOptions::TcxOrder(LinkOrder::last());
