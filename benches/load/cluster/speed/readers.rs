@@ -38,6 +38,9 @@ pub(crate) struct Options {
     /// Do not accept gzip, unlike the clients for Go and Python
     #[arg(long)]
     plain: bool,
+    /// Set `dns_config.worker_realtime`
+    #[arg(long)]
+    realtime: bool,
 }
 
 #[derive(Default)]
@@ -52,7 +55,13 @@ struct Sample {
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    let mut programs = vec![&bench.herald];
+    let mut program = bench.herald.clone();
+    program.flags.extend(
+        options
+            .realtime
+            .then(|| "-hcl=dns_config { worker_realtime = true }".to_owned()),
+    );
+    let mut programs = vec![&program];
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(1, &mut programs, measure).await?;
     let sample = &results[0].0[0];

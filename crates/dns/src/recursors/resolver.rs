@@ -173,10 +173,11 @@ impl Resolver {
         if self.options.strategy == Strategy::Random {
             servers.shuffle(&mut rand::rng());
         }
-        let mut order: Vec<_> = servers.into_iter().enumerate().collect();
-        // The sort is stable, so the strategy's order holds within each group.
-        order.sort_by_cached_key(|(_, server)| server.is_unresponsive());
-        order
+        let order = servers.into_iter().enumerate();
+        // The strategy's order holds within each group.
+        let (responsive, unresponsive): (Vec<_>, Vec<_>) =
+            order.partition(|(_, it)| !it.is_unresponsive());
+        responsive.into_iter().chain(unresponsive).collect()
     }
 
     /// Caps the TTLs in the message itself, so that the limits also apply to clients' caches.

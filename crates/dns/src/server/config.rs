@@ -30,6 +30,10 @@ keys! {
         /// 20,000 queries a second gives this up while it keeps pace and the agent is otherwise calm,
         /// which saves CPU time. Requires Linux, and root or `LimitNICE`; otherwise it has no effect.
         worker_priority: u8 = 10 => integer("dns_config.worker_priority", 0..=20),
+        /// Gives a UDP thread real-time priority while it uses less than a quarter of a core, so that
+        /// a query never waits for a busy thread. See [Under load](dns.md#under-load). Requires
+        /// Linux, and root or `LimitRTPRIO`.
+        worker_realtime: bool = false => key("dns_config.worker_realtime"),
         /// The network interfaces, such as `lo` and `eth0`, on which the kernel answers queries for
         /// frequently used names, ahead of the host's firewall. See
         /// [Answers from the kernel](kernel.md).

@@ -29,7 +29,7 @@ use herald_base::clock;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
-use self::priority::{Load, PriorityPolicy, ThreadPriority};
+use self::priority::{Load, PriorityPolicy, ThreadPriority, thread_cpu_time};
 use super::config::Config;
 use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
 use super::rate_limit::ResponseLimiter;
@@ -133,19 +133,20 @@ impl<H: Handler> Worker<H> {
         let load = |at| Load {
             at,
             queries: shard.received.get(),
+            worker_busy: thread_cpu_time(),
             agent_busy: (0..self.runtime.num_workers())
                 .map(|it| self.runtime.worker_total_busy_duration(it))
                 .sum(),
         };
-        let priority = ThreadPriority::raise(config.worker_priority);
+        let priority = ThreadPriority::raise(config.worker_priority, config.worker_realtime);
         let mut policy = PriorityPolicy::new(load(clock::monotonic()));
         while !self.stop.load(Ordering::Relaxed) {
             if let Some(priority) = &priority
                 && let Some(now) = Some(clock::monotonic()).filter(|now| policy.is_due(*now))
-                && let Some(raise) =
+                && let Some(level) =
                     policy.update(load(now), entries.iter().any(|it| it.shedder.is_standing()))
             {
-                priority.set(raise);
+                priority.set(level);
             }
             let mut is_idle = true;
             for entry in &mut entries {

@@ -4,8 +4,17 @@
 //! also preempts a busy client on its core after every query, so its batches shrink and an answer
 //! costs a third more CPU time. A worker therefore gives it up while it has many queries, its queue
 //! does not stand, and the rest of the agent has been calm for a second.
+//!
+//! Even at that priority, Linux often lets a busy thread run until the next timer tick. Only a real-time
+//! thread (`dns_config.worker_realtime`) never waits. But it would starve the agent in a flood, so a
+//! worker is one only while it has been lightly loaded for a second.
 
 use std::time::{Duration, Instant};
+
+use nix::time::ClockId;
+use thread_priority::{
+    NormalThreadSchedulePolicy, RealtimeThreadSchedulePolicy, ThreadSchedulePolicy,
+};
 
 /// The interval between decisions.
 const WINDOW: Duration = Duration::from_millis(100);
@@ -13,6 +22,8 @@ const WINDOW: Duration = Duration::from_millis(100);
 const BUSY_RATE: f64 = 20_000.0;
 /// The share of one core from which the rest of the agent counts as busy.
 const BUSY_AGENT_SHARE: f64 = 0.1;
+/// The share of one core from which a worker gives up real-time priority.
+const MAX_REALTIME_SHARE: f64 = 0.25;
 /// How long after the last contention the priority is given up.
 const CALM_TIME: Duration = Duration::from_secs(1);
 
@@ -23,14 +34,33 @@ pub(crate) struct Load {
     pub(crate) queries: u64,
     /// The time for which the agent's runtime has been busy, summed over its threads.
     pub(crate) agent_busy: Duration,
+    /// The CPU time of the worker itself.
+    pub(crate) worker_busy: Duration,
 }
 
-/// The decisions of one worker. It starts with the priority raised.
+/// The priority that suits a worker's load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Level {
+    Normal,
+    Raised,
+    /// The same as `Raised`, unless real-time priority is configured.
+    Realtime,
+}
+
+/// Returns the CPU time of the current thread.
+pub(crate) fn thread_cpu_time() -> Duration {
+    ClockId::CLOCK_THREAD_CPUTIME_ID
+        .now()
+        .map_or(Duration::ZERO, Duration::from)
+}
+
+/// The decisions of one worker. It starts at the highest level.
 #[derive(Debug)]
 pub(crate) struct PriorityPolicy {
     previous: Load,
     contended_at: Option<Instant>,
-    is_raised: bool,
+    loaded_at: Option<Instant>,
+    level: Level,
 }
 
 impl PriorityPolicy {
@@ -38,7 +68,8 @@ impl PriorityPolicy {
         Self {
             previous: load,
             contended_at: None,
-            is_raised: true,
+            loaded_at: None,
+            level: Level::Realtime,
         }
     }
 
@@ -47,9 +78,9 @@ impl PriorityPolicy {
         now >= self.previous.at + WINDOW
     }
 
-    /// Returns whether the priority should be raised, if that changes.
+    /// Returns the new level, if it changes.
     #[expect(clippy::cast_precision_loss, reason = "a rate needs no precision")]
-    pub(crate) fn update(&mut self, load: Load, is_standing: bool) -> Option<bool> {
+    pub(crate) fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
         let previous = std::mem::replace(&mut self.previous, load);
         let elapsed = load.at - previous.at;
         let agent_share = load
@@ -60,82 +91,153 @@ impl PriorityPolicy {
             self.contended_at = Some(load.at);
         }
         let is_busy = (load.queries - previous.queries) as f64 >= BUSY_RATE * elapsed.as_secs_f64();
-        let raise = !is_busy || self.contended_at.is_some_and(|at| load.at < at + CALM_TIME);
-        (std::mem::replace(&mut self.is_raised, raise) != raise).then_some(raise)
+        if load
+            .worker_busy
+            .saturating_sub(previous.worker_busy)
+            .div_duration_f64(elapsed)
+            > MAX_REALTIME_SHARE
+        {
+            self.loaded_at = Some(load.at);
+        }
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| load.at < at + CALM_TIME);
+        let level = if is_busy && !is_recent(self.contended_at) {
+            Level::Normal
+        } else if is_recent(self.loaded_at) {
+            Level::Raised
+        } else {
+            Level::Realtime
+        };
+        (std::mem::replace(&mut self.level, level) != level).then_some(level)
     }
 }
 
-/// The priority of the current thread, if it may be raised. Only Linux has per-thread priorities.
+/// The priority of the current thread. Only Linux has per-thread priorities.
 #[derive(Debug)]
 pub(crate) struct ThreadPriority {
+    /// The `nice` value of the rest of the agent.
     normal: i32,
     raised: i32,
+    may_be_realtime: bool,
 }
 
 impl ThreadPriority {
-    /// Raises the priority by `levels`. Returns `None` if that is not possible.
-    pub(crate) fn raise(levels: u8) -> Option<Self> {
+    /// Raises the priority by `levels`. Returns `None` if the priority cannot change.
+    pub(crate) fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
         let normal = rustix::process::getpriority_process(None)
             .ok()
-            .filter(|_| cfg!(target_os = "linux") && levels > 0)?;
-        let this = Self {
+            .filter(|_| cfg!(target_os = "linux"))?;
+        let may_be_realtime = wants_realtime && set_realtime(true);
+        if wants_realtime && !may_be_realtime {
+            tracing::warn!(
+                "dns_config.worker_realtime has no effect: it needs root, CAP_SYS_NICE or LimitRTPRIO"
+            );
+        }
+        let wanted = normal - i32::from(levels);
+        let raised = if set_nice(wanted) { wanted } else { normal };
+        (may_be_realtime || raised != normal).then_some(Self {
             normal,
-            raised: normal - i32::from(levels),
-        };
-        this.set(true).then_some(this)
+            raised,
+            may_be_realtime,
+        })
     }
 
-    /// Returns whether the priority was set.
-    pub(crate) fn set(&self, is_raised: bool) -> bool {
-        let result = rustix::process::setpriority_process(
-            None,
-            if is_raised { self.raised } else { self.normal },
-        );
-        result
-            .inspect_err(|error| tracing::debug!(%error, "cannot set the priority of a DNS worker"))
-            .is_ok()
+    pub(crate) fn set(&self, level: Level) {
+        if self.may_be_realtime {
+            set_realtime(level == Level::Realtime);
+        }
+        set_nice(if level == Level::Normal {
+            self.normal
+        } else {
+            self.raised
+        });
     }
+}
+
+/// Returns whether the `nice` value of the current thread was set.
+fn set_nice(value: i32) -> bool {
+    let result = rustix::process::setpriority_process(None, value);
+    result
+        .inspect_err(|error| tracing::debug!(%error, "cannot set the priority of a DNS worker"))
+        .is_ok()
+}
+
+/// Switches the current thread to the lowest real-time priority, or back. Returns whether it has become a
+/// real-time thread.
+fn set_realtime(is_realtime: bool) -> bool {
+    // For the normal policy, the library also sets a `nice` value, which the caller overwrites. It must be
+    // the highest priority, because a thread may lack the right to return from a lower one.
+    let (policy, priority) = if is_realtime {
+        (
+            ThreadSchedulePolicy::Realtime(RealtimeThreadSchedulePolicy::Fifo),
+            thread_priority::ThreadPriority::Min,
+        )
+    } else {
+        (
+            ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Other),
+            thread_priority::ThreadPriority::Max,
+        )
+    };
+    let thread = thread_priority::thread_native_id();
+    thread_priority::set_thread_priority_and_policy(thread, priority, policy).is_ok() && is_realtime
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Level::{Normal, Raised, Realtime};
     use super::*;
 
-    /// Feeds the policy windows of (queries, milliseconds of other work, whether the queue stands).
-    fn decisions(windows: &[(u64, u64, bool)]) -> Vec<Option<bool>> {
+    /// One window: the queries, the milliseconds of the worker and of the rest of the agent, and whether
+    /// the queue stands.
+    type Window = (u64, u64, u64, bool);
+
+    const LIGHT: Window = (100, 1, 0, false);
+    const BUSY: Window = (10_000, 50, 0, false);
+
+    /// Returns the level after each window.
+    fn levels(windows: &[Window]) -> Vec<Level> {
         let mut load = Load {
             at: herald_base::clock::monotonic(),
             queries: 0,
             agent_busy: Duration::ZERO,
+            worker_busy: Duration::ZERO,
         };
         let mut policy = PriorityPolicy::new(load);
-        let decide = |&(queries, busy, is_standing)| {
-            load = Load {
-                at: load.at + WINDOW,
-                queries: load.queries + queries,
-                agent_busy: load.agent_busy + Duration::from_millis(busy),
-            };
-            policy.update(load, is_standing)
+        let decide = |&(queries, worker, agent, is_standing): &Window| {
+            load.at += WINDOW;
+            load.queries += queries;
+            load.worker_busy += Duration::from_millis(worker);
+            load.agent_busy += Duration::from_millis(agent);
+            policy.update(load, is_standing);
+            policy.level
         };
         windows.iter().map(decide).collect()
     }
 
     #[test]
     fn only_a_busy_worker_gives_up_its_priority() {
-        let [light, busy] = [100, 10_000].map(|queries| (queries, 0, false));
         assert_eq!(
-            decisions(&[light, busy, busy, light]),
-            [None, Some(false), None, Some(true)]
+            levels(&[LIGHT, BUSY, BUSY, LIGHT]),
+            [Realtime, Normal, Normal, Raised]
         );
     }
 
     #[test]
     fn contention_raises_the_priority_until_a_calm_second_has_passed() {
-        let calm = (10_000, 0, false);
-        for contended in [(10_000, 50, false), (10_000, 0, true)] {
-            let windows = [&[calm, contended][..], &[calm; 10]].concat();
-            let expected = [&[Some(false), Some(true)][..], &[None; 9], &[Some(false)]].concat();
-            assert_eq!(decisions(&windows), expected);
+        for contended in [(10_000, 50, 50, false), (10_000, 50, 0, true)] {
+            let windows = [&[BUSY, contended][..], &[BUSY; 10]].concat();
+            assert_eq!(
+                levels(&windows),
+                [&[Normal][..], &[Raised; 10], &[Normal]].concat()
+            );
         }
+    }
+
+    #[test]
+    fn few_expensive_queries_end_the_realtime_priority_for_a_second() {
+        let windows = [&[LIGHT, (100, 90, 0, false)][..], &[LIGHT; 10]].concat();
+        assert_eq!(
+            levels(&windows),
+            [&[Realtime][..], &[Raised; 10], &[Realtime]].concat()
+        );
     }
 }
