@@ -16,8 +16,9 @@ use thread_priority::{
     NormalThreadSchedulePolicy, RealtimeThreadSchedulePolicy, ThreadSchedulePolicy,
 };
 
-/// The interval between decisions.
-const WINDOW: Duration = Duration::from_millis(100);
+/// The interval between decisions. A flood that begins at the normal priority delays queries for about
+/// this long.
+const WINDOW: Duration = Duration::from_millis(20);
 /// Queries per second from which batches are large enough to matter.
 const BUSY_RATE: f64 = 20_000.0;
 /// The share of one core from which the rest of the agent counts as busy.
@@ -190,8 +191,10 @@ mod tests {
     /// the queue stands.
     type Window = (u64, u64, u64, bool);
 
-    const LIGHT: Window = (100, 1, 0, false);
-    const BUSY: Window = (10_000, 50, 0, false);
+    const LIGHT: Window = (20, 1, 0, false);
+    const BUSY: Window = (2_000, 10, 0, false);
+    /// The windows in a second.
+    const SECOND: usize = 50;
 
     /// Returns the level after each window.
     fn levels(windows: &[Window]) -> Vec<Level> {
@@ -223,21 +226,21 @@ mod tests {
 
     #[test]
     fn contention_raises_the_priority_until_a_calm_second_has_passed() {
-        for contended in [(10_000, 50, 50, false), (10_000, 50, 0, true)] {
-            let windows = [&[BUSY, contended][..], &[BUSY; 10]].concat();
+        for contended in [(2_000, 10, 10, false), (2_000, 10, 0, true)] {
+            let windows = [&[BUSY, contended][..], &[BUSY; SECOND]].concat();
             assert_eq!(
                 levels(&windows),
-                [&[Normal][..], &[Raised; 10], &[Normal]].concat()
+                [&[Normal][..], &[Raised; SECOND], &[Normal]].concat()
             );
         }
     }
 
     #[test]
     fn few_expensive_queries_end_the_realtime_priority_for_a_second() {
-        let windows = [&[LIGHT, (100, 90, 0, false)][..], &[LIGHT; 10]].concat();
+        let windows = [&[LIGHT, (20, 18, 0, false)][..], &[LIGHT; SECOND]].concat();
         assert_eq!(
             levels(&windows),
-            [&[Realtime][..], &[Raised; 10], &[Realtime]].concat()
+            [&[Realtime][..], &[Raised; SECOND], &[Realtime]].concat()
         );
     }
 }
