@@ -89,7 +89,11 @@ impl Core {
 
     /// See [`Raft::leased_read_index`](crate::Raft::leased_read_index).
     pub(crate) fn leased_read_index(&self) -> Option<Index> {
-        let needed = self.lease.read_index()?;
+        // The lease may outlast Raft itself, but a blocking query that ends for that reason must fail.
+        let needed = self
+            .lease
+            .read_index()
+            .filter(|_| !self.status.borrow().leader_lost)?;
         // The applied index also covers the writes that no follower has been told about yet.
         Some(*self.applied.borrow()).filter(|applied| *applied >= needed)
     }
