@@ -197,6 +197,14 @@ impl Server {
         }
         let process = self.process.as_ref().expect("the server is running");
         process.signal(signal).unwrap();
+        // The threads stop one after another, and one that still runs could answer the next request.
+        let deadline = herald_base::clock::monotonic() + Duration::from_secs(5);
+        while signal == Signal::SIGSTOP
+            && !is_stopped(process.id())
+            && herald_base::clock::monotonic() < deadline
+        {
+            std::thread::yield_now();
+        }
     }
 
     /// Sends SIGTERM, as an operator does for a restart, and waits for the process to exit.
@@ -352,6 +360,13 @@ impl Server {
             digest["Digest"].as_str()?.to_owned(),
         ))
     }
+}
+
+/// Returns whether all threads of a process are stopped by a signal.
+fn is_stopped(process: u32) -> bool {
+    let tasks = procfs::process::Process::new(process.cast_signed()).and_then(|it| it.tasks());
+    let mut tasks = tasks.into_iter().flatten().flatten();
+    tasks.all(|task| task.stat().map_or(true, |it| it.state == 'T'))
 }
 
 impl Drop for Server {
