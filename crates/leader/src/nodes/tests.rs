@@ -233,7 +233,7 @@ async fn large_pool_is_registered_in_several_commands() {
         .await;
     assert_eq!(leader.reader.catalog().nodes().count(), 1_000);
     // The first command has Raft index 2.
-    let commands = leader.reader.applied().0 - 1;
+    let commands = leader.reader.state().latest_index().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));
     leader.stop().await;
 }
@@ -245,7 +245,7 @@ async fn unchanged_members_cause_no_writes() {
     leader
         .eventually(|leader| leader.node("c1").is_some())
         .await;
-    let applied = leader.reader.applied();
+    let applied = leader.reader.state().latest_index();
     // Announce the same members again, then add `c2`. Once `c2` has a node, both notifications have
     // been handled, and only `c2` may have caused a write.
     let members = pool.members();
@@ -255,7 +255,7 @@ async fn unchanged_members_cause_no_writes() {
     leader
         .eventually(|leader| leader.node("c2").is_some())
         .await;
-    assert_eq!(leader.reader.applied(), applied.next());
+    assert_eq!(leader.reader.state().latest_index(), applied.next());
     leader.stop().await;
 }
 
