@@ -5,4 +5,5 @@
 
 pub mod agent;
 pub mod cli;
-pub mod config;
+
+pub use herald_config as config;

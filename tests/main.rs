@@ -16,6 +16,7 @@ mod health;
 mod http;
 mod interop;
 mod kv;
+mod migration;
 mod operator;
 mod support;
 mod tls;

@@ -22,6 +22,8 @@ mod http;
 mod rounds;
 mod rpc;
 mod stats;
+#[path = "../../tests/support/subscription.rs"]
+mod subscription;
 #[path = "../support/mod.rs"]
 mod support;
 mod table;
@@ -69,6 +71,8 @@ enum Command {
     Speed(cluster::speed::Options),
     /// Errors, memory and DNS latency under 10,000 blocking queries on a large service that keeps changing
     Readers(cluster::speed::readers::Options),
+    /// Latency and memory of the streaming backend with 10,000 subscriptions
+    Subscriptions(cluster::subscriptions::Options),
     /// CPU per DNS query, compared with Knot, NSD, Consul and an echo server
     Peers(dns::peers::Options),
     /// CPU per DNS query in small and large catalogs
@@ -158,6 +162,7 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
         Command::Summary(options) => cluster::summary::run(bench, &options).await,
         Command::Speed(options) => cluster::speed::run(bench, &options).await,
         Command::Readers(options) => cluster::speed::readers::run(bench, &options).await,
+        Command::Subscriptions(options) => cluster::subscriptions::run(bench, &options).await,
         Command::Peers(options) => dns::peers::run(bench, &options).await,
         Command::Growth(options) => dns::growth::run(bench, &options).await,
         Command::Instructions(options) => dns::instructions::run(bench, &options).await,

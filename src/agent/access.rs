@@ -1,6 +1,7 @@
 //! Starts access control, and keeps DNS informed of what its token may read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use herald_acl::{AccessControl, StartError, TokenKind};
 use herald_api::Api;
@@ -13,6 +14,9 @@ use herald_types::MemberStatus;
 
 use super::reload::Reloader;
 use crate::config::Config;
+
+/// Minimum interval between two scans of the members.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Loads the agent's tokens and opens its audit log.
 pub(super) fn start(
@@ -54,7 +58,7 @@ pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
             }
             has_warned = other.is_some();
             // Sleep first, so that a burst of member changes causes one scan.
-            tokio::time::sleep(super::streaming::MIN_SCAN_INTERVAL).await;
+            tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             if changed.changed().await.is_err() {
                 return;
             }

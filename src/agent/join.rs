@@ -2,7 +2,10 @@
 //! the other servers of its datacenter in the WAN pool.
 
 use std::net::SocketAddr;
+use std::process::Stdio;
 use std::time::Duration;
+
+use tokio::io::AsyncReadExt as _;
 
 use herald_base::clock;
 use herald_base::task::Tasks;
@@ -16,7 +19,7 @@ use herald_types::{Datacenter, Member, MemberStatus};
 
 use super::leave::{ExitReason, ExitSignal};
 use super::security::enrolment;
-use crate::config::{Config, Join};
+use crate::config::{Config, EXEC_PREFIX, Join};
 
 /// Interval between searches for servers that are missing from the WAN pool (see
 /// `spawn_flood_join`). A member change also triggers a search.
@@ -24,6 +27,12 @@ const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum interval between two searches.
 const MIN_FLOOD_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a program may take to print the addresses to join.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum size of that output, which is room for some thousand addresses.
+const MAX_DISCOVERY_BYTES: u64 = 64 << 10;
 
 /// None of the agents listed in `start_join` was reached. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +56,59 @@ fn pools<'a>(
         .filter_map(|(name, pool)| pool.map(|(config, pool)| (name, &config.join, pool)))
 }
 
+/// Replaces each configured program with the addresses that it prints. This is not part of
+/// `Pool::join`, whose targets may come from an HTTP request.
+async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
+    let mut targets = Vec::new();
+    for target in configured {
+        let Some(line) = target.strip_prefix(EXEC_PREFIX) else {
+            targets.push(target.clone());
+            continue;
+        };
+        let mut words = line.split_whitespace();
+        let program = words.next().unwrap_or_default();
+        let printed = tokio::time::timeout(DISCOVERY_TIMEOUT, run_discovery(program, words)).await;
+        match printed.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
+            Ok(text) => targets.extend(text.split_whitespace().map(str::to_owned)),
+            Err(error) => {
+                tracing::warn!(target: "herald::agent", "cannot get addresses to join from {program}: {error}");
+            }
+        }
+    }
+    targets
+}
+
+/// Returns the output of a program. Its error messages go to the agent's standard error.
+async fn run_discovery(
+    program: &str,
+    arguments: std::str::SplitWhitespace<'_>,
+) -> std::io::Result<String> {
+    let mut command = tokio::process::Command::new(program);
+    let mut child = command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut text = String::new();
+    if let Some(output) = child.stdout.take() {
+        output
+            .take(MAX_DISCOVERY_BYTES + 1)
+            .read_to_string(&mut text)
+            .await?;
+    }
+    if text.len() as u64 > MAX_DISCOVERY_BYTES {
+        return Err(std::io::Error::other(format!(
+            "it printed more than {MAX_DISCOVERY_BYTES} bytes"
+        )));
+    }
+    let status = child.wait().await?;
+    status
+        .success()
+        .then_some(text)
+        .ok_or_else(|| std::io::Error::other(status.to_string()))
+}
+
 /// Joins the agents listed in `start_join`. At least one of them must be reached.
 ///
 /// # Errors
@@ -57,7 +119,7 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
             continue;
         }
         // `true` means that the user events from before the join are ignored.
-        let JoinOutcome { reached, failed } = pool.join(&join.start, true).await;
+        let JoinOutcome { reached, failed } = pool.join(&discover(&join.start).await, true).await;
         if reached == 0 {
             return Err(JoinError { pool: name, failed });
         }
@@ -91,7 +153,7 @@ pub(super) fn spawn_retry_join(
                 // The wait fails only if Raft has stopped. Try to join regardless.
                 drop(status.wait_for(|status| status.is_initialized()).await);
             }
-            match retry_join(&pool, &join.retry, join.interval, join.max_attempts).await {
+            match retry_join(&pool, || discover(&join.retry), join.interval, join.max_attempts).await {
                 Ok(reached) => {
                     tracing::info!(target: "herald::agent", "joined the {name} pool through {reached} agents");
                     rejoin_when_isolated(name, &join, &pool).await;
@@ -118,7 +180,8 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
         // Log once per outage: the flag resets when a server is known again.
         outage_logged &= is_isolated;
         if is_isolated && next_attempt <= clock::now() {
-            let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
+            let JoinOutcome { reached, failed } =
+                pool.join(&discover(&join.retry).await, true).await;
             next_attempt = clock::now() + join.interval;
             if reached == 0 && !outage_logged {
                 outage_logged = true;

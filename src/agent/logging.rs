@@ -1,4 +1,4 @@
-//! Log output: one line per event, to standard output, an optional file and each monitor (a client
+//! Log output: one line per event, to standard output, an optional file, syslog, and each monitor (a client
 //! of `/v1/agent/monitor`). Lines use the formats of [`log`], which operators' log pipelines
 //! already parse. Standard output is buffered until the startup banner is printed.
 
@@ -6,6 +6,7 @@ use std::fmt;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
+use nix::syslog::{self, Facility, Priority, Severity};
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
@@ -155,6 +156,11 @@ pub struct LogHandles {
 /// The log file cannot be created.
 pub fn install(log: &Log, gate: &LogGate) -> Result<LogHandles, FileError> {
     let file = log.file.clone().map(LogFile::create).transpose()?;
+    if log.syslog {
+        // This only sets the name in the messages. The C library connects when it first sends one.
+        #[cfg(target_os = "linux")]
+        let _ = syslog::openlog(Some(c"herald"), syslog::LogFlags::LOG_PID, log.facility);
+    }
     let monitor = Monitor::default();
     let (subscriber, level_handle) = subscriber(log, gate.clone(), &monitor);
     gate.0.lock().file = file;
@@ -182,6 +188,7 @@ fn subscriber(
     let output_layer = tracing_subscriber::fmt::layer()
         .event_format(LineFormatter { format })
         .with_writer(gate)
+        .and_then(log.syslog.then_some(SyslogLayer(log.facility, format)))
         .with_filter(level_filter);
     let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
     let subscriber = Registry::default().with(output_layer).with(monitor_layer);
@@ -231,6 +238,23 @@ where
             writer.write_str("    ")?;
         }
         writer.write_str(&line)
+    }
+}
+
+/// Sends each event to the local syslog daemon.
+struct SyslogLayer(Facility, Format);
+
+impl<S: Subscriber> Layer<S> for SyslogLayer {
+    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
+        let severity = match *event.metadata().level() {
+            EventLevel::ERROR => Severity::LOG_ERR,
+            EventLevel::WARN => Severity::LOG_WARNING,
+            EventLevel::INFO => Severity::LOG_INFO,
+            _ => Severity::LOG_DEBUG,
+        };
+        let line = with_event(event, |event| event.to_line(self.1));
+        // Without a daemon the line is lost there, but standard output still has it.
+        let _ = syslog::syslog(Priority::new(severity, self.0), line.trim_end());
     }
 }
 
@@ -342,6 +366,8 @@ mod tests {
                 level: Level::Error,
                 json: false,
                 file: None,
+                syslog: false,
+                facility: Facility::LOG_LOCAL0,
             },
         );
         let (subscriber, _level_handle) = subscriber(&log, LogGate::default(), &monitor);

@@ -9,7 +9,8 @@
 //!
 //! # Startup
 //!
-//! 1. A server binds its RPC port, because gossip advertises it. It accepts no connections yet.
+//! 1. If the data directory is Consul's, `takeover` reads it. A server binds its RPC port, because
+//!    gossip advertises it. It accepts no connections yet.
 //! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
 //!    locked, or whose Raft log is corrupt, never becomes a member. `local::Storage` locks the
 //!    directory. A server then starts DNS, which delays queries until the state is loaded, and
@@ -55,12 +56,13 @@ mod networks;
 mod operations;
 mod pid_file;
 mod pools;
+mod readiness;
 mod reload;
 mod request_limits;
 mod security;
 mod servers;
 mod state;
-mod streaming;
+mod takeover;
 
 use std::io;
 use std::net::SocketAddr;
@@ -80,7 +82,7 @@ use herald_http as http;
 use herald_http::control::{Control, LeaveFuture, ReloadFuture};
 use herald_leader as leader;
 use herald_local::{self as local, Local, NodeCount, events};
-use herald_operator::{data_dir, process_metrics, recovery};
+use herald_operator::{data_dir, process_metrics, recovery, statsd};
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::MemberStatus;
@@ -131,6 +133,9 @@ pub enum StartError {
     /// Raft failed to start because the Raft log cannot be read.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
+    /// The data directory is Consul's, and cannot be taken over.
+    #[error(transparent)]
+    Import(#[from] herald_import::ImportError),
     /// A later release has written the Raft log.
     #[error(transparent)]
     Format(#[from] data_dir::NewerFormat),
@@ -340,10 +345,14 @@ async fn start_components(
     layers: &Layers,
 ) -> Result<Agent, StartError> {
     let metrics = Metrics::with_naming(config.metrics.clone());
+    // This comes first, because it tells that Consul is still running better than a port in use does.
+    let identity = config.identity.clone();
+    let offer = spawn_blocking(move || takeover::open(&identity)).await??;
     // From here on, use the adjusted configuration: it has the connection limits that the file
     // descriptors allow, and the RPC port that was bound.
     let (mut config, listener) = prepare(config)?;
     config.api.access = access::start(&config, &metrics, &layers.back)?;
+    config.api.convert_archive = herald_import::convert_for_restore;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process_metrics::register(&metrics, VERSION, REVISION);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
@@ -354,7 +363,14 @@ async fn start_components(
     // The admission rules decide which servers may be members of the WAN pool. The pool gets a
     // clone of them. They are completed below, once Raft is running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
-    let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
+    let import_tag = offer.as_ref().map(|it| it.position.to_string());
+    let membership = start_pools(
+        config,
+        (wan_rules.clone(), import_tag),
+        &metrics,
+        &layers.back,
+    )
+    .await?;
     let exit = leave::ExitSignal::default();
     enrolment::start(config, &membership, &exit, &layers.middle);
     let is_open = security::report_open(config);
@@ -371,6 +387,14 @@ async fn start_components(
     let (lan, middle) = (&membership.lan, &layers.middle);
     // Start the API's background tasks, which handle network coordinates and sessions.
     methods::start(&api, &config.identity.node, lan, &metrics, middle);
+    if let Some((offer, raft)) = offer.zip(raft.clone()) {
+        takeover::start(
+            offer,
+            (api.clone(), opened.reader.clone(), raft),
+            membership.clone(),
+            middle,
+        );
+    }
     let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
@@ -378,7 +402,12 @@ async fn start_components(
         servers::announce_stop(&membership, raft, middle);
         // This marks the replicated state as loaded, which lets DNS answer. It must follow the
         // start of the local services, or DNS would answer that they do not exist.
-        servers::track_freshness(config.raft.id, raft, &opened.freshness, middle);
+        servers::track_freshness(
+            config.raft.id,
+            (raft, &opened.reader),
+            &opened.freshness,
+            middle,
+        );
     }
     let dns_handles = opened.dns;
     let dns = dns_handles
@@ -417,6 +446,7 @@ async fn start_components(
         reloader: Arc::clone(&reloader),
     });
     networks::watch_interfaces(&reloader, middle);
+    statsd::start(&config.statsd, &metrics, middle);
     if dns.is_some() {
         access::restrict_dns(&api, &reloader, &opened.freshness, middle);
     }
@@ -428,9 +458,19 @@ async fn start_components(
             limiter: Arc::clone(&request_limiter),
             raft: raft.clone(),
             wan: membership.wan.clone(),
+            readiness: opened.readiness,
         }),
         raft: raft.as_ref().map(raft::Raft::handler),
         enrolment: enrolment::handler(config, &api),
+        subscriptions: raft.clone().map(|raft| {
+            let server = (api.clone(), opened.reader.clone(), raft);
+            herald_streaming::handler(
+                server,
+                Arc::clone(&request_limiter),
+                &metrics,
+                &layers.front,
+            )
+        }),
     };
     client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
@@ -460,6 +500,7 @@ async fn start_components(
         );
     }
     reloader.set_started(http.clone(), watches);
+    reloader.watch_files(config, middle);
     let rpc_drain = listener.map(|listener| {
         if let Some(raft) = raft.clone() {
             // When an agent vanishes and its RPC connections close, the leader marks that agent's
@@ -565,13 +606,13 @@ async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, b
 
 async fn start_pools(
     config: &Config,
-    wan_rules: admission::WanAdmission,
+    rules_and_tag: (admission::WanAdmission, Option<String>),
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
     let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
     let start = move || {
-        let membership = pools::start(&config, wan_rules, &metrics, &tasks)?;
+        let membership = pools::start(&config, rules_and_tag, &metrics, &tasks)?;
         // The join secrets contain the gossip key, which the pools have only now saved.
         enrolment::load_files(&config)?;
         Ok(membership)

@@ -40,13 +40,13 @@ pub enum PoolsError {
     },
 }
 
-/// Starts the configured pools. Does blocking I/O on small files.
+/// Starts the configured pools, with `import` as the tag of that name. Does blocking I/O on small files.
 ///
 /// # Errors
 /// [`PoolsError`].
 pub(super) fn start(
     config: &Config,
-    wan_rules: admission::WanAdmission,
+    (wan_rules, import): (admission::WanAdmission, Option<String>),
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, PoolsError> {
@@ -80,6 +80,8 @@ pub(super) fn start(
     }
     let lan_rules = admission::LanAdmission::new(&agent, gossip.lan.advertise.ip());
     let mut lan_tags = tls_mode(config).add_to(agent.lan_tags());
+    // Other servers must see this tag before they can bootstrap with this one.
+    lan_tags.extend(import.map(|it| (tags::IMPORT.to_owned(), it)));
     // Development mode is open on purpose, so its users need no notice.
     if identity.server && !identity.development && security::is_open(config) {
         lan_tags.insert(tags::OPEN.to_owned(), "1".to_owned());

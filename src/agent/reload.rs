@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use serde_json::Value;
@@ -30,6 +31,9 @@ use herald_watch::Watches;
 
 /// Maximum reloads running or queued.
 const MAX_RELOADS: usize = 16;
+
+/// How often `auto_reload_config` looks at the files.
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The components that a reload updates.
 #[derive(Debug)]
@@ -100,6 +104,32 @@ impl Reloader {
     /// Enables reloads, once HTTP is running.
     pub(super) fn set_started(&self, http: http::Handle, watches: Watches) {
         drop(self.front.set((http, watches)));
+    }
+
+    /// Reloads whenever the configuration files have changed, if `auto_reload_config` is set.
+    pub(super) fn watch_files(self: &Arc<Self>, config: &Config, tasks: &Tasks) {
+        if !config.auto_reload {
+            return;
+        }
+        let (reloader, flags) = (Arc::clone(self), Arc::new(config.flags.clone()));
+        let mut loaded = config.file_versions.clone();
+        tasks.spawn(async move {
+            let mut previous = loaded.clone();
+            loop {
+                tokio::time::sleep(FILE_POLL_INTERVAL).await;
+                let flags = Arc::clone(&flags);
+                let current = spawn_blocking(move || flags.file_versions())
+                    .await
+                    .unwrap_or_default();
+                // Wait for a quiet interval: a file that is half written may be valid, and lack services.
+                if current == previous && current != loaded {
+                    loaded.clone_from(&current);
+                    // The reload logs its own result.
+                    drop(reloader.start().await);
+                }
+                previous = current;
+            }
+        });
     }
 
     /// Returns the active configuration, for display.

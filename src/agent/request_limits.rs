@@ -14,6 +14,8 @@ use herald_rpc::{
 };
 use herald_types::MemberStatus;
 
+use super::readiness::Readiness;
+
 /// The endings of the names of Consul's methods that write, as in `KVS.Apply` or `ACL.TokenSet`.
 const WRITE_VERBS: [&str; 16] = [
     "Apply",
@@ -40,6 +42,8 @@ pub(super) struct LimitedService<S> {
     pub(super) limiter: Arc<RequestLimiter>,
     pub(super) raft: Option<Raft>,
     pub(super) wan: Option<Pool>,
+    /// Learns of each agent that connects.
+    pub(super) readiness: Option<Arc<Readiness>>,
 }
 
 impl<S> LimitedService<S> {
@@ -74,6 +78,14 @@ impl<S: Service> Service for LimitedService<S> {
             return Box::pin(std::future::ready(Err(error)));
         }
         self.service.call(call)
+    }
+
+    fn agent_connected(&self, address: IpAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(readiness) = &self.readiness {
+                readiness.meet(address).await;
+            }
+        })
     }
 
     fn snapshot<'a>(

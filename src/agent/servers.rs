@@ -14,7 +14,7 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
 use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
-use herald_store::Reader;
+use herald_store::{Phase, Reader};
 use herald_types::MemberStatus;
 
 use super::leave::RaftMembership;
@@ -137,28 +137,37 @@ pub(super) fn raft_membership(config: &Config, raft: Option<&Raft>) -> Option<Ra
 /// Keeps `freshness`, the staleness of the state that DNS serves, up to date.
 pub(super) fn track_freshness(
     local: ServerId,
-    raft: &Raft,
+    (raft, reader): (&Raft, &Reader),
     freshness: &Arc<Freshness>,
     tasks: &Tasks,
 ) {
     // Update once before returning, so that the first query sees the current state.
-    update_freshness(local, &raft.status(), freshness);
-    let (raft, freshness) = (raft.clone(), Arc::clone(freshness));
+    update_freshness(local, (&raft.status(), reader.phase()), freshness);
+    let (raft, freshness, mut phase) = (
+        raft.clone(),
+        Arc::clone(freshness),
+        reader.subscribe_phase(),
+    );
     tasks.spawn(async move {
         let mut status = raft.subscribe_status();
         loop {
-            update_freshness(local, &raft.status(), &freshness);
+            update_freshness(
+                local,
+                (&raft.status(), *phase.borrow_and_update()),
+                &freshness,
+            );
             tokio::select! {
                 () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
                 // Once the sender is gone, only the timer wakes this loop.
                 Ok(()) = status.changed() => {}
+                Ok(()) = phase.changed() => {}
             }
         }
     });
 }
 
-fn update_freshness(local: ServerId, status: &Status, freshness: &Freshness) {
-    if status.has_state(local) {
+fn update_freshness(local: ServerId, (status, phase): (&Status, Phase), freshness: &Freshness) {
+    if status.has_state(local) && phase != Phase::Importing {
         freshness.set_loaded();
     }
     if status.is_leader() {
@@ -218,15 +227,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn state_is_fresh_on_the_leader_and_stale_without_leader_contact() {
         let freshness = Freshness::new();
-        update_freshness(ServerId(1), &status(Role::Leader, true, 1), &freshness);
+        let update =
+            |status: &Status, phase| update_freshness(ServerId(1), (status, phase), &freshness);
+        update(&status(Role::Leader, true, 1), Phase::Importing);
+        assert!(!freshness.is_loaded());
+        update(&status(Role::Leader, true, 1), Phase::Ready);
         assert!(freshness.is_leader() && freshness.is_loaded());
-        update_freshness(ServerId(1), &status(Role::Follower, true, 1), &freshness);
+        update(&status(Role::Follower, true, 1), Phase::Ready);
         assert!(freshness.age() >= Freshness::MAX_AGE);
         let heard = Status {
             last_heard: Some(clock::now()),
             ..status(Role::Follower, true, 1)
         };
-        update_freshness(ServerId(1), &heard, &freshness);
+        update(&heard, Phase::Ready);
         assert!(freshness.age() < FRESHNESS_INTERVAL && !freshness.is_leader());
     }
 }

@@ -13,7 +13,8 @@ use herald_operator::recovery::Recovery;
 use herald_raft as raft;
 use herald_store as store;
 
-use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers, streaming};
+use super::readiness::Readiness;
+use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
 use crate::config::Config;
 
 /// The handles to shared state, and to DNS, which serves it.
@@ -25,6 +26,8 @@ pub(super) struct StateHandles {
     /// The staleness of the state that DNS serves.
     pub(super) freshness: Arc<dns::Freshness>,
     pub(super) dns: Option<dns_setup::DnsHandles>,
+    /// Whether a server's state is complete. `None` on a client agent.
+    pub(super) readiness: Option<Arc<Readiness>>,
 }
 
 /// The storage and DNS server that a server opens before it joins any gossip pool.
@@ -119,6 +122,8 @@ pub(super) async fn open(
         }
     };
     let raft = raft::start(storage, writer, peers, metrics, &layers.back).await?;
+    let freshness = Arc::clone(&server.freshness);
+    let readiness = Readiness::start(lan.clone(), reader.clone(), raft.clone(), freshness, tasks);
     leader::start_history(lan.clone(), reader.clone(), &raft, tasks);
     let other_servers = client::other_servers(config, lan, metrics, tasks);
     let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
@@ -146,13 +151,13 @@ pub(super) async fn open(
     servers::start(config, lan, &reader, &raft, tasks).await;
     servers::track_supported_kinds(lan, &raft, &api, tasks);
     elections::announce(lan, &raft, tasks);
-    streaming::spawn_warnings(lan, tasks);
     Ok(StateHandles {
         api,
         reader,
         raft: Some(raft),
         freshness: server.freshness,
         dns: server.dns,
+        readiness: Some(readiness),
     })
 }
 
@@ -179,6 +184,7 @@ async fn open_client(
         api,
         reader,
         raft: None,
+        readiness: None,
         freshness,
         dns,
     })

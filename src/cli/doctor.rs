@@ -41,12 +41,17 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     })?;
     let mut findings: Vec<Finding> = findings.context("Error querying agent")?;
     findings.push(resolver);
+    report(&findings, options.format)
+}
+
+/// Prints findings, and returns the exit code of the worst.
+pub(super) fn report(findings: &[Finding], format: Format) -> Result<(), Exit> {
     let mut rows = Vec::new();
-    for it in &findings {
+    for it in findings {
         rows.push(row![it.status, it.check, it.text]);
         rows.extend((!it.fix.is_empty()).then(|| row!["", "", format!("Fix: {}", it.fix)]));
     }
-    print(&match options.format {
+    print(&match format {
         Format::Text => table(&rows),
         Format::Json => format!("{:#}\n", json!(findings)),
     });

@@ -10,11 +10,11 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory};
 use itertools::Itertools;
 
+use herald_base::document::closest_match;
 use herald_base::sort::OrderSlice as _;
 use herald_types::duration::{self, SignedDuration};
 
 use super::Exit;
-use crate::config::closest_match;
 
 /// Maximum line length of help text.
 const HELP_WIDTH: usize = 80;

@@ -31,7 +31,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         !(options.rotate && options.gossip_key),
         "-rotate does not change the gossip key: use `herald keyring`"
     );
-    let store = closed_cluster_store(&options.data_dir);
+    let store = closed_cluster_store(&herald_import::own_directory(&options.data_dir));
     let root = store.root_key().with_context(|| {
         let path = options.data_dir.display();
         format!("{path} is not the readable data directory of a server in a closed cluster")

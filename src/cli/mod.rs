@@ -37,6 +37,7 @@ mod lock;
 mod maint;
 mod man;
 mod members;
+mod migrate;
 mod monitor;
 mod operator;
 mod reload;
@@ -59,7 +60,7 @@ use std::pin::{Pin, pin};
 
 use anyhow::anyhow;
 
-use crate::config::closest_match;
+use herald_base::document::closest_match;
 
 /// Version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -133,7 +134,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 38] = commands! {
+const COMMANDS: [Command; 39] = commands! {
     "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
@@ -164,6 +165,7 @@ const COMMANDS: [Command; 38] = commands! {
     "maint" => maint::run(maint::Options): "Controls maintenance mode of a node or service",
     "man" => man::run(man::Options): "Writes manual pages",
     "members" => members::run(members::Options): "Lists the members of the cluster",
+    "migrate" => [migrate::COMMANDS, "Prepares the move from Consul."]: "Checks what a move from Consul would change",
     "monitor" => monitor::run(monitor::Options): "Streams an agent's log",
     "operator" => [operator::COMMANDS, "Cluster administration tools."]:
         "Manages the cluster's servers",

@@ -9,8 +9,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use herald_acl::object::{MANAGEMENT_POLICY_ID, Object as _, Token};
-use herald_archive::{self as archive, Contents, MAX_STATE_BYTES};
+use herald_archive::{self as archive, ArchiveError, Contents, MAX_STATE_BYTES};
 use herald_base::private_file;
+use herald_import::LeftOut;
 use herald_store::State;
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
@@ -57,6 +58,24 @@ impl FileArgument {
 
     fn read(&self) -> Result<Contents> {
         archive::read(self.open()?, MAX_STATE_BYTES).context("Error verifying snapshot")
+    }
+}
+
+/// Decodes a snapshot of herald or of Consul. For Consul's, also returns what herald leaves out.
+fn decode(contents: &Contents) -> Result<(State, LeftOut)> {
+    match contents.decode() {
+        Err(ArchiveError::Foreign) => {
+            Ok(herald_import::read_archive(contents).map(|it| (it.state, it.left_out))?)
+        }
+        own => Ok((own?, LeftOut::default())),
+    }
+}
+
+fn left_out_notice(left_out: &LeftOut) -> String {
+    if left_out.is_empty() {
+        String::new()
+    } else {
+        format!("Left out: {}\n", escape(&left_out.to_string()))
     }
 }
 
@@ -121,8 +140,8 @@ fn save(options: &SaveOptions) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the catalog, keys, sessions, prepared queries and ACLs with those of a snapshot. The leader
-/// checks every record first, and changes nothing if one is unusable. Nodes that have an agent keep
+/// Replaces the catalog, keys, sessions, prepared queries and ACLs with those of a snapshot that herald or
+/// Consul has saved. The leader checks every record first, and changes nothing if one is unusable. Nodes that have an agent keep
 /// their current services and checks. With ACLs, the command needs `acl:write`, and the tokens of the
 /// snapshot replace the current ones.
 #[derive(Debug, clap::Parser)]
@@ -137,11 +156,21 @@ struct RestoreOptions {
 
 fn restore(options: &RestoreOptions) -> Result<()> {
     let (file, client) = (options.file.open()?, options.connection.client()?);
-    // This read fails without ACLs. If the file is unusable, the leader will say why.
-    if let Ok(own) = block_on(client.get::<Value>("/v1/acl/token/self"))?
-        && let Ok(state) = options.file.read().and_then(|it| Ok(it.decode()?))
-    {
-        eprint!("{}", token_notice(&state, &own["SecretID"]));
+    // This read fails without ACLs.
+    let own = block_on(client.get::<Value>("/v1/acl/token/self"))?.ok();
+    // If the file is unusable, the leader will say why.
+    let contents = options
+        .file
+        .read()
+        .ok()
+        .filter(|it| own.is_some() || it.meta.release.is_empty());
+    if let Some((state, left_out)) = contents.and_then(|it| decode(&it).ok()) {
+        let tokens = own.map(|it| token_notice(&state, &it["SecretID"]));
+        eprint!(
+            "{}{}",
+            left_out_notice(&left_out),
+            tokens.unwrap_or_default()
+        );
     }
     let mut progress = Progress::new("Sent", Some(file.metadata()?.len()));
     let chunks = std::iter::from_fn(move || {
@@ -229,7 +258,7 @@ struct VerifyOptions {
 
 fn verify(options: &VerifyOptions) -> Result<()> {
     let contents = options.file.read()?;
-    let state = contents.decode().context("Error verifying snapshot")?;
+    let (state, left_out) = decode(&contents).context("Error verifying snapshot")?;
     print(&format!(
         "Verified snapshot at index {}\n\n",
         contents.meta.index
@@ -242,6 +271,7 @@ fn verify(options: &VerifyOptions) -> Result<()> {
         row!["Prepared queries", state.queries.count()],
         row!["Tokens", state.acl.all(Token::KIND).count()],
     ]));
+    print(&left_out_notice(&left_out));
     Ok(())
 }
 

@@ -5,10 +5,9 @@
 
 use serde_json::{Map, Value};
 
+use herald_base::document::closest_match;
 use herald_client::explanation::Explanation;
 use herald_client::http::{HttpClient, RequestError};
-
-use crate::config::closest_match;
 
 /// Adds a note with a similar name if the explained name does not exist. Does nothing if a request
 /// fails.

@@ -33,6 +33,9 @@ pub(super) struct Options {
     connection: ConnectionFlags,
     #[command(flatten)]
     read: ReadFlags,
+    /// Only what matches this filter expression; for the types services, service, nodes and checks.
+    #[arg(long, value_name = "expression")]
+    filter: Option<String>,
     /// Key to watch; required for type key.
     #[arg(long, value_name = "key")]
     key: Option<String>,
@@ -91,6 +94,7 @@ impl Options {
             passing_only: self.passingonly.as_deref().map(parse_flag).transpose()?,
             state: self.state.clone(),
             name: self.name.clone(),
+            filter: self.filter.clone(),
             datacenter: self.read.datacenter.clone(),
             stale: self.read.stale,
         };

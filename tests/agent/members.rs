@@ -12,7 +12,6 @@ use herald_testkit::Directory;
 
 use crate::cli::agent::AgentProcess;
 use crate::cli::{program, signal};
-use crate::gossip::{setup, tags};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
@@ -295,31 +294,4 @@ async fn ui_shows_ipv6_member_addresses_in_brackets() {
     let address = format!("<td>[::1]:{}</td>", agent.lan().port());
     assert!(page.text().contains(&address), "{}", page.text());
     agent.stop().await;
-}
-
-/// Consul 1.10 and later use the streaming backend for blocking queries. herald does not implement
-/// that backend.
-#[tokio::test]
-async fn server_warns_about_agents_that_use_the_streaming_backend() {
-    let mut server = AgentProcess::start(program(), &["-dev"]).await;
-    // `newer` is a bare gossip member on 127.0.21.70, whose tags imitate a Consul 1.14 client
-    // agent.
-    let mut newer = setup("newer", 70);
-    newer.config.own.tags = tags(&[
-        ("role", "node"),
-        ("dc", "dc1"),
-        ("build", "1.14.2:0ba7a401"),
-    ]);
-    let newer = newer.start();
-    let target = format!("127.0.0.1:{}", server.port("LAN"));
-    let joined = newer.pool.join(&[target], false).await;
-    assert_eq!(joined.reached, 1, "{:?}", joined.failed);
-    let warning = [
-        "[WARN]",
-        "newer runs Consul 1.14.2",
-        "use_streaming_backend = false",
-    ];
-    server.wait_for_line(&warning).await;
-    newer.kill().await;
-    server.child.kill().await.unwrap();
 }

@@ -233,7 +233,13 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let interval = Duration::from_millis(1);
     let unreachable = ["127.0.0.1:1".to_owned()];
     // The last argument is the maximum number of attempts, where 0 means no limit.
-    let error = retry_join(&node.pool, &unreachable, interval, 3).await;
+    let error = retry_join(
+        &node.pool,
+        || std::future::ready(unreachable.to_vec()),
+        interval,
+        3,
+    )
+    .await;
     assert_eq!(
         error.unwrap_err().to_string(),
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
@@ -244,7 +250,12 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let address = port_reservation.local_addr().unwrap();
     drop(port_reservation);
     let targets = [address.to_string()];
-    let joining = retry_join(&node.pool, &targets, interval, 0);
+    let joining = retry_join(
+        &node.pool,
+        || std::future::ready(targets.to_vec()),
+        interval,
+        0,
+    );
     let starting = async {
         let mut late_starter = setup("b", 47);
         (late_starter.config.bind, late_starter.config.own.address) = (address, address);
@@ -266,7 +277,12 @@ async fn busy_join_target_is_retried_after_about_a_second() {
     let target = busy.local_addr().unwrap().to_string();
     let targets = [target];
     let interval = Duration::from_secs(3_600);
-    let joining = retry_join(&node.pool, &targets, interval, 2);
+    let joining = retry_join(
+        &node.pool,
+        || std::future::ready(targets.to_vec()),
+        interval,
+        2,
+    );
     // A busy target accepts connections and closes them immediately.
     let close_connections = async {
         for _ in 0..2 {

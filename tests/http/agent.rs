@@ -48,7 +48,7 @@ mod services {
             node.get("/v1/agent/services").await.json(),
             json!({"w1": {
                 "ID": "w1", "Service": "web", "Tags": ["a"], "Meta": {"k": "v"}, "Port": 80,
-                "Address": "10.0.0.1", "Weights": weights, "EnableTagOverride": false,
+                "Address": "10.0.0.1", "Weights": weights, "Datacenter": "dc1", "EnableTagOverride": false,
                 "TaggedAddresses": {"lan_ipv4": tagged, "wan_ipv4": tagged},
             }})
         );
@@ -58,6 +58,7 @@ mod services {
                 "Node": "n1", "CheckID": "service:w1", "Name": "Service 'web' check",
                 "Status": "passing", "Notes": "", "Output": "", "ServiceID": "w1",
                 "ServiceName": "web", "ServiceTags": ["a"], "Type": "ttl", "Definition": {},
+                "Interval": "", "Timeout": "", "ExposedPort": 0,
                 "CreateIndex": 0, "ModifyIndex": 0,
             }})
         );
@@ -100,7 +101,7 @@ mod services {
             node.get("/v1/agent/services").await.json()["db"],
             json!({
                 "ID": "db", "Service": "db", "Tags": [], "Meta": {}, "Port": 0, "Address": "",
-                "Weights": {"Passing": 1, "Warning": 1}, "EnableTagOverride": false,
+                "Weights": {"Passing": 1, "Warning": 1}, "Datacenter": "dc1", "EnableTagOverride": false,
             })
         );
     }

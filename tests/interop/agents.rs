@@ -30,6 +30,28 @@ fn gossip_timers() -> Value {
     })
 }
 
+/// Removes the fields that Consul has had since 1.10, if they are empty, as they are for 1.8's agents.
+pub(super) fn without_later_fields(mut value: Value) -> Value {
+    let later = [
+        "ExposedPort",
+        "Interval",
+        "Mode",
+        "ServiceSocketPath",
+        "Timeout",
+    ];
+    match &mut value {
+        Value::Array(rows) => rows
+            .iter_mut()
+            .for_each(|it| *it = without_later_fields(it.take())),
+        Value::Object(fields) => fields.retain(|name, it| {
+            *it = without_later_fields(it.take());
+            !(later.contains(&&**name) && (*it == "" || *it == 0))
+        }),
+        _ => {}
+    }
+    value
+}
+
 /// Member statuses by member name.
 pub(super) type Statuses = BTreeMap<String, String>;
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::agents::{HttpAgent, Role, wait_for_status};
+use super::agents::{HttpAgent, Role, wait_for_status, without_later_fields};
 use crate::http::console::instance;
 use crate::support::eventually;
 use crate::support::http::Reply;
@@ -27,7 +27,8 @@ async fn pair() -> (HttpAgent, HttpAgent) {
 
 /// Removes service mesh fields and empty values, so that herald's and Consul's rows can be
 /// compared.
-fn normalised(mut value: Value) -> Value {
+fn normalised(value: Value) -> Value {
+    let mut value = without_later_fields(value);
     match &mut value {
         Value::Array(rows) => rows
             .iter_mut()

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::agents::{HttpAgent, Role, wait_for_status};
+use super::agents::{HttpAgent, Role, wait_for_status, without_later_fields};
 use crate::support::http::Reply;
 use crate::support::loopback;
 
@@ -151,7 +151,11 @@ impl Pair {
 /// Returns the parts of a response that must match.
 fn comparable(reply: &Reply) -> (u16, Option<&str>, Value) {
     let body = serde_json::from_slice(&reply.body).unwrap_or_else(|_| json!(reply.text()));
-    (reply.status, reply.header("X-Consul-Index"), body)
+    (
+        reply.status,
+        reply.header("X-Consul-Index"),
+        without_later_fields(body),
+    )
 }
 
 /// Waits until `agent` returns exactly these records, in any order. An empty list means NXDOMAIN.

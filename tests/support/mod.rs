@@ -13,6 +13,7 @@ pub(crate) mod peers;
 pub(crate) mod proxy;
 pub(crate) mod recursor;
 pub(crate) mod script;
+pub(crate) mod subscription;
 
 use std::time::Duration;
 

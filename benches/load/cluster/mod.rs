@@ -12,6 +12,7 @@ pub(crate) mod registrations;
 pub(crate) mod restart;
 pub(crate) mod speed;
 pub(crate) mod storm;
+pub(crate) mod subscriptions;
 pub(crate) mod summary;
 pub(crate) mod tokens;
 mod traffic;

@@ -21,7 +21,7 @@ use herald_rpc::{BoxFuture, PoolConfig};
 use herald_store as store;
 use herald_store::capacity::Capacity;
 use herald_store::catalog::WatchKey;
-use herald_store::{Reader, Scope, State, Writer};
+use herald_store::{Phase, Reader, Scope, State, Writer};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::cache::Caches;
@@ -184,7 +184,10 @@ impl Api {
         cache: &ResponseCache<T>,
         form: &[u8],
     ) -> Option<(Arc<T>, ReadMeta)> {
-        let server = self.server().ok()?;
+        let server = self
+            .server()
+            .ok()
+            .filter(|it| it.reader.phase() == Phase::Ready)?;
         // Freshness comes first, so that the token too is resolved from a state that is as fresh.
         let meta = server.freshness_now(context.consistency)?;
         let permissions = server.known_permissions(context)?;
@@ -255,7 +258,7 @@ impl Api {
         let mut permissions = server.authorize(context, &needed).await?;
         let scopes = method.all_scopes(&server.reader.state());
         let blocks = context.index.is_some_and(|index| index > Index::ZERO);
-        let (state, meta) = if blocks && permissions.accessor.is_some() {
+        let (mut state, mut meta) = if blocks && permissions.accessor.is_some() {
             Box::pin(async {
                 tokio::select! {
                     biased;
@@ -271,6 +274,13 @@ impl Api {
         } else {
             server.blocking_query(context, &scopes).await?
         };
+        // The console and `herald status` are needed to find out why an agent does not register.
+        if server.reader.may_be_incomplete(&state, &scopes)
+            && !method.name().starts_with("Internal.")
+        {
+            state = Box::pin(server.complete_state(&scopes)).await?;
+            meta.index = state.read_index(&scopes);
+        }
         // The token may have expired during the wait, or this server may have learned of a change.
         if blocks || state.acl.last_change() != authorized_at {
             permissions = server.authorize(context, &needed).await?;
@@ -335,8 +345,12 @@ impl Api {
         context: &RequestContext,
         method: M,
     ) -> Result<M::Reply, MethodError> {
-        let access = self.access();
-        match self.route(context)? {
+        let (access, route) = (self.access(), self.route(context)?);
+        if let Route::Local(server) = route {
+            // The import would undo the write, or it would find no session to renew.
+            server.wait_for_import().await?;
+        }
+        match route {
             Route::Local(server) if !access.config.enabled && access.audit.is_none() => {
                 method.run(server, context).await
             }

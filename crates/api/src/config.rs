@@ -7,7 +7,9 @@ use std::time::Duration;
 use rand::RngExt;
 
 use herald_acl::AccessControl;
+use herald_archive::{ArchiveError, Contents};
 use herald_base::document::keys;
+use herald_store::State;
 use herald_store::cluster::Autopilot;
 use herald_types::{Datacenter, RequestContext};
 
@@ -37,6 +39,8 @@ keys! {
         /// the leader can only delay the switch. With 0, the cluster waits for
         /// `herald operator upgrade finalize`.
         finalize_after: Duration = Duration::from_secs(7 * 24 * 3_600) => key("upgrade.finalize_after"),
+        /// Converts an archive that herald has not saved, for a restore.
+        convert_archive: fn(&Contents) -> Result<State, ArchiveError> = |_| Err(ArchiveError::Foreign),
         /// Access control, which the agent starts from the `acl` settings.
         access: Arc<AccessControl>,
     }

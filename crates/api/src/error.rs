@@ -53,6 +53,11 @@ pub enum MethodError {
     /// The server cannot provide the requested consistency; a retry may succeed.
     #[error(transparent)]
     Consistency(#[from] FreshnessError),
+    /// The cluster is new, and agents have yet to register; a retry soon succeeds.
+    #[error(
+        "Not ready: the cluster is new, and some agents have not registered their services yet"
+    )]
+    NotReady,
     /// The encode limiter had no capacity for a large response; a retry may succeed.
     #[error(transparent)]
     EncodeLimit(#[from] EncodeLimitError),
@@ -161,7 +166,9 @@ impl MethodError {
                 RemoteError::Denied
             }
             false if bare_message.starts_with(RATE_LIMIT_EXCEEDED) => RemoteError::RateLimited,
-            false if contains("No cluster leader") => RemoteError::Unavailable,
+            false if contains("No cluster leader") || bare_message.starts_with("Not ready: ") => {
+                RemoteError::Unavailable
+            }
             false => RemoteError::Failed,
         };
         // Add this hop's prefix, as a Consul agent does.

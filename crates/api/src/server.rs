@@ -16,7 +16,9 @@ use herald_gossip::pool::Pool;
 use herald_raft::{FreshnessError, Raft};
 pub(super) use herald_response::ReadMeta;
 use herald_store::capacity::Capacity;
-use herald_store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher, failover};
+use herald_store::{
+    Command, Operation, Outcome, Phase, Reader, Reply, Scope, State, Watcher, failover,
+};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::config::Config;
@@ -34,6 +36,12 @@ const LEADERLESS_WAIT: Duration = Duration::from_secs(10);
 
 /// Timeout for a call to the leader, the same as for a Raft command.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a call waits for the state of a new cluster to be complete.
+const NOT_READY_WAIT: Duration = Duration::from_secs(5);
+
+/// How often it looks in that time.
+const NOT_READY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The server components that methods use.
 #[derive(Clone, Debug)]
@@ -240,12 +248,32 @@ impl Server {
             other => other,
         };
         self.raft.wait_until_fresh(needed).await?;
+        self.wait_for_import().await?;
         Ok(ReadMeta::FRESH)
+    }
+
+    /// Waits until Consul's state has been imported, if that is pending. Until then, the cluster
+    /// behaves as one without a leader, which clients retry.
+    pub(super) async fn wait_for_import(&self) -> Result<(), FreshnessError> {
+        let is_imported = self.reader.phase() != Phase::Importing
+            || Box::pin(wait_until(|| self.reader.phase() != Phase::Importing)).await;
+        is_imported.then_some(()).ok_or(FreshnessError::NoLeader)
+    }
+
+    /// Returns a state in which a read of `scopes` no longer misses services that are yet to be
+    /// registered.
+    pub(super) async fn complete_state(&self, scopes: &[Scope]) -> Result<Arc<State>, MethodError> {
+        let is_complete =
+            wait_until(|| !self.reader.may_be_incomplete(&self.reader.state(), scopes)).await;
+        is_complete
+            .then(|| self.reader.state())
+            .ok_or(MethodError::NotReady)
     }
 
     /// Returns the freshness of this server's state, if it meets `consistency` without waiting.
     pub(super) fn freshness_now(&self, consistency: Consistency) -> Option<ReadMeta> {
         match consistency {
+            _ if self.reader.phase() == Phase::Importing => None,
             Consistency::Consistent => None,
             Consistency::Default => self.raft.leased_read_index().map(|_| ReadMeta::FRESH),
             // A stale read does not wait. It reports how old the state may be instead.
@@ -261,6 +289,15 @@ impl Server {
             }
         }
     }
+}
+
+/// Returns whether `condition` came true within [`NOT_READY_WAIT`].
+async fn wait_until(condition: impl Fn() -> bool) -> bool {
+    let deadline = clock::now() + NOT_READY_WAIT;
+    while !condition() && clock::now() < deadline {
+        tokio::time::sleep(NOT_READY_INTERVAL).await;
+    }
+    condition()
 }
 
 /// Waits until one of the watchers sees a change.

@@ -82,7 +82,7 @@ pub enum ArchiveError {
     #[error("failed to read snapshot file: {0:?} has {1} bytes, but the limit is {2}")]
     TooLarge(&'static str, u64, u64),
     /// The state is not herald's.
-    #[error("this snapshot was not saved by herald, which cannot restore those of Consul yet")]
+    #[error("this snapshot was not saved by herald")]
     Foreign,
     /// A later release saved the archive.
     #[error(

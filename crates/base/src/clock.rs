@@ -63,7 +63,14 @@ impl Utc {
 
     /// Formats as RFC 3339, with as many decimals as the time has.
     pub fn to_exact_string(self) -> String {
-        self.0.to_rfc3339_opts(SecondsFormat::AutoSi, true)
+        // Like Go, leave out the fraction's trailing zeros.
+        let text = self.0.to_rfc3339_opts(SecondsFormat::Nanos, false);
+        format!(
+            "{}Z",
+            text.trim_end_matches("+00:00")
+                .trim_end_matches('0')
+                .trim_end_matches('.')
+        )
     }
 
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.

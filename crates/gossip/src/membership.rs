@@ -26,6 +26,18 @@ impl Membership {
     /// # Errors
     /// The error of the first pool that failed. The other pool has been tried too.
     pub async fn set_tag(&self, name: &str, value: &str) -> Result<(), PoolError> {
+        self.change_tag(name, Some(value)).await
+    }
+
+    /// Removes a tag of this agent in all its pools.
+    ///
+    /// # Errors
+    /// As [`Membership::set_tag`].
+    pub async fn remove_tag(&self, name: &str) -> Result<(), PoolError> {
+        self.change_tag(name, None).await
+    }
+
+    async fn change_tag(&self, name: &str, value: Option<&str>) -> Result<(), PoolError> {
         let mut result = Ok(());
         for pool in std::iter::once(&self.lan).chain(&self.wan) {
             let members = pool.members();
@@ -33,7 +45,10 @@ impl Membership {
                 continue;
             };
             let mut tags = (*local.tags).clone();
-            tags.insert(name.to_owned(), value.to_owned());
+            match value {
+                Some(value) => tags.insert(name.to_owned(), value.to_owned()),
+                None => tags.remove(name),
+            };
             result = result.and(pool.set_tags(tags).await);
         }
         result

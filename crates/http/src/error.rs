@@ -180,6 +180,7 @@ impl From<MethodError> for ApiError {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)
             }
             MethodError::NoServers
+            | MethodError::NotReady
             | MethodError::Consistency(_)
             | MethodError::Propose(ProposeError::NoLeader | ProposeError::DiskFull) => {
                 Self::internal(text).with_retry_after()

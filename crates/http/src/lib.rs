@@ -40,14 +40,17 @@
 //!   `authorize`). Handlers cannot read the store directly.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+use axum::http::header::{self, HeaderName, HeaderValue};
 
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::{Api, ResponseCache};
 use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
-use herald_base::document::{domain, keys};
+use herald_base::document::{Field, FromField, domain, keys};
 use herald_base::metrics::Metrics;
 use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
@@ -83,6 +86,7 @@ use self::server::metrics::HttpMetrics;
 use app::{App, SharedApp};
 use endpoints::agent::{monitor, rejection_log};
 use routes::Routes;
+pub use server::unix::Config as UnixSocketConfig;
 use server::{body, in_process};
 pub use ui::Config as ConsoleConfig;
 
@@ -97,6 +101,13 @@ keys! {
         /// Addresses to listen on for HTTPS (`addresses.https` and `ports.https`).
         listen_tls: Vec<SocketAddr>
             => derived::<Vec<_>>().shown_as("HTTPSAddrs", |all| all.iter().map(as_tcp_url).collect()),
+        /// Unix sockets to listen on (`addresses.http`).
+        listen_unix: Vec<PathBuf>,
+        /// Who may connect to them.
+        unix_sockets: UnixSocketConfig => nested(),
+        /// Headers that the agent adds to every response, such as `Access-Control-Allow-Origin`.
+        /// Default: none.
+        response_headers: Vec<(HeaderName, HeaderValue)> => key_with("http_config.response_headers", response_headers),
         /// The certificate for `listen_tls`. Without one, those addresses are not bound.
         tls: Option<Tls>,
         /// Time allowed for the TLS handshake of an HTTPS connection.
@@ -160,6 +171,24 @@ keys! {
 
 const MAX_CONNECTIONS: usize = 16_384;
 
+fn response_headers(field: &mut Field<'_>) -> Option<Vec<(HeaderName, HeaderValue)>> {
+    let parse = |(name, value): (String, String)| {
+        let header = name.parse::<HeaderName>().ok().zip(value.parse().ok());
+        let framing = [
+            header::CONNECTION,
+            header::CONTENT_ENCODING,
+            header::CONTENT_LENGTH,
+            header::TRANSFER_ENCODING,
+        ];
+        let header = header.filter(|(name, _)| !framing.contains(name));
+        header.ok_or_else(|| {
+            format!("{name:?} is not a valid header, or one that only the server may set")
+        })
+    };
+    let pairs = field.map(<String as FromField>::from_field)?;
+    field.ok_or_reject(pairs.into_iter().map(parse).collect::<Result<_, _>>())
+}
+
 /// The components that the HTTP handlers call.
 #[derive(Clone)]
 pub struct Dependencies {
@@ -185,6 +214,14 @@ pub enum StartError {
     Listen {
         /// The requested address and port.
         address: SocketAddr,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// A Unix socket could not be created.
+    #[error("http cannot listen on {} (unix): {source}", path.display())]
+    ListenUnix {
+        /// The socket.
+        path: PathBuf,
         /// The operating system's error.
         source: std::io::Error,
     },
@@ -238,6 +275,14 @@ pub async fn start(
     let listeners = server::listen(&config.listen, &config.sockets).await?;
     let listen_tls = config.tls.as_ref().map_or(&[][..], |_| &config.listen_tls);
     let tls_listeners = server::listen(listen_tls, &config.sockets).await?;
+    let mut unix_listeners = Vec::new();
+    for path in &config.listen_unix {
+        let listener = server::unix::listen(path, &config.unix_sockets).await;
+        unix_listeners.push(listener.map_err(|source| StartError::ListenUnix {
+            path: path.clone(),
+            source,
+        })?);
+    }
     let [addresses, tls_addresses] =
         [&listeners, &tls_listeners].map(|all| all.iter().map(|(address, _)| *address).collect());
     let subscribers_per_address = Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into());
@@ -271,7 +316,7 @@ pub async fn start(
     let clients = server::serve(
         config,
         listeners,
-        tls_listeners,
+        (tls_listeners, unix_listeners),
         (router, app),
         http_metrics,
         tasks,

@@ -84,7 +84,7 @@ pub use self::error::{
     UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
-pub use self::journal::{FileError, OpenError, Storage};
+pub use self::journal::{FileError, OpenError, Registrations, Storage};
 use self::journal_writer::{JournalWriter, MAX_BACKLOG_BYTES, MAX_QUEUED_CHANGES, QueuedChange};
 pub use self::node::node_entry;
 pub use self::parse::DefinitionError;

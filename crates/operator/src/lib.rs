@@ -5,6 +5,7 @@
 //! - [`recovery`] restores a lost quorum from `peers.json`.
 //! - [`doctor`] looks for common faults, and names their fixes.
 //! - [`activity`] counts queries and changes for the console's chart.
+//! - [`statsd`] pushes the metrics to `StatsD` and `DogStatsD`.
 //! - [`host_info`] and [`process_metrics`] describe the machine and this process.
 //!
 //! The requests that change a cluster, such as a restore, are methods of `herald_api`.
@@ -16,6 +17,7 @@ pub mod doctor;
 pub mod host_info;
 pub mod process_metrics;
 pub mod recovery;
+pub mod statsd;
 
 use std::io;
 

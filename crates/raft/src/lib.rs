@@ -39,6 +39,7 @@
 //! - A server that lost its log votes for nobody until it has caught up (`VoteGuard`).
 //! - No other crate uses openraft, except for the log's benchmark.
 
+mod commit_times;
 mod core;
 mod error;
 mod lease;
@@ -186,6 +187,7 @@ pub struct Raft {
     proposer: proposer::Proposer,
     status: watch::Receiver<Arc<Status>>,
     handler: Arc<dyn ConnectionHandler>,
+    commit_times: commit_times::CommitTimes,
 }
 
 /// Starts Raft from `storage`, applying commands through `writer`. On return, the log has been
@@ -283,7 +285,7 @@ impl Raft {
         command: Command,
         guard: impl Send + 'static,
     ) -> Result<Outcome, ProposeError> {
-        let proposer = self.proposer.clone();
+        let (proposer, timer) = (self.proposer.clone(), self.commit_times.start(&command));
         let limit = context.deadline.unwrap_or(self.node.core.write_timeout);
         let context = context.clone();
         let started = Arc::new(AtomicBool::new(false));
@@ -298,6 +300,7 @@ impl Raft {
         };
         // `None` means that the Raft thread stopped before the proposal finished.
         let outcome = self.node.run_on_raft_thread(proposal).await;
+        timer();
         outcome.unwrap_or_else(|| {
             // A proposal that was dropped part-way may already be in the log.
             Err(if started.load(Ordering::Relaxed) {

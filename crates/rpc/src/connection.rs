@@ -8,7 +8,6 @@
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
@@ -76,6 +75,7 @@ pub(super) struct Server {
     pub(super) calls: CallServer,
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
     pub(super) enrolment: Option<Arc<dyn ConnectionHandler>>,
+    pub(super) subscriptions: Option<Arc<dyn ConnectionHandler>>,
     /// Receives the peer's address whenever an agent's mux or a server's connection closes.
     pub(super) disconnects: broadcast::Sender<IpAddr>,
     pub(super) metrics: RpcMetrics,
@@ -92,9 +92,6 @@ pub(super) struct Server {
     pub(super) streams: QuotaPool,
     pub(super) tasks: Tasks,
     pub(super) drain: Drain,
-    /// Whether the warning that streaming subscriptions are unsupported has been logged. It is
-    /// logged only once.
-    pub(super) subscribe_warned: AtomicBool,
 }
 
 impl Server {
@@ -209,6 +206,9 @@ impl Server {
         peer: SocketAddr,
         verified: bool,
     ) -> Result<(), RejectReason> {
+        if matches!(protocol_byte, protocol::MUX | protocol::SUBSCRIBE) {
+            self.calls.service.agent_connected(peer.ip()).await;
+        }
         match protocol_byte {
             protocol::RPC => {
                 self.metrics.accepted.with(["calls"]).inc();
@@ -240,10 +240,12 @@ impl Server {
             }
             protocol::CONSUL_RAFT => return Err(RejectReason::ForeignRaft),
             protocol::SUBSCRIBE => {
-                // The agent only sees a closed connection, so log which setting the operator must
-                // change.
-                self.warn_subscribe_unsupported(peer);
-                return Err(RejectReason::Subscribe);
+                let handler = self
+                    .subscriptions
+                    .as_ref()
+                    .ok_or(RejectReason::ProtocolByte)?;
+                self.metrics.accepted.with(["subscriptions"]).inc();
+                handler.serve(Box::new(connection), peer).await;
             }
             _ => return Err(RejectReason::ProtocolByte),
         }
@@ -305,15 +307,6 @@ impl Server {
     fn notify_disconnect(&self, peer: SocketAddr) {
         // There may be no subscriber.
         let _ = self.disconnects.send(peer.ip());
-    }
-
-    fn warn_subscribe_unsupported(&self, peer: SocketAddr) {
-        if !self.subscribe_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                "{peer} requested a streaming subscription, which is not supported: set \
-                 use_streaming_backend=false on agents from Consul 1.10 on"
-            );
-        }
     }
 }
 

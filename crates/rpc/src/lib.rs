@@ -9,7 +9,7 @@
 //! 1. `Listener` accepts the connection, within a total and a per-address limit.
 //! 2. `connection` reads the first byte, after a TLS handshake if the peer requests one. This
 //!    protocol byte selects plain RPC, a yamux session (called a mux in this crate), a snapshot
-//!    request, Raft or enrolment. The last two go to a `ConnectionHandler`. Any other connection is
+//!    request, Raft, enrolment or subscriptions. The last three go to a `ConnectionHandler`. Any other connection is
 //!    closed and counted.
 //! 3. For a mux, `yamux::serve` yields streams, each served by its own task.
 //! 4. `CallServer` reads a header and a body with `ValueReader`, calls the `Service`, and writes
@@ -75,7 +75,7 @@ pub mod protocol {
     pub const MUX: u8 = 0x04;
     /// A single snapshot request.
     pub const SNAPSHOT: u8 = 0x05;
-    /// HTTP/2, for the streaming subscriptions of newer Consul agents. herald does not serve it.
+    /// HTTP/2, for the streaming subscriptions of newer Consul agents.
     pub const SUBSCRIBE: u8 = 0x08;
     /// A herald agent's request for a certificate. TLS without a client certificate follows, and
     /// inside it this byte again.
@@ -148,6 +148,11 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub trait Service: Send + Sync + 'static {
     /// Handles one call. The future is dropped if its stream or connection closes.
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult>;
+
+    /// Runs before the first call or subscription of an agent's connection is served.
+    fn agent_connected(&self, _: IpAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 
     /// Handles the request on a snapshot connection. Returns one msgpack value and the archive that
     /// follows it. By default, the connection is closed without a response.

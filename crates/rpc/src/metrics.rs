@@ -23,8 +23,6 @@ pub(super) enum RejectReason {
     Plain,
     /// The peer speaks Consul's own Raft protocol, which herald does not serve.
     ForeignRaft,
-    /// A newer Consul agent requested a streaming subscription, which herald does not serve.
-    Subscribe,
     /// No handler serves this protocol byte.
     ProtocolByte,
     /// The peer requested Raft, which is for servers only, and its certificate is not a server's.

@@ -43,8 +43,10 @@ mod command;
 pub mod coordinate;
 pub mod failover;
 pub mod history;
+mod import;
 pub mod kv;
 pub mod metrics;
+mod phase;
 pub mod query;
 mod reader;
 pub mod session;
@@ -73,6 +75,8 @@ use herald_types::{Index, NodeName, Timestamp};
 pub use self::catalog::{open_client, open_server};
 pub use self::change::NameScope;
 pub use self::command::{Command, Outcome, UnknownKind};
+pub use self::import::Import;
+pub use self::phase::Phase;
 pub use self::reader::Reader;
 pub use self::table::{Row, Table, Value};
 pub use self::watch::Watcher;
@@ -83,7 +87,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. New tables and operations are numbered from 16 up. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = cluster::SEGMENTED_LOG_FORMAT;
+pub const LATEST_KIND: u16 = cluster::KIND_IMPORT;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -169,7 +173,7 @@ impl Operation {
             Self::Zone(version) => version.kind(),
             Self::Acl(_) => acl::KIND,
             Self::Author(_) => history::KIND_AUTHOR,
-            Self::Cluster(_) => cluster::KIND,
+            Self::Cluster(operation) => operation.kind(),
         }
     }
 
@@ -183,6 +187,7 @@ impl Operation {
                     | failover::KIND
                     | history::KIND_AUTHOR
                     | cluster::KIND
+                    | cluster::KIND_IMPORT
             )
     }
 
@@ -224,7 +229,7 @@ impl Operation {
             zone::KIND | zone::KIND_RESTRICTED => fields.required().map(Self::Zone),
             acl::KIND => fields.required().map(Self::Acl),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
-            cluster::KIND => fields.required().map(Self::Cluster),
+            cluster::KIND | cluster::KIND_IMPORT => fields.required().map(Self::Cluster),
             // Any other kind is either the catalog's or unknown, which its decoder reports.
             _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }

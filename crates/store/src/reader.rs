@@ -8,7 +8,7 @@ use herald_types::Index;
 
 use super::catalog::index::DnsIndex;
 use super::watch::{Watcher, Watches};
-use super::{Scope, State};
+use super::{Phase, Scope, State};
 
 /// What the writer publishes to readers.
 #[derive(Debug, Default)]
@@ -18,6 +18,7 @@ pub(super) struct Publication {
     pub(super) state: ArcSwap<State>,
     /// The watchers of blocking queries.
     pub(super) watches: Arc<Watches>,
+    pub(super) phase: tokio::sync::watch::Sender<Phase>,
 }
 
 /// Reads the published state. Clones are cheap and see the same states.

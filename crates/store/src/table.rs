@@ -137,6 +137,17 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
         }
     }
 
+    /// Changes a row, if it is there, without recording a change.
+    pub(super) fn amend(&mut self, name: &str, change: impl FnOnce(&mut V))
+    where
+        V: Clone,
+    {
+        if let Some(mut row) = self.get(name).cloned() {
+            change(&mut row.value);
+            self.restore(name, row.value, row.modify_index);
+        }
+    }
+
     /// Drops the older half of the tombstones. Pruning is done in bulk because each pass may raise
     /// the index of all missing names and prefixes.
     fn prune_tombstones(&mut self) {

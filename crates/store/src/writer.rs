@@ -49,6 +49,7 @@ pub(super) fn open(dns_index: DnsIndex) -> (Writer, Reader) {
         dns_index,
         state: ArcSwap::default(),
         watches: Arc::default(),
+        phase: tokio::sync::watch::Sender::default(),
     });
     let writer = Writer {
         state: State::default(),
@@ -249,7 +250,7 @@ impl Recovery {
 }
 
 /// Applies the operations of one command atomically.
-fn apply_all(
+pub(super) fn apply_all(
     state: &mut State,
     operations: Vec<Operation>,
     published: &State,

@@ -89,6 +89,7 @@ fn read_watch_options(fields: &mut Fields<'_>) -> WatchOptions {
         passing_only: fields.get("passingonly"),
         state: fields.get("state"),
         name: fields.get("name"),
+        filter: fields.get("filter"),
         datacenter: fields.get("datacenter"),
         stale: fields.get("stale"),
     }

@@ -34,6 +34,8 @@ pub struct WatchOptions {
     pub state: Option<String>,
     /// The name of the events.
     pub name: Option<String>,
+    /// A filter expression, for the types `services`, `service`, `nodes` and `checks`.
+    pub filter: Option<String>,
     /// The datacenter to read. Default: the agent's own.
     pub datacenter: Option<String>,
     /// Whether any server may answer.
@@ -123,7 +125,12 @@ impl WatchOptions {
     fn reject_unused_filters(&self, kind: &str, dash: &str) -> Result<(), String> {
         // Each filter's name, whether it is set, and the watch types that support it.
         let filters = [
-            ("key", self.key.is_some(), &["key"][..]),
+            (
+                "filter",
+                self.filter.is_some(),
+                &["services", "service", "nodes", "checks"][..],
+            ),
+            ("key", self.key.is_some(), &["key"]),
             ("name", self.name.is_some(), &["event"]),
             ("passingonly", self.passing_only.is_some(), &["service"]),
             ("prefix", self.prefix.is_some(), &["keyprefix"]),
@@ -149,6 +156,7 @@ impl WatchOptions {
         parameters.extend(self.tags.iter().map(pair("tag")));
         parameters.extend((self.passing_only == Some(true)).then(|| "passing=1".to_owned()));
         parameters.extend(self.name.iter().map(pair("name")));
+        parameters.extend(self.filter.iter().map(pair("filter")));
         parameters
     }
 }

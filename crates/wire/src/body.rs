@@ -342,8 +342,7 @@ mod tests {
             .unwrap();
         assert_eq!(arrived.service, sent.service);
         let shown = json!(NodeService::from_model(&sent.service.unwrap()));
-        let expected =
-            json!({"Config": {"a": 0}, "LocalServicePort": 1, "MeshGateway": {}, "Expose": {}});
+        let expected = json!({"Config": {"a": 0}, "LocalServicePort": 1, "Mode": "", "MeshGateway": {}, "Expose": {}});
         assert_eq!(shown["Proxy"], expected);
     }
 

@@ -89,10 +89,10 @@ pub fn proxy(proxy: &(impl Encode + Serialize + Default + PartialEq)) -> Option<
         _ => serde_json::Map::new(),
     };
     let empty = || Value::Object(serde_json::Map::new());
-    let mut take = |name: &str| others.remove(name).unwrap_or_else(empty);
     Some(ProxyFields {
-        mesh_gateway: take("MeshGateway"),
-        expose: take("Expose"),
+        mode: others.remove("Mode").unwrap_or_else(|| "".into()),
+        mesh_gateway: others.remove("MeshGateway").unwrap_or_else(empty),
+        expose: others.remove("Expose").unwrap_or_else(empty),
         others,
     })
 }
@@ -111,6 +111,7 @@ pub fn filled_proxy(
 pub struct ProxyFields {
     #[serde(flatten)]
     others: serde_json::Map<String, Value>,
+    mode: Value,
     mesh_gateway: Value,
     expose: Value,
 }

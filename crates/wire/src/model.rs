@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use herald_types::{
     self as types, Address, Check, CheckDefinition, CheckType, Meta, NameError, NodeIdError,
-    Service, StatusError, TaggedAddress, TaggedAddresses, Weights, WeightsError,
+    StatusError, WeightsError,
 };
 
-use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
-use super::{HealthCheck, HealthCheckDefinition, Map, Node, NodeService, Text};
+use super::passthrough::{CheckPassthrough, PassthroughRecord as _};
+use super::{HealthCheck, HealthCheckDefinition, Map, Node, Text};
 
 /// Why a registration that decoded correctly was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,49 +77,6 @@ impl Node<'_> {
     }
 }
 
-impl NodeService<'_> {
-    /// Converts the row to a catalog service. A missing ID defaults to the name.
-    ///
-    /// # Errors
-    /// [`NameError`] if the service name or ID is invalid.
-    pub fn into_model(self) -> Result<Service, NameError> {
-        // With `EnableTagOverride` the tags are always returned as a list, so there is no need to
-        // record that they were empty rather than nil.
-        let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
-        // The catalog cannot distinguish empty tags or metadata from nil, but agents do. So the
-        // passthrough fields, which herald stores only to return them, record whether the tags or
-        // metadata were sent empty.
-        let passthrough = ServicePassthrough {
-            connect: self.connect,
-            kind: self.kind,
-            locality: self.locality,
-            meta: self.meta.as_ref().filter(|it| it.0.is_empty()).cloned(),
-            proxy: self.proxy,
-            socket_path: self.socket_path,
-            tags: has_empty_tags.then(Vec::new),
-        };
-        let tagged = pairs(self.tagged_addresses).map(|(label, tagged_address)| {
-            let address = Address::from_text(&tagged_address.address);
-            let port = tagged_address.port.try_into().unwrap_or(0);
-            (label.into(), TaggedAddress { address, port })
-        });
-        let tagged: TaggedAddresses = tagged.collect();
-        let weights = self.weights.unwrap_or_default();
-        Ok(Service {
-            name: self.service.parse()?,
-            id: parse_non_empty(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
-            tags: tags(self.tags).into(),
-            address: Address::from_text(&self.address),
-            port: self.port.try_into().unwrap_or(0),
-            meta: meta(self.meta),
-            weights: Weights::validated(weights.passing, weights.warning).unwrap_or_default(),
-            enable_tag_override: self.enable_tag_override,
-            tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
-            passthrough: passthrough.to_stored(),
-        })
-    }
-}
-
 impl HealthCheck<'_> {
     /// Converts the row to a catalog check.
     ///
@@ -160,11 +117,11 @@ pub(super) fn tags(list: Option<Vec<Text<'_>>>) -> Vec<Arc<str>> {
     list.into_iter().flatten().map(Arc::from).collect()
 }
 
-fn meta(map: Option<Map<'_, Text<'_>>>) -> Meta {
+pub(super) fn meta(map: Option<Map<'_, Text<'_>>>) -> Meta {
     Meta::from_pairs(pairs(map).map(|(key, value)| (key.into(), value.into())))
 }
 
-fn pairs<T>(map: Option<Map<'_, T>>) -> impl Iterator<Item = (Text<'_>, T)> {
+pub(super) fn pairs<T>(map: Option<Map<'_, T>>) -> impl Iterator<Item = (Text<'_>, T)> {
     map.into_iter().flat_map(|map| map.0)
 }
 

@@ -48,9 +48,9 @@ record! {
         "ServiceName" service_name: Text<'a>,
         "ServiceTags" service_tags: Option<Vec<Text<'a>>> => list,
         "Type" check_type: Text<'a>,
-        "Interval" interval: Text<'a> [rpc_omit_zero] => omit_zero,
-        "Timeout" timeout: Text<'a> [rpc_omit_zero] => omit_zero,
-        "ExposedPort" exposed_port: i64 [rpc_omit_zero] => omit_zero,
+        "Interval" interval: Text<'a> [rpc_omit_zero],
+        "Timeout" timeout: Text<'a> [rpc_omit_zero],
+        "ExposedPort" exposed_port: i64 [rpc_omit_zero],
         // When a failing check entered its status. Servers send this over the agent RPC, and only
         // to herald agents that request it.
         "Since" since: u64 [rpc_omit_zero] => hidden,

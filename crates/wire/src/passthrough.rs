@@ -4,7 +4,9 @@
 //! **Invariant**: field names are only ever added, so later releases return whatever an earlier one
 //! stored.
 
-use herald_types::PassthroughFields;
+use std::time::Duration;
+
+use herald_types::{PassthroughFields, duration};
 
 use super::{
     Decode, Encode, HealthCheckDefinition, Locality, Map, Proxy, ServiceConnect, Text, decode,
@@ -33,6 +35,20 @@ record! {
         "Interval" interval: Text<'a> [rpc_omit_zero],
         "Timeout" timeout: Text<'a> [rpc_omit_zero],
     }
+}
+
+/// Returns the passthrough fields of a check that an agent runs at this interval and with this timeout.
+pub fn check_schedule(interval: Duration, timeout: Duration) -> Option<PassthroughFields> {
+    let (interval, timeout) = (
+        duration::format(interval).into(),
+        duration::format(timeout).into(),
+    );
+    CheckPassthrough {
+        interval,
+        timeout,
+        ..CheckPassthrough::default()
+    }
+    .to_stored()
 }
 
 /// A record that the catalog stores as a [`PassthroughFields`].

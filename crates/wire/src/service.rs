@@ -1,8 +1,11 @@
 //! Services on nodes, and rows that join a service with its node.
 
 use herald_store::catalog::{Instance, NodeEntry};
-use herald_types::{Datacenter, Service, Status};
+use herald_types::{
+    self as types, Address, Datacenter, NameError, Service, Status, TaggedAddress, TaggedAddresses,
+};
 
+use super::model::{meta, pairs, parse_non_empty, tags};
 use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire, text_or_empty};
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
 use super::{HealthCheck, Map, Node, Raw, RawStruct, Text, record};
@@ -10,7 +13,7 @@ use super::{HealthCheck, Map, Node, Raw, RawStruct, Text, record};
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
 // JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, `hidden` always
-// leaves it out, and `list` writes nil as `[]`. `proxy` writes `MeshGateway`, `Expose` and the
+// leaves it out, and `list` writes nil as `[]`. `proxy` writes `Mode`, `MeshGateway`, `Expose` and the
 // proxy fields that are set; `filled_proxy` does the same, but leaves out a proxy with no field
 // set.
 record! {
@@ -106,7 +109,7 @@ record! {
         "ServiceWeights" service_weights: Weights,
         "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
         "ServicePort" service_port: i64,
-        "ServiceSocketPath" service_socket_path: Text<'a> [rpc_omit_zero] => omit_zero,
+        "ServiceSocketPath" service_socket_path: Text<'a> [rpc_omit_zero],
         "ServiceEnableTagOverride" service_enable_tag_override: bool,
         "ServiceProxy" service_proxy: Proxy<'a> => proxy,
         "ServiceConnect" service_connect: ServiceConnect<'a>,
@@ -167,6 +170,48 @@ impl<'a> NodeService<'a> {
             weights: Some(service.weights.into()),
             ..Self::default()
         }
+    }
+
+    /// Converts the row to a catalog service. A missing ID defaults to the name.
+    ///
+    /// # Errors
+    /// [`NameError`] if the service name or ID is invalid.
+    pub fn into_model(self) -> Result<Service, NameError> {
+        // With `EnableTagOverride` the tags are always returned as a list, so there is no need to
+        // record that they were empty rather than nil.
+        let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
+        // The catalog cannot distinguish empty tags or metadata from nil, but agents do. So the
+        // passthrough fields, which herald stores only to return them, record whether the tags or
+        // metadata were sent empty.
+        let passthrough = ServicePassthrough {
+            connect: self.connect,
+            kind: self.kind,
+            locality: self.locality,
+            meta: self.meta.as_ref().filter(|it| it.0.is_empty()).cloned(),
+            proxy: self.proxy,
+            socket_path: self.socket_path,
+            tags: has_empty_tags.then(Vec::new),
+        };
+        let tagged = pairs(self.tagged_addresses).map(|(label, tagged_address)| {
+            let address = Address::from_text(&tagged_address.address);
+            let port = tagged_address.port.try_into().unwrap_or(0);
+            (label.into(), TaggedAddress { address, port })
+        });
+        let tagged: TaggedAddresses = tagged.collect();
+        let weights = self.weights.unwrap_or_default();
+        Ok(Service {
+            name: self.service.parse()?,
+            id: parse_non_empty(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
+            tags: tags(self.tags).into(),
+            address: Address::from_text(&self.address),
+            port: self.port.try_into().unwrap_or(0),
+            meta: meta(self.meta),
+            weights: types::Weights::validated(weights.passing, weights.warning)
+                .unwrap_or_default(),
+            enable_tag_override: self.enable_tag_override,
+            tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
+            passthrough: passthrough.to_stored(),
+        })
     }
 
     /// Returns whether any service mesh field is set. Such fields are stored but have no effect.
@@ -292,12 +337,13 @@ record! {
         "Connect" connect: ServiceConnect<'a> => omit_zero,
         "Locality" locality: Option<Locality<'a>> => omit_zero,
         "ContentHash" content_hash: Option<String> => omit_zero,
+        "Datacenter" datacenter: Text<'a>,
     }
 }
 
 impl<'a> AgentService<'a> {
     /// Creates the row for `service`, without a content hash.
-    pub fn new(service: &'a Service) -> Self {
+    pub fn new(service: &'a Service, datacenter: &'a Datacenter) -> Self {
         let row = NodeService::from_model(service);
         Self {
             kind: row.kind,
@@ -315,6 +361,7 @@ impl<'a> AgentService<'a> {
             connect: row.connect,
             locality: row.locality,
             content_hash: None,
+            datacenter: datacenter.as_str().into(),
         }
     }
 }

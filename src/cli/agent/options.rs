@@ -191,18 +191,22 @@ flags! {
     "ui" Boolean => "ui",
     /// Path of the web console, instead of /ui/.
     "ui-content-path" Text("path") => "ui_content_path",
+    /// Also log to syslog.
+    "syslog" Boolean => "enable_syslog",
+    /// Reload the configuration when its files change.
+    "auto-reload-config" Boolean => "auto_reload_config",
     /// Metadata of this node; may be repeated.
     "node-meta" Pair("key:value") => "node_meta",
 
-    // The hidden flags belong to unsupported Consul features. They accept only values that disable
-    // the feature.
+    // The hidden flags belong to unsupported Consul features. `config::unsupported` says which
+    // values they accept.
     /// Network that may write over HTTP.
     "allow-write-http-from" Item("network") => "http_config.allow_write_http_from" hidden,
     /// Do not derive the node ID from the host, which herald never does.
     "disable-host-node-id" Boolean => "disable_host_node_id" hidden,
-    /// Port for gRPC; only -1 (disabled) is accepted.
+    /// Port for the gRPC API of the service mesh, which is never opened.
     "grpc-port" Number("port") => "ports.grpc" hidden,
-    /// Port for gRPC with TLS; only -1 (disabled) is accepted.
+    /// The same with TLS.
     "grpc-tls-port" Number("port") => "ports.grpc_tls" hidden,
     /// Run as a non-voting server; only false is accepted.
     "non-voting-server" Boolean => "non_voting_server" hidden,
@@ -210,8 +214,6 @@ flags! {
     "primary-gateway" Item("address") => "primary_gateways" hidden,
     /// Run as a non-voting server; only false is accepted.
     "read-replica" Boolean => "read_replica" hidden,
-    /// Log to syslog; only false is accepted.
-    "syslog" Boolean => "enable_syslog" hidden,
     /// Directory of a custom web UI.
     "ui-dir" Text("path") => "ui_dir" hidden,
 }

@@ -46,7 +46,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
 /// Performs this server's part of the recovery, and returns the text to print. `keep` is the server
 /// whose data survives. If it is `None`, changes nothing and only reports this server's state.
 async fn recover(data_dir: &Path, keep: Option<NodeId>) -> Result<String> {
-    let mut server = StoppedServer::open(&raft_directory(data_dir)).await?;
+    let mut server =
+        StoppedServer::open(&raft_directory(&herald_import::own_directory(data_dir))).await?;
     let result = match keep {
         None => Ok(describe(&server, data_dir)),
         Some(id) if server.id() == id.into() => continue_alone(&mut server).await,

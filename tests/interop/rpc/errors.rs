@@ -33,24 +33,18 @@ async fn unsupported_methods_fail_immediately() {
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
     let no_body = Value::Null;
-    // The last element of each case is the RPC method that the error must name.
-    for (method, path, body, text) in [
-        (
-            "GET",
-            "config/service-defaults",
-            &no_body,
-            "ConfigEntry.List",
-        ),
-        ("GET", "connect/intentions", &no_body, "Intention.List"),
-        ("GET", "discovery-chain/web", &no_body, "DiscoveryChain.Get"),
-    ] {
-        let path = format!("/v1/{path}");
-        let reply = request_with_deadline(&pair, method, &path, body).await;
-        let actual = reply.text();
-        assert_eq!(reply.status, 500, "{path}: {actual}");
-        assert!(actual.contains("rpc: can't find"), "{path}: {actual}");
-        assert!(actual.contains(text), "{path}: {actual}");
+    // Agents poll these, and would log an error each time.
+    for path in ["/v1/config/service-defaults", "/v1/connect/intentions"] {
+        let reply = request_with_deadline(&pair, "GET", path, &no_body).await;
+        assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
     }
+    let reply = request_with_deadline(&pair, "GET", "/v1/discovery-chain/web", &no_body).await;
+    let error = reply.text();
+    assert_eq!(reply.status, 500, "{error}");
+    assert!(
+        error.contains("rpc: can't find") && error.contains("DiscoveryChain.Get"),
+        "{error}"
+    );
     // Features that Consul can disable (ACLs and Connect) are reported as disabled, and an unknown
     // prepared query is not found.
     for (path, status) in [

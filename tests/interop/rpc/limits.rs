@@ -128,7 +128,7 @@ async fn agents_see_each_other_through_the_server() {
 fn without_proxy(reply: &Reply) -> Value {
     let mut rows = reply.json();
     rows[0]["ServiceProxy"].take();
-    rows
+    super::without_later_fields(rows)
 }
 
 #[tokio::test]

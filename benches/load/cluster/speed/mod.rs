@@ -167,7 +167,7 @@ impl Cluster {
 }
 
 /// Builds the registration of instance `number` of `service`, on a node of its own. Its check has `output`.
-fn instance(service: &str, number: usize, output: usize) -> Value {
+pub(super) fn instance(service: &str, number: usize, output: usize) -> Value {
     json!({
         "Node": format!("node-{number}"),
         "Address": format!("10.0.{}.{}", number / 250, number % 250),

@@ -7,6 +7,7 @@ pub mod acl;
 pub mod catalog;
 pub mod console;
 pub mod coordinate;
+mod empty;
 pub(crate) mod failover;
 #[cfg(test)]
 mod fixture;
@@ -17,7 +18,6 @@ pub mod operator;
 pub mod query;
 mod redact;
 pub mod register;
-mod secondary;
 mod select;
 pub mod session;
 mod snapshot;
@@ -136,10 +136,10 @@ impl Service for RpcService {
             .find(|(name, _)| *name == call.method)
         {
             Some((_, serve)) => serve(self, call),
-            // Not in the table: either a replication call from a secondary datacenter that runs
-            // Consul, or an unsupported method.
+            // Not in the table: either a read of something that herald never has, or an unsupported
+            // method.
             None => Box::pin(async move {
-                let response = secondary::handle(self, call).await;
+                let response = empty::handle(self, call).await;
                 response.unwrap_or_else(|| Err(unsupported::error_for(call.method, METHODS)))
             }),
         }

@@ -400,8 +400,7 @@ pub const UNSUPPORTED: &str = "is not supported yet";
 
 /// Pairs of a key and a value that requests what herald does anyway, such as a protocol version
 /// that it speaks, or its only partition or namespace.
-const NO_OP_VALUES: [(&str, &str); 6] = [
-    ("backend", "default"),
+const NO_OP_VALUES: [(&str, &str); 5] = [
     ("namespace", "default"),
     ("partition", "default"),
     ("protocol", "2"),
@@ -420,6 +419,8 @@ pub fn is_no_op(key: &str, value: &Value) -> bool {
         Value::Boolean(value) => *value == is_disable_flag,
         Value::Text(text) => text.is_empty() || text == "0s" || is_listed(text),
         Value::List(items) => items.is_empty(),
+        // An empty block asks for a sidecar proxy with default settings.
+        Value::Object(_) if key == "sidecar_service" => false,
         Value::Object(entries) => {
             let is_no_op_entry = |entry: &Entry| is_no_op(&entry.key, &entry.node.value);
             entries.iter().any(disables_feature) || entries.iter().all(is_no_op_entry)

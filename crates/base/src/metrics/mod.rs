@@ -5,6 +5,7 @@
 //! encoder. A metric is either updated when an event occurs or computed at scrape time.
 
 mod computed;
+mod consul;
 pub mod macros;
 mod naming;
 mod text;
@@ -37,6 +38,9 @@ pub struct Metrics {
 struct Shared {
     naming: Naming,
     registry: Mutex<Registry>,
+    /// The metrics that the filter excludes. Consul's names may still be derived from them.
+    hidden: Mutex<Registry>,
+    windows: Mutex<consul::Windows>,
     /// The metric sets (structs of related metrics) that `get_or_register` has created, by type.
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
     start: Instant,
@@ -62,6 +66,8 @@ impl Metrics {
             shared: Arc::new(Shared {
                 naming,
                 registry: Mutex::default(),
+                hidden: Mutex::default(),
+                windows: Mutex::default(),
                 sets: Mutex::default(),
                 start: clock::monotonic(),
                 #[cfg(feature = "test-support")]
@@ -157,12 +163,29 @@ impl Metrics {
 
     /// Encodes the current metrics as `OpenMetrics` 1.0 text.
     pub fn to_openmetrics(&self) -> String {
-        let mut text = String::new();
-        let registry = self.shared.registry.lock();
-        if prometheus_client::encoding::text::encode(&mut text, &registry).is_err() {
-            tracing::error!("failed to encode metrics");
+        let mut text = encode(&self.shared.registry);
+        if self.shared.naming.has_consul_names {
+            let derived = self.consul_families(text::parse(&text));
+            text.truncate(text.trim_end_matches(END).len());
+            for family in derived {
+                self.shared.windows.lock().write(&family, &mut text);
+            }
+            text.push_str(END);
         }
         text
+    }
+
+    /// Derives the metrics with Consul's names that the filter exports.
+    fn consul_families(&self, mut own: Vec<Family>) -> Vec<Family> {
+        let (naming, exported) = (&self.shared.naming, own.len());
+        own.extend(text::parse(&encode(&self.shared.hidden)));
+        let mut derived = consul::derive(&own, &naming.prefix);
+        derived.retain(|family| {
+            // With the prefix `consul`, some of herald's own names are Consul's already.
+            let name = family.name.replace('.', "_");
+            naming.allows(&name) && !own[..exported].iter().any(|it| it.name == name)
+        });
+        derived
     }
 
     /// Encodes the current metrics as Prometheus text 0.0.4, for clients that do not request
@@ -173,7 +196,11 @@ impl Metrics {
 
     /// Returns the current metric families, in registration order.
     pub fn families(&self) -> Vec<Family> {
-        text::parse(&self.to_openmetrics())
+        let mut families = text::parse(&encode(&self.shared.registry));
+        if self.shared.naming.has_consul_names {
+            families.extend(self.consul_families(families.clone()));
+        }
+        families
     }
 
     /// Returns the name, type and help text of each metric, including those that have no sample
@@ -191,8 +218,21 @@ impl Metrics {
             .push((name.clone(), metric.metric_type(), help.to_owned()));
         if self.shared.naming.allows(&name) {
             self.shared.registry.lock().register(name, help, metric);
+        } else {
+            self.shared.hidden.lock().register(name, help, metric);
         }
     }
+}
+
+/// The last line of `OpenMetrics` text.
+const END: &str = "# EOF\n";
+
+fn encode(registry: &Mutex<Registry>) -> String {
+    let mut text = String::new();
+    if prometheus_client::encoding::text::encode(&mut text, &registry.lock()).is_err() {
+        tracing::error!("failed to encode metrics");
+    }
+    text
 }
 
 #[cfg(test)]

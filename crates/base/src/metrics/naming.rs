@@ -25,6 +25,8 @@ keys! {
             => key_with("telemetry.prefix_filter", |rules| {
                 rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
             }),
+        /// Also exports the metrics that Consul's dashboards and alerts use, under Consul's names.
+        has_consul_names: bool => key("telemetry.consul_metric_names"),
         /// Whether to export metrics that match no rule of `telemetry.prefix_filter`.
         filter_default: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
     }

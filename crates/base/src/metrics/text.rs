@@ -75,6 +75,8 @@ pub(super) fn to_prometheus(text: &str) -> String {
             let suffix = prometheus_suffix(kind);
             let help = help.strip_prefix(name).unwrap_or_default();
             output.extend(["# HELP ", name, suffix, help, "\n"]);
+        } else if line.starts_with("# TYPE ") && line.ends_with(" summary") {
+            output.extend([line, "\n"]);
         } else if let Some((name, kind)) = parse_type_line(line) {
             let (suffix, kind) = (prometheus_suffix(kind), prometheus_type(kind));
             output.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);

@@ -13,6 +13,7 @@
 
 pub(crate) mod cache;
 mod dispatch;
+mod errors;
 pub(crate) mod instances;
 pub(crate) mod partial;
 pub(crate) mod partial_answer_log;
@@ -33,6 +34,7 @@ use arc_swap::ArcSwap;
 
 use herald_types::Datacenter;
 
+use self::errors::error_header;
 use self::prepared::PreparedQuestion;
 use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
@@ -191,14 +193,6 @@ impl Handler for Responder {
     }
 }
 
-fn error_header(rcode: Rcode) -> ResponseHeader {
-    ResponseHeader {
-        rcode,
-        authoritative: false,
-        truncated: false,
-    }
-}
-
 /// A well-formed query that is being answered.
 struct Exchange<'a> {
     settings: &'a Settings,
@@ -275,25 +269,6 @@ impl Exchange<'_> {
         self.fail(state, buffer, self.settings.primary(), EdeCode::NotReady)
     }
 
-    /// Answers SERVFAIL. This is for queries where it is unknown whether the name exists, because
-    /// resolvers would cache a false NXDOMAIN.
-    fn fail(
-        &self,
-        state: &mut WorkerState,
-        buffer: &mut [u8],
-        zone: &Zone,
-        code: EdeCode,
-    ) -> Action {
-        let mut message = self.message(buffer, zone);
-        self.finish(state, &mut message, Outcome::failed(code), Duration::ZERO)
-    }
-
-    /// Answers with the error `rcode` and no records.
-    fn reject(&self, buffer: &mut [u8], rcode: Rcode) -> Action {
-        let mut message = self.message(buffer, self.settings.primary());
-        Action::Send(message.finish(error_header(rcode), self.edns, &[]))
-    }
-
     /// Answers a name in a catalog zone, from the datacenter that the name refers to or fails over
     /// to.
     fn answer_catalog(
@@ -352,6 +327,9 @@ impl Exchange<'_> {
             Staleness::NeedsLeader => return Action::SlowPath,
             Staleness::Unusable(code) => return self.fail(state, buffer, zone, code),
         };
+        let query = self
+            .may_be_unregistered(query_name)
+            .then(|| buffer[..self.received.length].to_vec());
         let mut message = self.message(buffer, zone);
         message.reuse_question(self.name, zone_start);
         match self.answer_name(state, &mut message, query_name) {
@@ -361,6 +339,9 @@ impl Exchange<'_> {
                 let edns = self.edns.copied().map(Edns::scoped);
                 let edns = edns.as_ref();
                 Exchange { edns, ..*self }.finish(state, &mut message, outcome, age)
+            }
+            Some(outcome) if outcome.rcode == Rcode::NxDomain && query.is_some() => {
+                self.withhold_denial(state, buffer, zone, &query.unwrap_or_default())
             }
             Some(outcome) => self.finish(state, &mut message, outcome, age),
             None if matches!(state.query.when_empty, WhenEmpty::Deferred(_)) => Action::FailOver,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::Exchange;
+use super::query_name::QueryName;
 use super::state::{CatalogMode, WorkerState};
 use crate::config::settings::Zone;
 use crate::handler::Action;
@@ -23,6 +24,29 @@ pub(super) enum Staleness {
 }
 
 impl Exchange<'_> {
+    /// Returns whether a name that the catalog lacks may be that of a service whose agent has not
+    /// reached this new cluster yet.
+    pub(super) fn may_be_unregistered(&self, name: QueryName) -> bool {
+        matches!(name, QueryName::Service { .. }) && self.freshness.is_incomplete()
+    }
+
+    /// Discards the NXDOMAIN in `buffer` for such a name. The slow path waits a moment for the agents, and
+    /// then answers SERVFAIL.
+    #[cold]
+    pub(super) fn withhold_denial(
+        &self,
+        state: &mut WorkerState,
+        buffer: &mut [u8],
+        zone: &Zone,
+        query: &[u8],
+    ) -> Action {
+        buffer[..query.len()].copy_from_slice(query);
+        match self.results {
+            None => Action::SlowPath,
+            Some(_) => self.fail(state, buffer, zone, EdeCode::NotReady),
+        }
+    }
+
     /// Answers a name in a catalog zone while the DNS token is not resolved. At startup the query
     /// waits for that, as it does for the catalog.
     #[cold]

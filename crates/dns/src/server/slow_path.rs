@@ -333,6 +333,10 @@ impl Pool {
         let upstream_deadline = job.started + self.deadline * 9 / 10;
         // Wait without a concurrency permit, so that static zones are answered in the meantime.
         sources.freshness.wait_until_loaded(upstream_deadline).await;
+        sources
+            .freshness
+            .wait_until_complete(upstream_deadline)
+            .await;
         let mut concurrency_permit = Some(self.acquire_concurrency().await?);
         let attempt = |results: &UpstreamResults| {
             let answer = self.memory.answer(&job.message, &job.received, results);

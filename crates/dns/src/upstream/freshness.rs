@@ -1,6 +1,6 @@
 //! Tracks how far this server's memory may lag behind the cluster.
 
-use std::sync::atomic::{AtomicI64, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,8 @@ pub struct Freshness {
     /// What is still missing for that: [`STATE`], and with ACLs also [`ACCESS`].
     #[default(AtomicU8::new(STATE))]
     missing: AtomicU8,
+    /// Whether services may exist that are not registered yet.
+    is_incomplete: AtomicBool,
     /// Milliseconds from `start` to the last contact with a leader, or [`LEADING`].
     #[default(AtomicI64::new(LEADING))]
     last_contact: AtomicI64,
@@ -60,6 +62,24 @@ impl Freshness {
     /// Marks the initial catalog state as loaded. Until then, queries for names wait.
     pub fn set_loaded(&self) {
         self.arrive(STATE);
+    }
+
+    /// Says whether services may exist that are not registered yet, as in a new cluster. A query for a
+    /// missing service then waits, and may get SERVFAIL.
+    pub fn set_incomplete(&self, is_incomplete: bool) {
+        self.is_incomplete.store(is_incomplete, Ordering::Release);
+    }
+
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.is_incomplete.load(Ordering::Acquire)
+    }
+
+    /// Gives the agents a moment to register, at most until `deadline`.
+    pub(crate) async fn wait_until_complete(&self, deadline: tokio::time::Instant) {
+        let deadline = deadline.min(clock::now() + Duration::from_secs(1));
+        while self.is_incomplete() && clock::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Makes queries also wait for [`Freshness::set_access_known`]. Call this before anything else.

@@ -21,6 +21,10 @@ use crate::transport::resolve;
 /// busy.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(750);
 
+/// How many unknown members of the LAN pool are tried after a successful rejoin. This exceeds the number
+/// of servers, which may all have restarted together.
+const MAX_FURTHER_REJOINS: u32 = 8;
+
 /// An agent to join: a host name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
 /// `agent.example:8301`). The port defaults to the pool's own. A prefix before `/` names the
 /// expected node and is informational only.
@@ -49,6 +53,9 @@ pub struct RetryError {
 pub fn format_join_failures(failed: &[(JoinTarget, JoinFailure)]) -> String {
     let reasons = failed.iter();
     let reasons = reasons.map(|(target, failure)| format!("{target}: {failure}"));
+    if failed.is_empty() {
+        return "there is no address to join".to_owned();
+    }
     reasons.collect::<Vec<_>>().join("; ")
 }
 
@@ -92,23 +99,36 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
     push_pull(shared, to, true, ignore_old).await
 }
 
-/// Tries to join the members known before the restart. The LAN pool stops at the first success. The
-/// WAN pool tries every member that is still failed, because a member that responds may know only
-/// its own datacenter.
+/// Tries to join the members known before the restart. A member that responds may not know the others:
+/// in the LAN pool, because it has just restarted too, and in the WAN pool, because it knows only its
+/// own datacenter. So the LAN pool also tries a few of those that are still unknown, and the WAN pool all
+/// that are still failed.
 pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     let saved = saved_state.members.into_iter();
     let failed = saved.filter(|(name, _)| !saved_state.alive.contains_key(name.as_str()));
     let failed: Vec<(Name, _)> = failed
         .map(|(name, member)| (name.into(), member.address))
         .collect();
+    // The attempts that remain once the LAN pool has been rejoined.
+    let mut attempts_left = None;
     // Try the members that were alive first, since they are the most likely to respond.
     for (name, address) in saved_state.alive.into_iter().chain(failed) {
         let is_failed =
             |member: &Member| *member.name == *name && member.status == MemberStatus::Failed;
         // An earlier join may have brought this WAN member back already.
-        let should_join = shared.scope == Scope::Lan || shared.members.load().iter().any(is_failed);
+        let should_join = match shared.scope {
+            Scope::Lan => {
+                attempts_left.is_none() || !shared.members.load().iter().any(|it| *it.name == *name)
+            }
+            Scope::Wan => shared.members.load().iter().any(is_failed),
+        };
         if name == shared.name || !should_join {
             continue;
+        }
+        match &mut attempts_left {
+            Some(0) => return,
+            Some(left) => *left -= 1,
+            None => {}
         }
         let pool = shared.scope.as_str();
         let _permit = shared.join_permits.acquire().await;
@@ -116,7 +136,7 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
             Ok(()) => {
                 tracing::info!(pool, "rejoined the pool through {name} at {address}");
                 if shared.scope == Scope::Lan {
-                    return;
+                    attempts_left.get_or_insert(MAX_FURTHER_REJOINS);
                 }
             }
             Err(error) => tracing::info!(
@@ -127,7 +147,7 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     }
 }
 
-/// Retries joining `targets` until at least one is reached, and returns the number of agents
+/// Retries joining the agents that `targets` finds for each attempt, until at least one is reached, and returns the number of agents
 /// joined.
 ///
 /// `interval` is the delay between attempts. It is capped at about a second if a target was too
@@ -136,9 +156,9 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
 ///
 /// # Errors
 /// No target was reached in `max_attempts` attempts.
-pub async fn retry_join(
+pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
     pool: &Pool,
-    targets: &[JoinTarget],
+    targets: impl Fn() -> F,
     interval: Duration,
     max_attempts: u32,
 ) -> Result<usize, RetryError> {
@@ -147,7 +167,7 @@ pub async fn retry_join(
     loop {
         // `true` skips the user events from before the join, so that they are not delivered as if
         // they were new.
-        let outcome = pool.join(targets, true).await;
+        let outcome = pool.join(&targets().await, true).await;
         if outcome.reached > 0 {
             return Ok(outcome.reached);
         }

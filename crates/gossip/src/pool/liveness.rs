@@ -2,7 +2,8 @@
 //! member blocks a merge if the admission rules reject it, for example for a duplicate node ID.
 //!
 //! A stopped agent is listed as alive for a while, so it is pinged before a join is rejected
-//! because of it.
+//! because of it. So is a Consul server that herald has just replaced under the same name. That answers
+//! the ping, so it is asked what it runs.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,12 +13,13 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use super::config::is_allowed;
-use super::outgoing::ping;
-use super::shared::Shared;
+use super::outgoing::{dial_and_exchange, ping};
+use super::shared::{Command, Shared};
 use crate::admission::Candidate;
 use crate::serf::{Tags, meta};
 use crate::swim::{Input, SwimState};
-use crate::wire::{Message, Ping, PushPullNode};
+use crate::tags::{is_herald, is_non_herald_server};
+use crate::wire::{Message, Ping, PushPullNode, StreamMessage};
 
 /// Maximum number of members pinged per push/pull (an exchange of member lists). Any others are
 /// assumed to be alive.
@@ -54,12 +56,18 @@ pub(super) async fn unresponsive_blockers(
         let candidates = candidates(nodes, &tags, shared.address.port());
         let indexes = shared.admission.merge_blockers(&candidates);
         let blockers = indexes.iter().filter_map(|index| candidates.get(*index));
-        let blockers = blockers.map(|it| (it.name.to_owned(), it.address));
+        let blockers = blockers.map(|it| {
+            (
+                it.name.to_owned(),
+                it.address,
+                is_non_herald_server(it.tags),
+            )
+        });
         blockers.take(MAX_PINGS).collect()
     };
     let mut pings = Vec::with_capacity(blockers.len());
-    for (name, address) in blockers {
-        pings.push(name_if_unresponsive(shared, name, address));
+    for (name, address, is_consul_server) in blockers {
+        pings.push(name_if_gone(shared, name, address, is_consul_server));
     }
     let unresponsive: Vec<_> = join_all(pings).await.into_iter().flatten().collect();
     if !unresponsive.is_empty() {
@@ -68,11 +76,13 @@ pub(super) async fn unresponsive_blockers(
     unresponsive
 }
 
-/// Returns `name` if no node of that name responds to a ping at `address`.
-async fn name_if_unresponsive(
+/// Returns `name` if no node of that name responds to a ping at `address`, or if it is no longer the
+/// Consul server that it is listed as.
+async fn name_if_gone(
     shared: &Shared,
     name: String,
     address: SocketAddr,
+    is_consul_server: bool,
 ) -> Option<String> {
     // A node outside the allowed networks cannot be pinged, so assume that it is alive.
     if !is_allowed(&shared.allowed_networks, address.ip()) {
@@ -80,7 +90,29 @@ async fn name_if_unresponsive(
     }
     // If too many streams are open, skip the ping and assume that the node is alive.
     let _permit = shared.outbound_permits.try_acquire().ok()?;
-    (!responds_to_ping(shared, &name, address).await).then_some(name)
+    let is_gone = !responds_to_ping(shared, &name, address).await
+        || is_consul_server && runs_herald(shared, &name, address).await == Some(true);
+    is_gone.then_some(name)
+}
+
+/// Asks the node at `address` for its own tags, without revealing this node.
+async fn runs_herald(shared: &Shared, name: &str, address: SocketAddr) -> Option<bool> {
+    let request = shared
+        .call(|reply| Command::LocalState {
+            join: false,
+            offer: false,
+            reply,
+        })
+        .await?;
+    let response = timeout(PING_TIMEOUT, dial_and_exchange(shared, address, &request))
+        .await
+        .ok()?
+        .ok()?;
+    let Ok(StreamMessage::PushPull(state)) = StreamMessage::decode(&response) else {
+        return None;
+    };
+    let own = state.nodes.iter().find(|node| node.name == name)?;
+    Some(is_herald(&meta::decode(own.meta).ok()?))
 }
 
 /// Whether a node of this name answers a ping at `address`.

@@ -35,6 +35,9 @@ pub const ROTATION: &str = "rotation";
 /// The tag in which a server that found `peers.json` announces where its log ends, as `TERM:INDEX`.
 pub const RECOVERY: &str = "recovery";
 
+/// The tag of a server that can import Consul's state. Its value is where that server's log ends.
+pub const IMPORT: &str = "import";
+
 /// Returns the Consul release in `BUILD`, such as `1.8.7`.
 pub fn consul_release() -> &'static str {
     let (release, _) = BUILD.split_once(':').unwrap_or((BUILD, ""));

@@ -95,7 +95,11 @@ impl HostPolicy {
     /// Rejects cross-site writes. Reads are allowed, because browsers hide the response from the
     /// page. Clients other than browsers send no origin headers and always pass.
     fn validate_origin<B>(&self, request: &Request<B>, host: Option<&Authority>) -> ApiResult<()> {
-        if matches!(*request.method(), Method::GET | Method::HEAD) {
+        // A browser sends OPTIONS before a cross-site read that has a token.
+        if matches!(
+            *request.method(),
+            Method::GET | Method::HEAD | Method::OPTIONS
+        ) {
             return Ok(());
         }
         let headers = request.headers();
@@ -260,7 +264,7 @@ mod tests {
             &[("Origin", "http://10.0.0.1:3000")],
             &[("Origin", "http://10.0.0.1:8500"), evil],
         ] {
-            for method in [Method::PUT, Method::POST, Method::DELETE, Method::OPTIONS] {
+            for method in [Method::PUT, Method::POST, Method::DELETE] {
                 assert_eq!(status_with_headers(method, fields), 403, "{fields:?}");
             }
             assert_eq!(status_with_headers(Method::GET, fields), 200, "{fields:?}");

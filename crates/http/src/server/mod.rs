@@ -9,11 +9,12 @@ pub(crate) mod local_hostnames;
 pub(crate) mod metrics;
 pub(crate) mod path;
 pub(crate) mod response_budget;
+pub(crate) mod unix;
 
 use std::borrow::Cow;
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
@@ -99,7 +100,7 @@ pub(crate) async fn listen(
 pub(crate) fn serve(
     config: Config,
     listeners: Vec<(SocketAddr, TcpListener)>,
-    tls_listeners: Vec<(SocketAddr, TcpListener)>,
+    (tls_listeners, unix_listeners): (Vec<(SocketAddr, TcpListener)>, Vec<UnixListener>),
     (router, app): (Router, SharedApp),
     metrics: HttpMetrics,
     tasks: &Tasks,
@@ -131,6 +132,9 @@ pub(crate) fn serve(
             let (server, tls) = (Arc::clone(&server), tls.clone());
             tasks.spawn(async move { server.accept(&listener, tls.as_ref()).await });
         }
+    }
+    for listener in unix_listeners {
+        tasks.spawn(Arc::clone(&server).accept_unix(listener));
     }
     clients
 }
@@ -164,6 +168,31 @@ impl Server {
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
+        }
+    }
+
+    /// Accepts the connections of a Unix socket. For the limits, they come from the loopback address.
+    async fn accept_unix(self: Arc<Self>, listener: UnixListener) {
+        let client = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            };
+            self.metrics.record_accepted();
+            let Ok(permit) = self.clients.try_acquire(client.ip()) else {
+                self.reject(None, client.ip(), Limit::ClientConnections);
+                continue;
+            };
+            let (server, guards) = (
+                Arc::clone(&self),
+                (GaugeGuard::new(&self.metrics.open_connections), permit),
+            );
+            self.tasks.spawn_draining(async move {
+                // No web page can reach the socket, so the `Host` header is not restricted as on loopback.
+                serve_http1(&server, stream, client, Ipv4Addr::UNSPECIFIED.into()).await;
+                drop(guards);
+            });
         }
     }
 
@@ -389,6 +418,9 @@ async fn handle_request(
             server.metrics.record_limit_hit(Limit::ResponseMemory);
             error.into_response()
         });
+    }
+    for (name, value) in &server.config.response_headers {
+        response.headers_mut().insert(name, value.clone());
     }
     let status = response.status().as_u16();
     server.metrics.record_response(timer, status);

@@ -11,7 +11,8 @@
 //!
 //! - This server's own node is never removed because of gossip about it.
 //! - Servers that do not run herald get no node.
-//! - A node whose agent was never a member is not removed, whatever checks it has.
+//! - A node whose agent was never a member is not removed, whatever checks it has. The exception is
+//!   an agent that was imported from Consul, and has not joined within a reconciliation interval.
 //! - Gossip alone never marks a member as failed or left; `verify` confirms it first. While the
 //!   leader itself is partitioned from the pool, and shortly afterwards, no member is marked as
 //!   failed.
@@ -31,8 +32,8 @@ use herald_gossip::tags;
 use herald_raft::{ProposeError, Raft};
 use herald_store::StoreError;
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
-use herald_store::{Command, Outcome, Reader};
-use herald_types::{Member, MemberStatus, NodeName, RequestContext};
+use herald_store::{Command, Outcome, Phase, Reader};
+use herald_types::{Index, Member, MemberStatus, NodeName, RequestContext};
 
 use self::verify::Verifier;
 use super::config::ReconcilerConfig;
@@ -80,6 +81,8 @@ pub(super) struct Reconciler<M> {
     invalid_names: Vec<String>,
     isolation: Isolation,
     verifier: Verifier,
+    /// The index of the last import from Consul, and when this server noticed it.
+    import: (Index, Instant),
     /// Members that gossip reports as failed or left, but whose absence this leader has not
     /// confirmed, and members that have not proven to be the servers that they claim to be.
     unconfirmed: HashSet<String>,
@@ -114,6 +117,13 @@ impl Isolation {
 
 impl<M: MemberSource> Duty for Reconciler<M> {
     async fn lead(&mut self) {
+        // An import needs an empty catalog. The reader keeps the sender alive, so this cannot fail.
+        drop(
+            self.reader
+                .subscribe_phase()
+                .wait_for(|it| *it != Phase::Importing)
+                .await,
+        );
         let mut changes = self.members.members_changed();
         // Do not reap (remove) the nodes of former members right away: this server may have just
         // started, and may not know all members yet.
@@ -168,6 +178,7 @@ impl<M: MemberSource> Reconciler<M> {
             invalid_names: Vec::new(),
             isolation: Isolation::default(),
             verifier: Verifier::default(),
+            import: (Index::ZERO, clock::now()),
             unconfirmed: HashSet::new(),
         }
     }
@@ -205,6 +216,20 @@ impl<M: MemberSource> Reconciler<M> {
         members
     }
 
+    /// Returns the index of the last import from Consul once its agents have had an interval to join,
+    /// and otherwise 0.
+    fn settled_import(&mut self) -> Index {
+        let index = self.reader.peek(|state| state.cluster.imported_at());
+        if index != self.import.0 {
+            self.import = (index, clock::now());
+        }
+        if clock::now() < self.import.1 + self.config.interval {
+            Index::ZERO
+        } else {
+            index
+        }
+    }
+
     /// Runs one round and proposes the differences. With `reap`, the nodes of former members are
     /// removed too. Returns whether a node was removed.
     async fn reconcile(&mut self, reap: bool) -> Result<bool, RoundError> {
@@ -231,7 +256,14 @@ impl<M: MemberSource> Reconciler<M> {
         // While this server is isolated, its member list is incomplete, so a missing member proves
         // nothing.
         let reap = reap && !self.isolation.is_active();
-        let was_member = |name: &NodeName| reap && self.members.was_member(name.as_str());
+        let imported_at = self.settled_import();
+        let is_imported = |name: &NodeName| {
+            state
+                .node(name)
+                .is_some_and(|it| it.node.id.is_some() && it.create_index < imported_at)
+        };
+        let was_member =
+            |name: &NodeName| reap && (self.members.was_member(name.as_str()) || is_imported(name));
         let plan = plan::plan(&self.config, &members, &state, &was_member);
         for name in replace_and_diff(&mut self.invalid_names, plan.invalid_names) {
             tracing::warn!("member {name:?} gets no node: its name is not a valid node name");

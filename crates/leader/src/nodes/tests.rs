@@ -229,9 +229,8 @@ async fn large_pool_is_registered_in_several_commands() {
     let pool = FakePool::new(&members);
     let leader = start_leader(NEVER, &pool).await;
     leader
-        .eventually(|leader| leader.node("c999").is_some())
+        .eventually(|leader| leader.reader.state().catalog.node_count() == 1_000)
         .await;
-    assert_eq!(leader.reader.catalog().nodes().count(), 1_000);
     // The first command has Raft index 2.
     let commands = leader.reader.state().latest_index().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));

@@ -415,7 +415,10 @@ impl Core {
             service_id: service.map(|service| service.id.clone()),
             check_type: self.files.type_of(&id, &definition),
             definition: None,
-            passthrough: None,
+            passthrough: definition
+                .kind
+                .schedule()
+                .and_then(|it| herald_api::wire::check_schedule(it.interval, it.timeout)),
         };
         let local = LocalCheck {
             check,

@@ -14,10 +14,12 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
+use herald_health::CheckResult;
 use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
-use super::definition::CheckDefinition;
+use super::definition::{CheckDefinition, ServiceDefinition};
 
 mod file;
 mod json;
@@ -265,6 +267,51 @@ impl Storage {
     /// [`OpenError`].
     pub fn open(data_dir: Option<&Path>) -> Result<Self, OpenError> {
         data_dir.map(JournalFiles::open).transpose().map(Self)
+    }
+}
+
+/// What programs have registered at another agent, whose place this one takes.
+#[derive(Debug)]
+pub struct Registrations {
+    /// The services. Their checks are listed separately.
+    pub services: Vec<ServiceDefinition>,
+    /// The checks of the services and of the node.
+    pub checks: Vec<(CheckId, CheckDefinition)>,
+    /// The last results of TTL checks, each with its expiry as time since the Unix epoch.
+    pub results: Vec<(CheckId, CheckResult, Duration)>,
+}
+
+impl Registrations {
+    /// Adds them to the journals in `data_dir`, from which an agent restores them when it starts.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn save(self, data_dir: &Path) -> Result<(), OpenError> {
+        let (mut files, _) = JournalFiles::open(data_dir)?;
+        let services = self
+            .services
+            .into_iter()
+            .map(|it| Record::Service(it.service.into(), it.token));
+        let checks = self
+            .checks
+            .into_iter()
+            .map(|(id, check)| Record::Check(id, check.into()));
+        files.registrations.append(
+            &services
+                .chain(checks)
+                .map(|it| vec![it])
+                .collect::<Vec<_>>(),
+        )?;
+        let results = self.results.into_iter().map(|(id, report, until)| {
+            vec![Record::State(
+                id,
+                SavedHealth {
+                    report,
+                    until: Some(until),
+                },
+            )]
+        });
+        Ok(files.checks.append(&results.collect::<Vec<_>>())?)
     }
 }
 

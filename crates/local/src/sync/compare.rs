@@ -87,7 +87,8 @@ fn is_same_service(stored: &Service, local_entry: &Service) -> bool {
 /// Returns whether the catalog's check matches the agent's. Passthrough fields are treated as in
 /// `is_same_service`.
 fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bool {
-    let ignore_passthrough = local_entry.passthrough.is_none() && stored.passthrough.is_some();
+    // Consul's servers before 1.10 do not store a check's interval and timeout.
+    let ignore_passthrough = local_entry.passthrough.is_some() != stored.passthrough.is_some();
     if (ignore_output && stored.output != local_entry.output) || ignore_passthrough {
         let mut stored = stored.clone();
         if ignore_output {

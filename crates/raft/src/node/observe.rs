@@ -8,6 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::watch;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber as _;
@@ -45,6 +46,22 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
         core: core.clone(),
         loss: LossDetector::new(core.timers),
         leader_changes,
+        started: metrics.register(
+            "raft_elections_started",
+            "Times that this server has become a candidate",
+            Counter::default(),
+        ),
+        won: metrics.register(
+            "raft_elections_won",
+            "Times that this server has become the leader",
+            Counter::default(),
+        ),
+        role: (ServerState::Learner, 0),
+        quorum_contact: metrics.register(
+            "raft_quorum_contact_seconds",
+            "Time since a majority last responded to this server, sampled while it is the leader",
+            Histogram::new(exponential_buckets(0.012_5, 2.0, 8)),
+        ),
     };
     // Publish once now, so that the status is valid as soon as this function returns.
     observer.refresh();
@@ -163,6 +180,11 @@ struct Observer {
     core: Core,
     loss: LossDetector,
     leader_changes: Counter,
+    started: Counter,
+    won: Counter,
+    /// The last state and term.
+    role: (ServerState, u64),
+    quorum_contact: Histogram,
 }
 
 impl Observer {
@@ -218,6 +240,19 @@ impl Observer {
     fn refresh(&mut self) -> bool {
         let metrics = self.core.openraft.metrics().borrow_watched().clone();
         let status = self.build_status(&metrics);
+        if let (ServerState::Leader, Some(heard)) = (metrics.state, status.last_heard) {
+            self.quorum_contact
+                .observe(clock::now().saturating_duration_since(heard).as_secs_f64());
+        }
+        let role = (metrics.state, status.term);
+        match (
+            std::mem::replace(&mut self.role, role) != role,
+            metrics.state,
+        ) {
+            (true, ServerState::Candidate) => drop(self.started.inc()),
+            (true, ServerState::Leader) => drop(self.won.inc()),
+            _ => {}
+        }
         let unconfirmed = metrics.state == ServerState::Leader && !status.is_leader();
         self.publish(status);
         unconfirmed

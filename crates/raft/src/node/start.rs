@@ -15,6 +15,7 @@ use herald_store::Writer;
 
 use super::storage::{Storage, log_error};
 use super::{Node, observe, reads};
+use crate::commit_times::CommitTimes;
 use crate::core::timers::{self, Timers};
 use crate::core::{Core, OpenRaft};
 use crate::lease::Lease;
@@ -192,5 +193,6 @@ async fn open(
         handler: network::handler(config.id, Arc::<Node>::clone(&node), metrics, tasks),
         node,
         proposer,
+        commit_times: CommitTimes::new(metrics),
     })
 }

@@ -5,7 +5,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
@@ -108,6 +108,8 @@ pub struct Handlers {
     /// Handles requests for a certificate, whose callers have proven nothing. If `None`, such
     /// connections are closed.
     pub enrolment: Option<Arc<dyn ConnectionHandler>>,
+    /// Handles the subscriptions of Consul's streaming backend. If `None`, such connections are closed.
+    pub subscriptions: Option<Arc<dyn ConnectionHandler>>,
 }
 
 /// A bound socket that is not yet accepting connections.
@@ -195,6 +197,7 @@ fn build_server(
         },
         raft: handlers.raft,
         enrolment: handlers.enrolment,
+        subscriptions: handlers.subscriptions,
         disconnects,
         metrics: rpc_metrics,
         tls: config.tls,
@@ -206,7 +209,6 @@ fn build_server(
         streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
         tasks: tasks.clone(),
         drain: Drain::default(),
-        subscribe_warned: AtomicBool::new(false),
     })
 }
 

@@ -183,6 +183,11 @@ impl Acl {
         }
     }
 
+    /// Gives an object the index at which another cluster created it.
+    pub(super) fn backdate(&mut self, kind: Kind, id: &str, created: Index) {
+        self.objects.amend(&kind.key(id), |value| value.1 = created);
+    }
+
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
         [&self.objects, &self.ids]
     }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use herald_types::{Index, NodeName, Service, ServiceId};
 
 pub use self::autopilot::Autopilot;
+use self::restore::Source;
 use crate::catalog::{self, Deregistration};
 use crate::change::{ApplyContext, ApplyError, InvariantViolation, NameScope};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
@@ -26,6 +27,12 @@ use crate::{Changes, LATEST_KIND, State, StoreError};
 pub const KIND: u16 = 34;
 /// The format from which servers store the Raft log in segments. No operation has this kind.
 pub const SEGMENTED_LOG_FORMAT: u16 = 39;
+/// The kind of [`Operation::Import`].
+pub const KIND_IMPORT: u16 = 40;
+
+/// The row of `restored` that exists if the last restore was an import.
+const IMPORT_MARKER: &str = "import";
+
 /// The format of a cluster that has never stored one.
 pub const BASE_FORMAT: u16 = KIND - 1;
 /// Maximum number of removed instances that are kept out. A new one evicts the oldest.
@@ -74,6 +81,18 @@ pub enum Operation {
     Restore(u128, u32),
     /// Discards all chunks.
     Discard,
+    /// Like `Restore`, for a state that comes from Consul: its agents may not have reached this
+    /// cluster yet, so their entries stay. With `true`, it is rejected unless the catalog is empty.
+    Import(u128, u32, bool),
+}
+
+impl Operation {
+    pub(crate) fn kind(&self) -> u16 {
+        match self {
+            Self::Import(..) => KIND_IMPORT,
+            _ => KIND,
+        }
+    }
 }
 
 /// Why an operation was rejected. Sent between servers, so only append variants.
@@ -124,6 +143,17 @@ impl Cluster {
     /// Returns the query index of the last restore, or 0. No query index is lower.
     pub fn restored_at(&self) -> Index {
         self.restored.last_change
+    }
+
+    /// Returns the query index of the last restore if that was an import from Consul, or else 0.
+    pub fn imported_at(&self) -> Index {
+        let marker = self.restored.get(IMPORT_MARKER);
+        marker.map_or(Index::ZERO, |row| row.modify_index)
+    }
+
+    /// Gives the stored settings of autopilot the index at which another cluster created them.
+    pub(super) fn backdate_autopilot(&mut self, created: Index) {
+        self.autopilot.amend("", |value| value.1 = created);
     }
 
     /// Returns what to watch to see a restore.
@@ -272,7 +302,15 @@ pub(super) fn apply(
                 .put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
         }
         Operation::Restore(upload, count) => {
-            *state = restore::restored(state, (upload, count), published)?;
+            *state = restore::restored(state, (upload, count), Source::Backup, published)?;
+            changes.is_restore = true;
+        }
+        Operation::Import(.., true) if state.catalog.node_count() > 0 => {
+            let reason = "the catalog is no longer empty".to_owned();
+            return Err(ApplyError::rejected(ClusterError::Restore(reason)));
+        }
+        Operation::Import(upload, count, _) => {
+            *state = restore::restored(state, (upload, count), Source::Consul, published)?;
             changes.is_restore = true;
         }
         Operation::Discard => cluster.staged = Table::default(),
@@ -293,7 +331,8 @@ record!(Format, "bytes after the last field of a format" {
 numbered!(
     Operation, "change of the cluster":
     0 = SetFormat(format), 1 = SetAutopilot(settings, expected), 2 = Remove(node, id),
-    3 = Stage(upload, number, chunk), 4 = Restore(upload, count), 5 = Discard
+    3 = Stage(upload, number, chunk), 4 = Restore(upload, count), 5 = Discard,
+    6 = Import(upload, count, needs_empty)
 );
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 //! Everything comes from the snapshot, except what describes the running cluster: its format, its
 //! history, its removed instances, its zone, and the nodes that have an agent, with their services
 //! and checks. An agent owns those entries and would bring them back anyway, but DNS would be wrong
-//! until then.
+//! until then. An import from Consul also keeps the snapshot's own entries of agents, which may not
+//! have reached this cluster yet.
 //!
 //! **Invariant**: every query index after a restore is above all those that this cluster or the
 //! snapshot's cluster has returned. Rows keep the indexes that they have in the snapshot.
@@ -15,11 +16,18 @@ use itertools::chain;
 
 use herald_types::{Check, Node, Service};
 
-use super::{Cluster, ClusterError};
+use super::{Cluster, ClusterError, IMPORT_MARKER};
 use crate::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use crate::change::{ApplyContext, ApplyError};
 use crate::table::Table;
 use crate::{Changes, State, StoreError, snapshot};
+
+/// Where a snapshot comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Backup,
+    Consul,
+}
 
 impl State {
     /// Returns this state without the chunks of an unfinished restore, for a backup.
@@ -40,6 +48,7 @@ pub(super) fn has_agent(entry: &NodeEntry) -> bool {
 pub(super) fn restored(
     current: &State,
     (upload, count): (u128, u32),
+    source: Source,
     published: &State,
 ) -> Result<State, ApplyError<StoreError>> {
     let reject = |reason: String| ApplyError::rejected(ClusterError::Restore(reason));
@@ -74,6 +83,9 @@ pub(super) fn restored(
         .cluster
         .restored
         .put("", index.0 - current.applied.0, ctx);
+    if source == Source::Consul {
+        state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
+    }
     state.zone.resume_after(&current.zone, ctx);
     state.acl.mark_restored(ctx);
     // The policies come from the metadata of instances, so they follow those that are adopted.
@@ -87,7 +99,7 @@ pub(super) fn restored(
             state.failovers.put(&name, row.value.clone(), ctx);
         }
     }
-    for operation in adopt_agents(&current.catalog, &Arc::clone(&state.catalog)) {
+    for operation in adopt_agents(&current.catalog, &Arc::clone(&state.catalog), source) {
         state.apply(operation.into(), published, &mut scratch)?;
     }
     // These come last, because the operations above would add to the one and consult the other.
@@ -97,7 +109,7 @@ pub(super) fn restored(
 }
 
 /// Returns the operations that give `saved` the same nodes with agents as `current` has.
-fn adopt_agents(current: &Catalog, saved: &Catalog) -> Vec<Operation> {
+fn adopt_agents(current: &Catalog, saved: &Catalog, source: Source) -> Vec<Operation> {
     let agents = || current.nodes().filter(|it| has_agent(it));
     let is_same_machine = |one: &Node, other: &Node| one.name == other.name && one.id == other.id;
     // Removals come first, because they free names and IDs.
@@ -106,7 +118,7 @@ fn adopt_agents(current: &Catalog, saved: &Catalog) -> Vec<Operation> {
         let rivals = chain(current.node(&entry.node.name), by_id);
         match rivals.into_iter().find(|it| has_agent(it)) {
             Some(rival) => !is_same_machine(&rival.node, &entry.node),
-            None => has_agent(entry),
+            None => has_agent(entry) && source == Source::Backup,
         }
     };
     let displaced = saved.nodes().filter(|it| is_displaced(it));
@@ -116,7 +128,9 @@ fn adopt_agents(current: &Catalog, saved: &Catalog) -> Vec<Operation> {
     for entry in agents() {
         let old = saved
             .node(&entry.node.name)
-            .filter(|it| is_same_machine(&it.node, &entry.node));
+            .filter(|it| is_same_machine(&it.node, &entry.node))
+            // An agent that has just joined has not registered its services yet, so remove nothing.
+            .filter(|_| source == Source::Backup);
         adopt_node(entry, old.map(AsRef::as_ref), &mut operations);
     }
     operations

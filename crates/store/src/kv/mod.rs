@@ -205,7 +205,7 @@ impl KvStore {
 
     /// Writes or removes an entry and updates `locks` to match. An unchanged entry keeps its modify
     /// index.
-    fn replace(&mut self, key: &str, new: Option<Entry>, ctx: &mut ApplyContext<'_>) {
+    pub(super) fn replace(&mut self, key: &str, new: Option<Entry>, ctx: &mut ApplyContext<'_>) {
         let old = self.entries.get(key).map(|row| &row.value);
         if old == new.as_ref() {
             return;

@@ -141,6 +141,11 @@ impl Queries {
         })
     }
 
+    /// Gives a query the index at which another cluster created it.
+    pub(super) fn backdate(&mut self, id: &str, created: Index) {
+        self.by_id.amend(id, |value| value.1 = created);
+    }
+
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
         [&self.by_id, &self.ids]
     }

@@ -76,6 +76,7 @@ impl TestServer {
             waits: sender,
         });
         let handlers = Handlers {
+            subscriptions: None,
             enrolment: None,
             service,
             raft: None,

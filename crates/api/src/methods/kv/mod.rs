@@ -82,7 +82,10 @@ impl<'a> KeyRecord<'a> {
     }
 
     /// Validates this record and builds the store operation for `verb`.
-    pub(super) fn to_operation(&self, verb: Verb) -> Result<Operation, MethodError> {
+    ///
+    /// # Errors
+    /// The key is invalid, or the verb needs a session.
+    pub fn to_operation(&self, verb: Verb) -> Result<Operation, MethodError> {
         // These verbs take a prefix, which may be empty.
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
             key::validate(&self.key).map_err(MethodError::invalid)?;

@@ -117,7 +117,7 @@ impl Server {
     }
 
     /// Raises the format to the latest, unless it is that already.
-    pub(super) async fn finalize_upgrade(&self) -> Result<(), MethodError> {
+    pub(crate) async fn finalize_upgrade(&self) -> Result<(), MethodError> {
         if !self.has_old_format() {
             return Ok(());
         }

@@ -297,7 +297,10 @@ impl Read for Explain {
 }
 
 /// Validates a definition. A template must render successfully for its own name.
-fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
+///
+/// # Errors
+/// The definition is invalid.
+pub fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
     let query = definition.clone().into_query()?;
     if query.is_template {
         let rendered = template::render(&mut definition, &query.name, &PatternCache::default());

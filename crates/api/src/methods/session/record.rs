@@ -109,7 +109,10 @@ impl<'a> SessionRecord<'a> {
     }
 
     /// Validates the record and returns the session to create, with a new ID.
-    pub(super) fn validate(&self) -> Result<Session, MethodError> {
+    ///
+    /// # Errors
+    /// A field is missing or out of range.
+    pub fn validate(&self) -> Result<Session, MethodError> {
         let invalid = MethodError::Invalid;
         if self.node.is_empty() {
             return Err(MethodError::invalid("Must provide Node"));

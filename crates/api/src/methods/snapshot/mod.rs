@@ -19,8 +19,8 @@ use tokio_util::io::SyncIoBridge;
 use herald_archive::{self as archive, ArchiveError, Contents};
 use herald_raft::{FreshnessError, ProposeError};
 use herald_rpc::{Archive, Call, CallError, CallerError, Upload};
-use herald_store::State;
 use herald_store::cluster::{self, Operation};
+use herald_store::{Phase, State, snapshot};
 use herald_types::{Consistency, Index, RequestContext};
 
 use crate::call::{Route, describe};
@@ -128,6 +128,21 @@ impl Api {
         result
     }
 
+    /// Makes an encoded state that comes from Consul the first state of this cluster.
+    ///
+    /// # Errors
+    /// The catalog is not empty, or the commands cannot be committed. Safe to retry.
+    pub async fn import(&self, state: &[u8]) -> Result<(), MethodError> {
+        let (server, context) = (self.server()?, RequestContext::default());
+        // The server that has bootstrapped the cluster does this too, unless it has restarted since.
+        server.finalize_upgrade().await?;
+        let (id, count) = server.stage(&context, state).await?;
+        server
+            .commit(&context, vec![Operation::Import(id, count, true)])
+            .await
+            .map(drop)
+    }
+
     /// Returns a server's state once it has caught up with the leader, and the Raft term. This is for
     /// the server's own backups, so it needs no token.
     ///
@@ -174,34 +189,32 @@ impl Server {
             .total_bytes()
             .unwrap_or(u64::MAX)
             .min(archive::MAX_STATE_BYTES);
-        let (contents, needed_format) = receive(upload, max_bytes).await?;
+        let (contents, needed_format, is_converted) =
+            receive(upload, max_bytes, self.config.convert_archive).await?;
         let (format, before) = self
             .reader
             .peek(|it| (it.cluster.format_kind(), it.cluster.restored_at()));
         if format < needed_format.max(cluster::KIND) {
             return Err(MethodError::FormatPending(format));
         }
-        let (id, mut count) = (rand::random(), 0);
-        for chunk in contents.state.chunks(CHUNK_BYTES) {
-            if self.capacity.is_disk_low() {
-                return Err(TableFullError::Disk("snapshot".to_owned()).into());
-            }
-            let staged = self
-                .commit_cluster(context, Operation::Stage(id, count, chunk.into()))
-                .await;
-            staged.map_err(|error| {
-                internal(format!(
-                    "the restore was interrupted and changed nothing: {error}"
-                ))
-            })?;
-            count += 1;
-        }
+        let (id, count) = self
+            .stage(
+                &RequestContext {
+                    leader_only: true,
+                    ..context.clone()
+                },
+                &contents.state,
+            )
+            .await?;
         // The log has a copy now, and the new state is about to need the memory.
         let Contents { meta, state } = contents;
         drop(state);
-        let mut result = self
-            .commit_cluster(context, Operation::Restore(id, count))
-            .await;
+        let operation = if is_converted {
+            Operation::Import(id, count, false)
+        } else {
+            Operation::Restore(id, count)
+        };
+        let mut result = self.commit_cluster(context, operation).await;
         // Applying a large state can take longer than a write may. The log has the entry by then.
         while matches!(
             result,
@@ -222,10 +235,36 @@ impl Server {
         })
     }
 
+    /// Commits an encoded state in chunks. Returns the ID of the upload and the number of chunks.
+    async fn stage(
+        &self,
+        context: &RequestContext,
+        state: &[u8],
+    ) -> Result<(u128, u32), MethodError> {
+        let (id, mut count) = (rand::random(), 0);
+        for chunk in state.chunks(CHUNK_BYTES) {
+            if self.capacity.is_disk_low() {
+                return Err(TableFullError::Disk("snapshot".to_owned()).into());
+            }
+            let staged = self
+                .commit(context, vec![Operation::Stage(id, count, chunk.into())])
+                .await;
+            staged.map_err(|error| {
+                internal(format!(
+                    "the restore was interrupted and changed nothing: {error}"
+                ))
+            })?;
+            count += 1;
+        }
+        Ok((id, count))
+    }
+
     /// Discards the chunks of a restore that is no longer in progress. Call this on the leader.
     pub(super) async fn discard_staged(&self) {
         let transfers = self.unreplicated_state::<Transfers>();
+        // Any server may be the one that imports.
         if self.reader.peek(|state| state.cluster.is_staging())
+            && self.reader.phase() != Phase::Importing
             && let Ok(_exclusive) = transfers.restore.try_lock()
         {
             // After a failure, the next call tries again.
@@ -253,14 +292,24 @@ impl Server {
     }
 }
 
-/// Reads and verifies an archive. Returns it with the format of its state.
-async fn receive(upload: Upload<'_>, max_bytes: u64) -> Result<(Contents, u16), MethodError> {
+/// Reads and verifies an archive. Returns it with the format that it needs, and whether it is Consul's
+/// and had to be converted.
+async fn receive(
+    upload: Upload<'_>,
+    max_bytes: u64,
+    convert: fn(&Contents) -> Result<State, ArchiveError>,
+) -> Result<(Contents, u16, bool), MethodError> {
     let (mut input, output) = duplex(PIPE_BYTES);
     let output = SyncIoBridge::new(output);
     let verified = archive::spawn(move || {
-        let contents = archive::read(output, max_bytes)?;
-        let format = contents.decode()?.cluster.format_kind();
-        Ok::<_, ArchiveError>((contents, format))
+        let mut contents = archive::read(output, max_bytes)?;
+        let state = match contents.decode() {
+            Err(ArchiveError::Foreign) => convert(&contents)?,
+            own => return own.map(|it| (contents, it.cluster.format_kind(), false)),
+        };
+        contents.state.clear();
+        snapshot::write(&state, &mut contents.state)?;
+        Ok((contents, cluster::KIND_IMPORT, true))
     });
     let mut verified = pin!(verified.map_err(internal)?);
     // If the upload fails, the pipe closes, and the thread reports an archive that ends early.

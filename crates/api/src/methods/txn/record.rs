@@ -138,8 +138,11 @@ impl TxnOperation<'_> {
         verbs.any(|verb| verb.parse().is_ok_and(Verb::is_write))
     }
 
-    /// Converts the operation to a step, or returns why it is invalid.
-    pub(super) fn validate(self) -> Result<Step, String> {
+    /// Converts the operation to a step.
+    ///
+    /// # Errors
+    /// Why it is invalid.
+    pub fn validate(self) -> Result<Step, String> {
         // Reuse the validation of catalog requests. `register` carries the entry to write, and
         // `identity` names the entry that the operation targets.
         let (mut register, mut identity) =

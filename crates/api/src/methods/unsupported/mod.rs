@@ -13,8 +13,8 @@
 //! A disabled feature returns the same error as in Consul and leaves the stream open; agents then
 //! work without it. An unknown method closes its stream, as agents expect.
 //!
-//! These responses never block. If a Consul secondary datacenter calls an `ACL`, `ConfigEntry` or
-//! `FederationState` method for replication, the `secondary` module answers it instead.
+//! These responses never block. The reads that Consul repeats by itself get the answers of the
+//! `empty` module instead.
 
 use herald_rpc::ServiceError;
 

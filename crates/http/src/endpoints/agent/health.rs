@@ -7,10 +7,11 @@ use serde::Serialize;
 
 use herald_api::wire::AgentService;
 use herald_api::{Resource, Viewer};
-use herald_local::{Health, Local, LocalState};
+use herald_local::{Health, LocalState};
 use herald_types::Service;
 
 use super::shape::AgentCheck;
+use crate::App;
 use crate::authorize::can_read_check;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::LocalCall;
@@ -38,15 +39,18 @@ struct ServiceHealth<'a> {
 }
 
 impl<'a> ServiceHealth<'a> {
-    fn new(local: &'a Local, state: &'a LocalState, service: &'a Service, viewer: &Viewer) -> Self {
-        let node = local.node_name().as_str();
+    fn new(app: &'a App, state: &'a LocalState, service: &'a Service, viewer: &Viewer) -> Self {
+        let node = app.local.node_name().as_str();
         let checks = state.checks_affecting(&service.id).into_iter();
         // The node's checks count towards the status, but their output is not the service's.
         let checks = checks.filter(|check| can_read_check(viewer, node, check));
         let converted = checks.map(|check| AgentCheck::new(node, check).into_health_form());
         Self {
             aggregated_status: state.health(&service.id).as_str(),
-            service: Some(AgentService::new(service)),
+            service: Some(AgentService::new(
+                service,
+                &app.control.description().datacenter,
+            )),
             checks: Some(converted.collect()),
         }
     }
@@ -86,7 +90,7 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
         return Ok(health_response(status, reason, as_text, unknown));
     };
     let health = state.health(&service.id);
-    let body = ServiceHealth::new(&app.local, &state, &service, &Viewer::new(permissions));
+    let body = ServiceHealth::new(app, &state, &service, &Viewer::new(permissions));
     let (status, reason) = (status_code(health), health.as_str().to_owned());
     Ok(health_response(status, reason, as_text, body))
 }
@@ -130,7 +134,7 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
     };
     let body: Vec<_> = instances
         .into_iter()
-        .map(|service| ServiceHealth::new(&app.local, &state, service, &viewer))
+        .map(|service| ServiceHealth::new(app, &state, service, &viewer))
         .collect();
     Ok(health_response(status, reason, as_text, body))
 }

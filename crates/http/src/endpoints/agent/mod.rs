@@ -153,14 +153,17 @@ async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let filter = parse_filter(&call.query, RowKind::Service)?;
     // The state is an immutable snapshot, so it can move to another thread if the filter is
     // expensive.
-    let state = app.local.state();
+    let (state, datacenter) = (
+        app.local.state(),
+        app.control.description().datacenter.clone(),
+    );
     respond_filtered(app, filter, move |filter| {
         let matching = state
             .services()
             .filter(|service| viewer.allows(Resource::Service.read(service.name.as_str())))
             .filter(|service| filter.is_none_or(|filter| filter.matches(&ServiceRow(service))));
         let response: BTreeMap<_, _> = matching
-            .map(|service| (service.id.as_str(), AgentService::new(service)))
+            .map(|service| (service.id.as_str(), AgentService::new(service, &datacenter)))
             .collect();
         visible_rows(response, &viewer)
     })
@@ -231,7 +234,7 @@ async fn service(call: Call) -> ApiResult<Response> {
         let Some(service) = &registered else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
-        let mut response = AgentService::new(service);
+        let mut response = AgentService::new(service, &app.control.description().datacenter);
         // Local services have no Raft index, so blocking queries compare a hash of the content.
         let hash = content_hash(&response)?;
         if known_hash == Some(&hash) {

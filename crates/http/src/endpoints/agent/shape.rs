@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use herald_local::LocalCheck;
-use herald_types::Member;
+use herald_types::{Member, duration};
 
 /// A check registered with this agent.
 #[derive(Debug, Serialize)]
@@ -25,9 +25,20 @@ pub(crate) struct AgentCheck<'a> {
     service_tags: Option<&'a [Arc<str>]>,
     #[serde(rename = "Type")]
     check_type: &'static str,
+    #[serde(flatten)]
+    schedule: Option<Schedule>,
+    exposed_port: u16,
     definition: Definition,
     create_index: u64,
     modify_index: u64,
+}
+
+/// Both are empty for a check that does not run.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Schedule {
+    interval: String,
+    timeout: String,
 }
 
 /// A check's `Definition` field, which never reveals the real definition.
@@ -51,10 +62,16 @@ struct ZeroDefinition {
     header: Option<()>,
     method: &'static str,
     body: &'static str,
+    #[serde(rename = "TLSServerName")]
+    tls_server_name: &'static str,
     #[serde(rename = "TLSSkipVerify")]
     tls_skip_verify: bool,
     #[serde(rename = "TCP")]
     tcp: &'static str,
+    #[serde(rename = "GRPC")]
+    grpc: &'static str,
+    #[serde(rename = "GRPCUseTLS")]
+    grpc_use_tls: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -68,6 +85,10 @@ impl<'a> AgentCheck<'a> {
     /// Builds the response for the check `local`, which is registered on the node named `node`.
     pub(crate) fn new(node: &'a str, local: &'a LocalCheck) -> Self {
         let check = &local.check;
+        let schedule = local.definition.kind.schedule().map(|it| Schedule {
+            interval: duration::format(it.interval),
+            timeout: duration::format(it.timeout),
+        });
         Self {
             node,
             check_id: check.id.as_str(),
@@ -79,6 +100,8 @@ impl<'a> AgentCheck<'a> {
             service_name: local.service_name.as_ref().map_or("", |name| name.as_str()),
             service_tags: Some(&local.service_tags),
             check_type: check.check_type.as_str(),
+            schedule: Some(schedule.unwrap_or_default()),
+            exposed_port: 0,
             definition: Definition::None {},
             // Local checks have no Raft indexes.
             create_index: 0,
@@ -86,12 +109,13 @@ impl<'a> AgentCheck<'a> {
         }
     }
 
-    /// Converts to the form that `/v1/agent/health` returns: no type, `null` instead of empty tags,
+    /// Converts to the form that `/v1/agent/health` returns: no type or schedule, `null` instead of empty tags,
     /// and a definition whose fields are all empty.
     pub(crate) fn into_health_form(self) -> Self {
         Self {
             service_tags: self.service_tags.filter(|tags| !tags.is_empty()),
             check_type: "",
+            schedule: None,
             definition: Definition::Zero(ZeroDefinition::default()),
             ..self
         }

@@ -37,6 +37,7 @@ pub(super) fn listen(handler: Arc<dyn ConnectionHandler>, tls: Tls, tasks: &Task
     let listener = Listener::bind(config).unwrap();
     let address = listener.address();
     let handlers = Handlers {
+        subscriptions: None,
         enrolment: None,
         service: Arc::new(NullService),
         raft: Some(handler),

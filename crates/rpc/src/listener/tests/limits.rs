@@ -22,7 +22,7 @@ async fn unsupported_protocols_are_closed_and_counted() {
         (protocol::TLS, RejectReason::Tls),
         (0x06, RejectReason::ProtocolByte),
         (0x07, RejectReason::ProtocolByte),
-        (protocol::SUBSCRIBE, RejectReason::Subscribe),
+        (protocol::SUBSCRIBE, RejectReason::ProtocolByte),
         (0x16, RejectReason::ProtocolByte),
         // This listener has no Raft handler.
         (protocol::RAFT, RejectReason::ProtocolByte),

@@ -116,6 +116,7 @@ impl TestListener {
     fn start(config: Config) -> Self {
         let (sender, parked) = watch::channel(0);
         let handlers = Handlers {
+            subscriptions: None,
             enrolment: None,
             service: Arc::new(TestService { parked: sender }),
             raft: None,

@@ -35,7 +35,7 @@ impl Editor<'_> {
         let new = Arc::new(Instance {
             node: node_name,
             checks: previous.map_or_else(Box::default, |old| old.checks.clone()),
-            create_index: previous.map_or(self.index, |old| old.create_index),
+            create_index: previous.map_or(self.create_index(), |old| old.create_index),
             modify_index: self.index,
             service: Arc::new(service),
         });
@@ -73,13 +73,13 @@ impl Editor<'_> {
         if let Some(entry) = self.state.services.get(&service.name) {
             entry.intern(&mut service);
         }
-        let (index, since) = (self.index, self.changes.time);
+        let (index, create_index, since) = (self.index, self.create_index(), self.changes.time);
         let to_entry = |mut check: Check| {
             // Share the ID's allocation.
             check.service_id = Some(service.id.clone());
             Arc::new(CheckEntry {
                 check,
-                create_index: index,
+                create_index,
                 modify_index: index,
                 since,
             })
@@ -100,7 +100,7 @@ impl Editor<'_> {
             node: entry.node.name.clone(),
             service: Arc::new(service),
             checks: checks.into(),
-            create_index: index,
+            create_index,
             modify_index: index,
         });
         entry.instances.insert(ById(Arc::clone(&new)));

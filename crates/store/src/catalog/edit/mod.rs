@@ -32,6 +32,8 @@ pub struct Changes {
     pub(crate) events: Vec<NodeEvent>,
     /// The timestamp of the current command, if it has one.
     pub(crate) time: Timestamp,
+    /// The create index of new entries, if they were created earlier, in another cluster.
+    pub(crate) created: Option<Index>,
     /// Changes of the last operation that have yet to be recorded in the store's change history.
     pub(crate) transitions: Vec<Transition>,
     /// The keys of the blocking queries whose results may have changed, possibly with duplicates.
@@ -99,6 +101,11 @@ struct Affects {
 }
 
 impl Editor<'_> {
+    /// Returns the create index of an entry that is added now.
+    fn create_index(&self) -> Index {
+        self.changes.created.unwrap_or(self.index)
+    }
+
     fn node(&self, name: &NodeName) -> EditResult<&Arc<NodeEntry>> {
         let entry = self.state.nodes.get(name);
         entry.ok_or(InvariantViolation("an expected node is missing"))

@@ -21,7 +21,9 @@ impl Editor<'_> {
     /// Adds a node that does not exist yet.
     pub(crate) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
-        self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
+        let mut entry = NodeEntry::new(node, self.slot_of(&name), self.index);
+        entry.create_index = self.create_index();
+        self.insert_node(None, entry);
         // Reads of the node's checks get a new Raft index too: until now they returned the index
         // that all missing nodes share.
         self.touch_key(WatchKey::NodeChecks(name));

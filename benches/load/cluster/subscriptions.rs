@@ -1,0 +1,164 @@
+//! The streaming backend: the time until a failed check has reached its service's subscribers, and the
+//! memory of a subscription compared with that of a blocking query.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use herald_base::clock::monotonic;
+
+use super::speed::instance;
+use crate::agent::{Agent, CATALOG_REGISTER, Launch, wait_until_idle};
+use crate::bench::{Bench, full_or_smoke};
+use crate::stats::Latencies;
+use crate::subscription::{Channel, request};
+use crate::table::Table;
+
+/// Instances of each service.
+const INSTANCES: usize = 3;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Subscriptions, spread evenly over the services
+    #[arg(long, default_value_t = full_or_smoke(10_000, 40))]
+    subscriptions: usize,
+    /// Services
+    #[arg(long, default_value_t = full_or_smoke(1_000, 4))]
+    services: usize,
+    /// Connections, each of which stands for a client agent
+    #[arg(long, default_value_t = full_or_smoke(90, 3))]
+    connections: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    ensure!(
+        options.subscriptions.is_multiple_of(options.services),
+        "each service needs the same number of subscriptions"
+    );
+    let (latencies, subscription) = subscribe(&start(bench, options).await?, options).await?;
+    let query = block(&start(bench, options).await?, options).await?;
+
+    let title = format!(
+        "{} subscriptions to {} services",
+        options.subscriptions, options.services
+    );
+    let mut table = Table::new(title, ["herald"]);
+    table.row(
+        "events, none of them for another service",
+        [latencies.len()],
+    );
+    table
+        .row(
+            "from sending a critical check to a subscriber: p50, p99, max",
+            [latencies],
+        )
+        .target("p99 <= 20 ms");
+    table
+        .row("memory of a subscription, bytes", [subscription])
+        .target("below a blocking query's");
+    table.row("memory of a blocking query over HTTP, bytes", [query]);
+    table.print();
+    Ok(())
+}
+
+fn registration(service: usize, number: usize) -> Value {
+    instance(
+        &format!("service-{service}"),
+        service * INSTANCES + number,
+        0,
+    )
+}
+
+async fn start(bench: &Bench, options: &Options) -> Result<Agent> {
+    let server = Agent::start_single(
+        bench,
+        &bench.herald,
+        Launch::new("server", &["-server", "-bootstrap"]),
+    )
+    .await?;
+    let body = |number| registration(number / INSTANCES, number % INSTANCES);
+    server
+        .register_all(options.services * INSTANCES, body)
+        .await?;
+    Ok(server)
+}
+
+async fn settled_memory(server: &Agent) -> Result<u64> {
+    wait_until_idle(std::slice::from_ref(server)).await?;
+    server.daemon.resident_bytes()
+}
+
+/// Fails one check of each service. Returns the latencies, and the bytes per subscription.
+async fn subscribe(server: &Agent, options: &Options) -> Result<(Latencies, u64)> {
+    let before = settled_memory(server).await?;
+    let channels =
+        try_join_all((0..options.connections).map(|_| Channel::open(server.rpc()))).await?;
+    let (sender, mut events) = mpsc::channel(options.subscriptions);
+    let mut readers = JoinSet::new();
+    for (number, channel) in channels
+        .iter()
+        .cycle()
+        .take(options.subscriptions)
+        .enumerate()
+    {
+        let service = number % options.services;
+        let mut subscription = channel
+            .subscribe(&request(&format!("service-{service}")))
+            .await?;
+        ensure!(
+            subscription.snapshot().await?.len() == INSTANCES,
+            "a snapshot is incomplete"
+        );
+        let sender = sender.clone();
+        readers.spawn(async move {
+            while subscription.next().await.is_ok()
+                && sender.try_send((service, monotonic())).is_ok()
+            {}
+        });
+    }
+    let bytes = settled_memory(server).await?.saturating_sub(before) / options.subscriptions as u64;
+
+    let (mut writer, mut latencies) = (server.connect().await?, Latencies::default());
+    for service in 0..options.services {
+        let mut body = registration(service, 0);
+        body["Check"]["Status"] = "critical".into();
+        let sent = monotonic();
+        writer.put(CATALOG_REGISTER, body.to_string()).await?;
+        for _ in 0..options.subscriptions / options.services {
+            let event = tokio::time::timeout(Duration::from_secs(10), events.recv()).await?;
+            let (woken, received) = event.expect("this function holds a sender");
+            ensure!(
+                woken == service,
+                "a change of service {service} woke a subscriber of {woken}"
+            );
+            latencies.push(received - sent);
+        }
+    }
+    Ok((latencies, bytes))
+}
+
+/// Returns the bytes per blocking query, with as many queries as there were subscriptions.
+async fn block(server: &Agent, options: &Options) -> Result<u64> {
+    let before = settled_memory(server).await?;
+    let mut queries = JoinSet::new();
+    for number in 0..options.subscriptions {
+        let path = format!("/v1/health/service/service-{}", number % options.services);
+        let mut connection = server.connect().await?;
+        let (index, _) = connection.skim(&path).await?;
+        queries.spawn(async move {
+            connection
+                .skim(&format!("{path}?index={index}&wait=10m"))
+                .await
+        });
+    }
+    let bytes = settled_memory(server).await?.saturating_sub(before) / options.subscriptions as u64;
+    ensure!(
+        queries.try_join_next().is_none(),
+        "a blocking query has ended"
+    );
+    Ok(bytes)
+}

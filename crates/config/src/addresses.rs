@@ -1,0 +1,214 @@
+//! Parses ports, addresses and join targets. An address may be a template, such as
+//! `{{ GetInterfaceIP "eth0" }}`, that selects among this machine's addresses.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use herald_base::document::Field;
+use herald_base::document::keys::{Key, key_with};
+use herald_gossip::pool::JoinTarget;
+
+use super::{interfaces, template};
+
+/// Reads an IP address, or a template that yields one.
+pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
+    let expected = "an IP address as a string";
+    field.non_empty()?.parse(expected, read_ip)
+}
+
+/// Declares a port setting, where -1 means disabled.
+pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
+    key_with(name, |it| {
+        // -1 does not fit a `u16`, which turns it into `None`.
+        Some(it.integer::<i32>(-1..=65_535)?.try_into().ok())
+    })
+}
+
+/// Reads space-separated IP addresses. An empty list counts as unset.
+pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
+    let expected = "IP addresses as a string, separated by spaces";
+    let list = field.parse(expected, |text| match text.strip_prefix("unix://") {
+        Some(path) => Err(format!(
+            "only addresses.http can be a Unix socket, such as {path:?}"
+        )),
+        None => expand(text)?.split_whitespace().map(read_ip).collect(),
+    });
+    list.filter(|list: &Vec<_>| !list.is_empty())
+}
+
+/// Reads space-separated IP addresses and `unix://` paths. An empty list counts as unset.
+pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<(Vec<IpAddr>, Vec<PathBuf>)> {
+    let lists = field.parse(
+        "IP addresses or Unix sockets as a string, separated by spaces",
+        |text| {
+            let (mut ips, mut sockets) = (Vec::new(), Vec::new());
+            for word in expand(text)?.split_whitespace() {
+                match word.strip_prefix("unix://") {
+                    Some("") => return Err("unix:// needs a path".to_owned()),
+                    Some(path) => sockets.push(path.into()),
+                    None => ips.push(read_ip(word)?),
+                }
+            }
+            Ok((ips, sockets))
+        },
+    );
+    lists.filter(|(ips, sockets)| ips.len() + sockets.len() > 0)
+}
+
+/// The start of a join target that is a program with its arguments. The program prints the addresses.
+pub const EXEC_PREFIX: &str = "exec=";
+
+/// Reads a list of join targets.
+pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
+    let expected = "a name or address with an optional port as a string";
+    let lists = field.list(|it| it.parse(expected, read_targets))?;
+    // An individual template may match no address, as long as another entry yields a target.
+    if !lists.is_empty() && lists.iter().all(Vec::is_empty) {
+        return field.reject(format!("address template: {NO_ADDRESS}"));
+    }
+    Some(lists.concat())
+}
+
+fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
+    match text.strip_prefix(EXEC_PREFIX).map(str::trim) {
+        Some("") => {
+            return Err(format!(
+                "{EXEC_PREFIX} needs a program that prints addresses"
+            ));
+        }
+        Some(_) => return Ok(vec![text.to_owned()]),
+        None => {}
+    }
+    let mut words = text.split_whitespace();
+    if words.any(|word| word.starts_with("provider=")) {
+        return Err(format!(
+            "cloud auto-join (provider=…) is not built in: list host names or addresses, or write \
+             \"{EXEC_PREFIX}PROGRAM ARGUMENT…\" for a program that prints them, such as go-discover or your cloud's CLI"
+        ));
+    }
+    let validated = |target: &str| validate_target(target).map(|()| target.to_owned());
+    match expand_or_empty(text)? {
+        // `Borrowed` means that `text` has no template. Only a template's output is split, so a
+        // space in a literal target is an error.
+        Cow::Borrowed(plain) => Ok(vec![validated(plain)?]),
+        Cow::Owned(addresses) => addresses.split_whitespace().map(validated).collect(),
+    }
+}
+
+fn read_ip(text: &str) -> Result<IpAddr, String> {
+    let text = &expand(text)?;
+    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let address = bare.unwrap_or(text).parse::<IpAddr>();
+    address.map_err(|_| format!("{text:?} is not an IP address"))
+}
+
+const NO_ADDRESS: &str = "no address of this machine matches";
+
+/// Expands the address templates in `text` for this machine. An individual template may yield
+/// nothing, but it is an error if the whole result is empty.
+pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
+    match expand_or_empty(text)? {
+        Cow::Owned(addresses) if addresses.is_empty() => {
+            Err(format!("address template {text:?}: {NO_ADDRESS}"))
+        }
+        expanded => Ok(expanded),
+    }
+}
+
+/// Expands the address templates in `text`, possibly to an empty string. The result is borrowed
+/// exactly if `text` has no template.
+fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
+    if text.contains("{{") {
+        let expanded = template::expand(text, &interfaces::all())?;
+        return Ok(Cow::Owned(expanded.trim().to_owned()));
+    }
+    Ok(Cow::Borrowed(text))
+}
+
+/// Maximum length of a host name, in bytes (RFC 1035 §2.3.4).
+const MAX_HOST_BYTES: usize = 253;
+
+fn validate_target(target: &str) -> Result<(), String> {
+    let reject = |reason: &str| Err(format!("{target:?} is not a valid join address: {reason}"));
+    // Check this first, because the colons of a bare IPv6 address would look like a port.
+    if target.parse::<IpAddr>().is_ok() {
+        return Ok(());
+    }
+    let port_suffix = if let Some(rest) = target.strip_prefix('[') {
+        match rest.split_once(']') {
+            Some((host, port_suffix)) if host.parse::<IpAddr>().is_ok() => port_suffix,
+            _ => return reject("the brackets must contain an IP address"),
+        }
+    } else {
+        let (host, port_suffix) = target.split_at(target.find(':').unwrap_or(target.len()));
+        if !is_host(host) {
+            return reject("expected a name or address with an optional port");
+        }
+        port_suffix
+    };
+    let number = port_suffix
+        .strip_prefix(':')
+        .and_then(|port_suffix| port_suffix.parse().ok());
+    match number {
+        Some(1_u16..) => Ok(()),
+        None if port_suffix.is_empty() => Ok(()),
+        _ => reject("its port is not a number from 1 to 65535"),
+    }
+}
+
+fn is_host(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=MAX_HOST_BYTES).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn template_that_matches_nothing_is_allowed_next_to_another_address() {
+        let nothing = r#"{{ GetInterfaceIP "no-such-link" }}"#;
+        assert_eq!(
+            expand(&format!("{nothing} 127.0.0.1")).unwrap(),
+            "127.0.0.1"
+        );
+        assert!(expand(nothing).unwrap_err().ends_with(NO_ADDRESS));
+        assert_eq!(read_targets(nothing), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn targets_are_names_and_addresses_with_or_without_a_port() {
+        for target in [
+            "10.0.0.1",
+            "10.0.0.1:8301",
+            "::1",
+            "[::1]",
+            "[fd00::1]:8301",
+            "agent",
+            "agent-1.example.com.:1",
+            "_x.y:65535",
+        ] {
+            assert_eq!(validate_target(target), Ok(()), "{target}");
+        }
+        for target in [
+            "",
+            ":8301",
+            "a b",
+            "a:",
+            "a:0",
+            "a:65536",
+            "a:x",
+            "[::1",
+            "[::1]8301",
+            "[a]:1",
+            "[::1]:0",
+            "::1:",
+            "http://a",
+            "a/b",
+        ] {
+            assert!(validate_target(target).is_err(), "{target}");
+        }
+        assert!(validate_target(&"a".repeat(254)).is_err());
+    }
+}

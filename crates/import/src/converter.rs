@@ -1,0 +1,251 @@
+//! Converts Consul's records to operations on herald's tables. Snapshots and commands have the same
+//! records, which are those of the agent RPC.
+//!
+//! A record is taken as it is, without the limits on new writes: Consul has accepted it, and someone
+//! depends on it. Only what herald cannot represent is left out.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::time::Duration;
+
+use herald_acl::object::{AuthMethod, Object, Token};
+use herald_api::methods::operator::AutopilotConfig;
+use herald_api::methods::query::{self, PreparedQuery};
+use herald_api::methods::session::SessionRecord;
+use herald_store::acl::{self, Kind, Mode};
+use herald_store::catalog::Registration;
+use herald_store::cluster::{self, Autopilot};
+use herald_store::{Import, Operation, State, session};
+use herald_types::{Check, Index, SERVERS_SERVICE, Service, Status};
+use herald_wire::{HealthCheck, Node, NodeService, RegisterRequest, Text, record};
+
+use crate::left_out::LeftOut;
+use crate::server::LogPosition;
+
+record! {
+    /// A node, with at most one service and any number of checks.
+    CatalogRecord<'a> {
+        "PeerName" peer: Text<'a>,
+        flatten { request: RegisterRequest<'a> }
+    }
+}
+
+/// Consul's state, converted.
+#[derive(Debug)]
+pub struct Imported {
+    /// The state, for `Api::import`.
+    pub state: State,
+    /// What the state lacks.
+    pub left_out: LeftOut,
+    /// Where Consul's log ends.
+    pub position: LogPosition,
+    /// The number of servers that had a vote at that point, or 0 for an archive.
+    pub voters: usize,
+}
+
+impl Imported {
+    /// Counts what the state has, in words.
+    pub fn kept(&self) -> String {
+        let state = &self.state;
+        format!(
+            "{} nodes, {} instances, {} keys, {} sessions, {} prepared queries and {} tokens",
+            state.catalog.node_count(),
+            state.catalog.instance_count(),
+            state.kv.entries.count(),
+            state.sessions.count(),
+            state.queries.count(),
+            state.acl.all(Kind::Token).count(),
+        )
+    }
+}
+
+impl Display for Imported {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{} at index {}",
+            self.kept(),
+            self.position.index
+        )?;
+        if !self.left_out.is_empty() {
+            write!(formatter, "; left out: {}", self.left_out)?;
+        }
+        Ok(())
+    }
+}
+
+/// A conversion in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Converter {
+    pub(crate) import: Import,
+    pub(crate) left_out: LeftOut,
+    pub(crate) voters: usize,
+    /// The parts of large commands that are not complete yet: by term and command, then by position.
+    pub(crate) parts: BTreeMap<(u64, u64), BTreeMap<u64, Vec<u8>>>,
+}
+
+impl Converter {
+    pub(crate) fn finish(self, position: LogPosition) -> Imported {
+        Imported {
+            state: self.import.finish(Index(position.index)),
+            left_out: self.left_out,
+            position,
+            voters: self.voters,
+        }
+    }
+
+    /// Returns the value, or else counts it among `what`.
+    pub(crate) fn keep<T>(
+        &mut self,
+        what: &str,
+        name: &str,
+        result: Result<T, impl Display>,
+    ) -> Option<T> {
+        result
+            .map_err(|reason| self.left_out.reject(what, name, reason))
+            .ok()
+    }
+
+    pub(crate) fn registration(&mut self, record: CatalogRecord<'_>) -> Option<Registration> {
+        if !record.peer.is_empty() {
+            self.left_out.add("catalog entries of peered clusters");
+            return None;
+        }
+        let request = record.request;
+        let node = Node {
+            id: request.id,
+            node: request.node.clone(),
+            address: request.address,
+            tagged_addresses: request.tagged_addresses,
+            meta: request.node_meta,
+            ..Node::default()
+        };
+        let node = self.keep("nodes", &request.node, node.into_model())?;
+        let service = request.service.and_then(|it| self.service(it));
+        let checks = request.checks.into_iter().flatten().chain(request.check);
+        let checks = checks.filter_map(|it| self.check(it)).collect();
+        Some(Registration {
+            node,
+            skip_node_update: request.skip_node_update,
+            service,
+            checks,
+        })
+    }
+
+    fn service(&mut self, row: NodeService<'_>) -> Option<Service> {
+        // These are Consul's servers, which are gone. The leader registers herald's.
+        if row.service == SERVERS_SERVICE && row.id == SERVERS_SERVICE {
+            return None;
+        }
+        let name = row.service.clone();
+        let service = row
+            .into_model()
+            .and_then(|it| it.name.reject_reserved().map(|()| it));
+        self.keep("services", &name, service)
+    }
+
+    fn check(&mut self, mut row: HealthCheck<'_>) -> Option<Check> {
+        // Consul stores any word as a status. Dropping such a check would make its service healthy.
+        row.status = Status::as_str(row.status()).into();
+        let id = row.id.clone();
+        self.keep("checks", &id, row.into_model())
+    }
+
+    pub(crate) fn session(&mut self, record: &SessionRecord<'_>) -> Option<Operation> {
+        let mut session = self.keep("sessions", &record.name, record.validate())?;
+        session.id = self.keep("sessions", &record.name, record.id.parse())?;
+        Some(session::Operation::Create(session.into()).into())
+    }
+
+    pub(crate) fn query(&mut self, record: PreparedQuery<'_>) -> Option<Operation> {
+        let name = record.name.clone();
+        let query = self.keep("prepared queries", &name, query::validate(record))?;
+        Some(Operation::Query(
+            match self.import.state().queries.find(&query.id) {
+                Some(_) => herald_store::query::Operation::Update(query),
+                None => herald_store::query::Operation::Create(query, u64::MAX),
+            },
+        ))
+    }
+
+    pub(crate) fn autopilot(&self, record: &AutopilotConfig) -> Operation {
+        let duration = |nanos: i64| Duration::from_nanos(nanos.try_into().unwrap_or(0));
+        let settings = Autopilot {
+            stabilization_time: duration(record.stabilization_time),
+            cleanup_dead_servers: record.cleanup_dead_servers,
+            min_quorum: record.min_quorum,
+            last_contact_threshold: duration(record.last_contact_threshold),
+            max_trailing_logs: record.max_trailing_logs,
+        };
+        cluster::Operation::SetAutopilot(settings, self.autopilot_index()).into()
+    }
+
+    /// Returns the index at which the settings of autopilot were last changed, or 0.
+    pub(crate) fn autopilot_index(&self) -> Index {
+        self.import
+            .state()
+            .cluster
+            .autopilot()
+            .map_or(Index::ZERO, |row| row.modify_index)
+    }
+
+    pub(crate) fn token(&mut self, mut token: Token) -> Option<Operation> {
+        // Without its rules the token would lose permissions, or a `deny`.
+        if !token.legacy_rules.is_empty() {
+            self.left_out.reject(
+                "legacy ACL tokens",
+                &token.accessor,
+                "link it to a policy instead of Rules",
+            );
+            return None;
+        }
+        token.ttl = 0;
+        let mut operation = token.to_operation(Mode::Overwrite);
+        // A token outlives an auth method that was left out.
+        if let acl::Operation::Put(_, object, _) = &mut operation
+            && self
+                .import
+                .state()
+                .acl
+                .find(Kind::AuthMethod, &object.auth_method)
+                .is_none()
+        {
+            object.auth_method = "".into();
+        }
+        Some(operation.into())
+    }
+
+    pub(crate) fn auth_method(&mut self, method: AuthMethod) -> Option<Operation> {
+        if method.method_type != "jwt" {
+            self.left_out.reject(
+                "auth methods",
+                &method.name,
+                "only the type jwt is supported",
+            );
+            return None;
+        }
+        self.acl_object(method)
+    }
+
+    /// Converts a policy, a role or a binding rule.
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "all conversions of ACL objects have one signature"
+    )]
+    pub(crate) fn acl_object<T: Object>(&mut self, object: T) -> Option<Operation> {
+        let method = object.keys().auth_method;
+        if !method.is_empty()
+            && self
+                .import
+                .state()
+                .acl
+                .find(Kind::AuthMethod, &method)
+                .is_none()
+        {
+            self.left_out
+                .reject("binding rules", object.id(), "its auth method is missing");
+            return None;
+        }
+        Some(object.to_operation(Mode::Overwrite).into())
+    }
+}

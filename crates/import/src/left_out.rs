@@ -1,0 +1,83 @@
+//! Counts what herald does not take over.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+
+use itertools::Itertools as _;
+
+use herald_base::document::quote_truncated;
+
+/// Consul keeps these for itself, so no user misses them.
+const INTERNAL: [&str; 2] = [FEDERATION_STATES, SYSTEM_METADATA];
+const FEDERATION_STATES: &str = "federation states";
+const SYSTEM_METADATA: &str = "system metadata";
+
+/// The number of records or writes that were left out, by what they are.
+#[derive(Clone, Debug, Default)]
+pub struct LeftOut(BTreeMap<String, (u64, Option<String>)>);
+
+/// Names a type of record or command that herald has no table for. Returns `None` if Consul 1.22
+/// does not have the type either.
+pub(crate) fn type_name(number: u8) -> Option<&'static str> {
+    Some(match number {
+        4 | 10 => "legacy ACL tokens",
+        12 => "intentions",
+        13..=15 | 21 => "mesh certificate authority",
+        22 => "config entries",
+        30 => FEDERATION_STATES,
+        31 => SYSTEM_METADATA,
+        32 | 33 | 43 => "virtual IPs",
+        34 => "service kinds",
+        35..=41 => "cluster peering",
+        42 => "resources",
+        _ => return None,
+    })
+}
+
+impl LeftOut {
+    /// Counts a record of a type that herald has no table for.
+    pub(crate) fn add_type(&mut self, number: u8) {
+        match type_name(number) {
+            Some(name) => self.add(name),
+            None => self.add(&format!("records of type {number}")),
+        }
+    }
+
+    pub(crate) fn add(&mut self, what: &str) {
+        self.0.entry(what.to_owned()).or_default().0 += 1;
+    }
+
+    /// Counts one of `what` that herald cannot store. The first is remembered as an example.
+    pub(crate) fn reject(&mut self, what: &str, name: &str, reason: impl Display) {
+        let (count, example) = self.0.entry(what.to_owned()).or_default();
+        *count += 1;
+        example.get_or_insert_with(|| format!("{}: {reason}", quote_truncated(name)));
+    }
+
+    /// Describes each kind of thing that users may miss, such as `intentions (3)`.
+    pub fn losses(&self) -> impl Iterator<Item = String> {
+        let lost = self
+            .0
+            .iter()
+            .filter(|(what, _)| !INTERNAL.contains(&what.as_str()));
+        lost.map(describe)
+    }
+
+    /// Returns whether nothing was left out.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+fn describe((what, (count, example)): (&String, &(u64, Option<String>))) -> String {
+    match example {
+        Some(example) => format!("{what} ({count}, such as {example})"),
+        None => format!("{what} ({count})"),
+    }
+}
+
+impl Display for LeftOut {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().map(describe).format(", ").fmt(formatter)
+    }
+}

@@ -1,0 +1,61 @@
+//! Reads what Consul has stored, so that herald can take over from it: the archives of
+//! `consul snapshot save`, and the data directories of servers and client agents.
+//!
+//! - `rows` loads a snapshot, and `commands` replays the Raft log after it, which `bolt` reads.
+//!   Both feed a `Converter`, which builds herald's state and counts what is [`LeftOut`].
+//! - `server` finds a server's snapshot and log, and `agent` reads an agent's own registrations.
+//! - [`Directory`] recognises Consul's data directory, and creates herald's inside it.
+//!
+//! Everything here blocks.
+//!
+//! # Invariants
+//!
+//! - Consul's files are only ever read, so Consul can be started on them again.
+//! - Nothing is written before every file has been read and found valid.
+//! - Rows keep their create and modify indexes, so a check-and-set that began under Consul holds.
+//! - No error quotes a record, which may contain a secret.
+//!
+//! Source: the files of Consul 1.8.7 in `tests/vectors/consul_state`. Later releases only add
+//! fields and record types.
+
+mod agent;
+mod bolt;
+mod commands;
+mod converter;
+mod directory;
+mod error;
+mod left_out;
+mod rows;
+mod server;
+
+use herald_archive::{ArchiveError, Contents};
+use herald_store::State;
+
+use self::converter::Converter;
+pub use self::converter::Imported;
+pub use self::directory::{Directory, own_directory};
+pub use self::error::ImportError;
+pub use self::left_out::LeftOut;
+pub use self::server::{LogPosition, read_server};
+
+/// Converts an archive that Consul has saved.
+///
+/// # Errors
+/// A record is damaged.
+pub fn read_archive(contents: &Contents) -> Result<Imported, ImportError> {
+    let mut converter = Converter::default();
+    let loaded = converter.load_snapshot(&contents.state);
+    loaded.map_err(|reason| ImportError::new("state.bin", reason))?;
+    let (term, index) = (contents.meta.term, contents.meta.index);
+    Ok(converter.finish(LogPosition { term, index }))
+}
+
+/// Converts an archive of Consul for a restore, and logs what it holds.
+///
+/// # Errors
+/// A record is damaged.
+pub fn convert_for_restore(contents: &Contents) -> Result<State, ArchiveError> {
+    let imported = read_archive(contents).map_err(std::io::Error::other)?;
+    tracing::info!("the snapshot is Consul's, with {imported}");
+    Ok(imported.state)
+}

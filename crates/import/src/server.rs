@@ -1,0 +1,212 @@
+//! Reads a server's state from its directory `raft`: the newest intact snapshot, and the entries of
+//! the log after it. A small cluster has no snapshot at all.
+
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use data_encoding::BASE64;
+use serde::Deserialize;
+
+use herald_wire::Decode as _;
+
+use crate::bolt::Bolt;
+use crate::commands::LogEntry;
+use crate::converter::{Converter, Imported};
+use crate::error::{ImportError, InFile as _};
+use crate::rows::unlimited;
+
+/// The log, within the data directory.
+pub(crate) const LOG_FILE: &str = "raft/raft.db";
+/// The log in the format that is the default from Consul 1.21 on.
+pub(crate) const WAL_DIRECTORY: &str = "raft/wal";
+
+/// The checksum of snapshots, which Go calls ECMA.
+pub(crate) static CRC: crc::Crc<u64, crc::Table<16>> =
+    crc::Crc::<u64, crc::Table<16>>::new(&crc::CRC_64_XZ);
+
+/// The end of a log. Of a majority of servers, the one with the highest has every committed write.
+/// The text form is `TERM-INDEX`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LogPosition {
+    /// The term of the last entry.
+    pub term: u64,
+    /// The index of the last entry.
+    pub index: u64,
+}
+
+impl std::fmt::Display for LogPosition {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}-{}", self.term, self.index)
+    }
+}
+
+impl FromStr for LogPosition {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (term, index) = text.split_once('-').unwrap_or_default();
+        Ok(Self {
+            term: term.parse()?,
+            index: index.parse()?,
+        })
+    }
+}
+
+/// A snapshot's `meta.json`.
+#[derive(Deserialize)]
+struct SnapshotMeta {
+    #[serde(flatten)]
+    position: LogPosition,
+    #[serde(rename = "CRC")]
+    checksum: String,
+    #[serde(rename = "Configuration", default)]
+    configuration: serde_json::Value,
+}
+
+/// Opens the log, and keeps Consul from starting on it for as long as the file is open. Returns
+/// `None` if there is none.
+pub(crate) fn lock_log(data_dir: &Path) -> Result<Option<File>, ImportError> {
+    let path = data_dir.join(LOG_FILE);
+    if !path.try_exists().in_file(&path)? {
+        return Ok(None);
+    }
+    let file = File::open(&path).in_file(&path)?;
+    match file.try_lock_shared() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Err(ImportError::new(
+            path,
+            "Consul is running on it: stop Consul first",
+        )),
+        Err(TryLockError::Error(error)) => Err(ImportError::new(path, error)),
+    }
+}
+
+/// Reads the state in a stopped server's data directory. Returns `None` if the server has none,
+/// because it is a client agent or was never part of a cluster.
+///
+/// # Errors
+/// Consul is running, or a file is damaged or has an unknown format.
+pub fn read_server(data_dir: &Path) -> Result<Option<Imported>, ImportError> {
+    let Some(log) = lock_log(data_dir)? else {
+        let wal = data_dir.join(WAL_DIRECTORY);
+        let reason = "this format of the log is not supported: start with an empty data_dir, and restore the \
+                      archive of `consul snapshot save`";
+        return if wal.exists() {
+            Err(ImportError::new(wal, reason))
+        } else {
+            Ok(None)
+        };
+    };
+    let mut converter = Converter::default();
+    let (mut position, damaged) =
+        load_newest_snapshot(&data_dir.join("raft/snapshots"), &mut converter)?;
+    let snapshot_index = position.index;
+    let mut replay = |key: &[u8], value: &[u8]| {
+        let index = u64::from_be_bytes(
+            key.try_into()
+                .map_err(|_| "a key of the log is not an index")?,
+        );
+        // The log keeps entries that the snapshot already holds.
+        if index <= snapshot_index {
+            return Ok(());
+        }
+        let entry = LogEntry::read(&mut unlimited(value))
+            .map_err(|it| format!("entry {index} is damaged: {it}"))?;
+        if entry.index != index || index - 1 != position.index {
+            return Err(format!(
+                "the entry after {} is missing, and no snapshot holds it",
+                position.index
+            ));
+        }
+        position = LogPosition {
+            term: entry.term,
+            index,
+        };
+        converter
+            .replay(&entry)
+            .map_err(|reason| format!("entry {index}: {reason}"))
+    };
+    let replayed = Bolt::open(&log).and_then(|it| it.read_bucket("logs", &mut replay));
+    match damaged {
+        // The log cannot make up for the snapshot, so the snapshot is the cause.
+        Some((needed, error)) if replayed.is_err() || position.index < needed => return Err(error),
+        Some((_, error)) => {
+            tracing::warn!(
+                "skipped {}, since the log has the same writes: {}",
+                error.path.display(),
+                error.reason
+            );
+        }
+        None => replayed.in_file(&data_dir.join(LOG_FILE))?,
+    }
+    Ok((position.index > 0).then(|| converter.finish(position)))
+}
+
+/// A newer snapshot that could not be used: its index, and why.
+type Damaged = Option<(u64, ImportError)>;
+
+/// Loads the newest snapshot whose checksum holds, and returns its position, which is 0 without one.
+fn load_newest_snapshot(
+    directory: &Path,
+    converter: &mut Converter,
+) -> Result<(LogPosition, Damaged), ImportError> {
+    // The names are `TERM-INDEX-TIME`. Unfinished snapshots end in `.tmp`.
+    let position = |path: &PathBuf| {
+        let (position, time) = path.file_name()?.to_str()?.rsplit_once('-')?;
+        Some((
+            position.parse::<LogPosition>().ok()?,
+            time.parse::<u64>().ok()?,
+        ))
+    };
+    let snapshots = list(directory)?
+        .into_iter()
+        .filter_map(|path| Some((position(&path)?, path)));
+    let mut damaged = None;
+    for ((named, _), path) in snapshots
+        .collect::<std::collections::BTreeMap<_, _>>()
+        .into_iter()
+        .rev()
+    {
+        match read_snapshot(&path) {
+            Ok((meta, state)) => {
+                let servers = meta.configuration["Servers"]
+                    .as_array()
+                    .into_iter()
+                    .flatten();
+                converter.voters = servers.filter(|it| it["Suffrage"] == 0).count();
+                converter
+                    .load_snapshot(&state)
+                    .in_file(&path.join("state.bin"))?;
+                return Ok((meta.position, damaged));
+            }
+            Err(error) => damaged = damaged.or(Some((named.index, error))),
+        }
+    }
+    Ok((LogPosition::default(), damaged))
+}
+
+fn read_snapshot(directory: &Path) -> Result<(SnapshotMeta, Vec<u8>), ImportError> {
+    let (meta_path, state_path) = (directory.join("meta.json"), directory.join("state.bin"));
+    let meta = fs::read(&meta_path).in_file(&meta_path)?;
+    let meta: SnapshotMeta = serde_json::from_slice(&meta).in_file(&meta_path)?;
+    let state = fs::read(&state_path).in_file(&state_path)?;
+    if BASE64.encode(&CRC.checksum(&state).to_be_bytes()) != meta.checksum {
+        return Err(ImportError::new(
+            state_path,
+            "it does not match its checksum",
+        ));
+    }
+    Ok((meta, state))
+}
+
+/// Lists a directory, which may be missing.
+pub(crate) fn list(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries
+            .and_then(|all| all.map(|it| Ok(it?.path())).collect())
+            .in_file(directory),
+    }
+}

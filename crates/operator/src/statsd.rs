@@ -1,0 +1,190 @@
+//! Pushes the metrics to `StatsD` and `DogStatsD` over UDP.
+//!
+//! The registry is read at an interval, so no request pays for this. A gauge is sent as it is, a
+//! counter as its increase, and a histogram as the mean of its new values, with a sample rate that
+//! makes the receiver count all of them.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::time::Duration;
+
+use cadence::{
+    BufferedUdpMetricSink, Counted as _, Gauged as _, Metric, MetricBuilder, StatsdClient,
+    Timed as _,
+};
+
+use herald_base::document::{Field, keys};
+use herald_base::metrics::{Family, Kind, Metrics};
+use herald_base::task::{Tasks, spawn_blocking};
+
+keys! {
+    /// The receivers of metrics.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// `host:port` of a `StatsD` server, to which the agent sends its metrics over UDP. The values
+        /// of a metric's labels are appended to its name.
+        address: Option<String> => key_with("telemetry.statsd_address", address),
+        /// `host:port` of a `DogStatsD` server, which gets the labels as tags.
+        dogstatsd_address: Option<String> => key_with("telemetry.dogstatsd_addr", address),
+        /// Tags that the agent adds to every metric for `DogStatsD`, such as `env:prod`.
+        tags: Vec<String> => key("telemetry.dogstatsd_tags"),
+        /// Time between two transmissions to `StatsD` and `DogStatsD`.
+        interval: Duration = Duration::from_secs(10)
+            => duration_within("telemetry.statsd_interval", Duration::from_millis(100)..=Duration::from_secs(3_600)),
+    }
+}
+
+#[expect(
+    clippy::option_option,
+    reason = "a key's reader returns None to leave the default"
+)]
+fn address(field: &mut Field<'_>) -> Option<Option<String>> {
+    field
+        .non_empty()?
+        .parse("a string", |text| match text.rsplit_once(':') {
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+                Ok(Some(text.to_owned()))
+            }
+            _ => Err(format!("{text:?} is not of the form host:port")),
+        })
+}
+
+/// One receiver.
+struct Sink {
+    address: String,
+    /// The tags of every metric, or `None` if the receiver knows no tags.
+    tags: Option<Vec<String>>,
+    /// The values of the counters at the last transmission, by name and labels.
+    totals: HashMap<String, f64>,
+    has_failed: bool,
+}
+
+/// Starts to push `metrics` to the configured receivers.
+pub fn start(config: &Config, metrics: &Metrics, tasks: &Tasks) {
+    for (address, tags) in [
+        (&config.address, None),
+        (&config.dogstatsd_address, Some(config.tags.clone())),
+    ] {
+        let Some(address) = address.clone() else {
+            continue;
+        };
+        let (metrics, interval) = (metrics.clone(), config.interval);
+        tasks.spawn(async move {
+            let mut sink = Some(Sink {
+                address,
+                tags,
+                totals: HashMap::new(),
+                has_failed: false,
+            });
+            while let Some(mut current) = sink {
+                tokio::time::sleep(interval).await;
+                let metrics = metrics.clone();
+                // Some metrics are read from files, and the address may need a lookup.
+                sink = spawn_blocking(move || {
+                    current.push(&metrics.families());
+                    current
+                })
+                .await
+                .ok();
+            }
+        });
+    }
+}
+
+impl Sink {
+    fn push(&mut self, families: &[Family]) {
+        let sent = self.connect().and_then(|client| {
+            for family in families {
+                self.send(&client, family);
+            }
+            client.flush().map_err(io::Error::other)
+        });
+        // Log once per outage.
+        if let (false, Err(error)) = (std::mem::replace(&mut self.has_failed, sent.is_err()), sent)
+        {
+            tracing::warn!("cannot send metrics to {}: {error}", self.address);
+        }
+    }
+
+    /// Looks the address up anew, since a receiver in a container may have moved.
+    fn connect(&self) -> io::Result<StatsdClient> {
+        let target = self
+            .address
+            .to_socket_addrs()?
+            .next()
+            .ok_or(io::ErrorKind::NotFound)?;
+        let any: SocketAddr = if target.is_ipv4() {
+            (Ipv4Addr::UNSPECIFIED, 0).into()
+        } else {
+            (Ipv6Addr::UNSPECIFIED, 0).into()
+        };
+        let sink =
+            BufferedUdpMetricSink::from(target, UdpSocket::bind(any)?).map_err(io::Error::other)?;
+        let tags = self.tags.iter().flatten();
+        Ok(tags
+            .fold(
+                StatsdClient::builder("", sink),
+                cadence::StatsdClientBuilder::with_tag_value,
+            )
+            .build())
+    }
+
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "StatsD counts in whole numbers"
+    )]
+    fn send(&mut self, client: &StatsdClient, family: &Family) {
+        // A histogram's sum precedes its count.
+        let mut sum = 0.0;
+        for sample in family.samples.iter().filter(|it| it.suffix != "_bucket") {
+            let (mut name, mut labels) = (family.name.clone(), &sample.labels[..]);
+            if self.tags.is_none() {
+                name.extend(
+                    std::mem::take(&mut labels)
+                        .iter()
+                        .flat_map(|(_, value)| [".", value]),
+                );
+            }
+            let key = format!("{name}{}{labels:?}", sample.suffix);
+            let mut increase =
+                || sample.value - self.totals.insert(key.clone(), sample.value).unwrap_or(0.0);
+            match (family.kind, &*sample.suffix) {
+                (Kind::Histogram, "_sum") => sum = increase(),
+                (Kind::Histogram, _) => {
+                    let count = increase();
+                    let scale = if family.name.ends_with("_seconds") {
+                        1_000.0
+                    } else {
+                        1.0
+                    };
+                    if count > 0.0 {
+                        let timer =
+                            client.time_with_tags(&name, (sum / count * scale).round() as u64);
+                        emit(timer.with_sampling_rate(1.0 / count), labels);
+                    }
+                }
+                (Kind::Counter, _) => {
+                    // Round the totals, not their difference, so that no fraction is lost.
+                    let total = sample.value.floor();
+                    let count = total - self.totals.insert(key, total).unwrap_or(0.0);
+                    if count > 0.0 {
+                        emit(client.count_with_tags(&name, count as u64), labels);
+                    }
+                }
+                _ => emit(client.gauge_with_tags(&name, sample.value), labels),
+            }
+        }
+    }
+}
+
+fn emit<'a, T: Metric + From<String>>(
+    metric: MetricBuilder<'a, '_, T>,
+    labels: &'a [(String, String)],
+) {
+    labels
+        .iter()
+        .fold(metric, |metric, (name, value)| metric.with_tag(name, value))
+        .send();
+}

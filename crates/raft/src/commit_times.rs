@@ -1,0 +1,45 @@
+//! Measures how long commands take, by the table that they change.
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_store::{Command, Operation};
+
+type Labels = [(&'static str, &'static str); 1];
+
+/// The histograms, by the value of the label `table`.
+#[derive(Clone)]
+pub(crate) struct CommitTimes(Family<Labels, Histogram, fn() -> Histogram>);
+
+impl CommitTimes {
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        let new: fn() -> Histogram = || Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
+        let help = "Time from proposing a command on this server to its outcome, by table";
+        Self(metrics.register(
+            "raft_commit_seconds",
+            help,
+            Family::new_with_constructor(new),
+        ))
+    }
+
+    /// Returns the function that records the time that `command` has taken since now.
+    pub(crate) fn start(&self, command: &Command) -> impl FnOnce() + use<'_> {
+        // Earlier operations only describe the last one, or check a condition for it.
+        let table = match command.operations.last() {
+            Some(Operation::Catalog(_)) => "catalog",
+            Some(Operation::Key(_)) => "kv",
+            Some(Operation::Session(_)) => "session",
+            Some(Operation::Transaction(_)) => "txn",
+            _ => "other",
+        };
+        let start = clock::monotonic();
+        move || {
+            let elapsed = clock::monotonic().duration_since(start);
+            self.0
+                .get_or_create(&[("table", table)])
+                .observe(elapsed.as_secs_f64());
+        }
+    }
+}

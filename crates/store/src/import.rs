@@ -1,0 +1,102 @@
+//! Builds a state from the rows and commands of another cluster, whose indexes it keeps.
+//!
+//! Rows arrive in any order of their indexes, so the indexes of tables and names mean nothing here.
+//! The result is meant for `cluster::Operation::Import`, which raises them all.
+
+use herald_types::Index;
+
+use super::change::ApplyContext;
+use super::command::Outcome;
+use super::writer::apply_all;
+use super::{Changes, Operation, State, acl, cluster, kv, query};
+
+/// A state under construction.
+#[derive(Debug, Default)]
+pub struct Import {
+    state: State,
+    /// Stands in for the published state, since nothing is published.
+    empty: State,
+}
+
+impl Import {
+    /// Returns the state so far.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Applies a command that the other cluster committed at `index`.
+    ///
+    /// # Errors
+    /// Why a table rejected it. Nothing changed.
+    pub fn apply(&mut self, index: Index, operations: Vec<Operation>) -> Result<(), String> {
+        self.apply_with(index, operations, Changes::default())
+    }
+
+    /// Adds the row that `operation` creates, with its create index and its modify index.
+    ///
+    /// # Errors
+    /// Why a table rejected it. Nothing changed.
+    pub fn load(
+        &mut self,
+        (created, modified): (Index, Index),
+        operation: Operation,
+    ) -> Result<(), String> {
+        let mut changes = Changes::default();
+        changes.catalog.created = Some(created);
+        // Catalog rows are the many, and need no second look.
+        let other = (!matches!(operation, Operation::Catalog(_))).then(|| operation.clone());
+        self.apply_with(modified, vec![operation], changes)?;
+        match other {
+            Some(Operation::Acl(acl::Operation::Put(kind, object, _))) => {
+                self.state.acl.backdate(kind, &object.id, created);
+            }
+            Some(Operation::Query(query::Operation::Create(query, _))) => {
+                self.state.queries.backdate(&query.id, created);
+            }
+            Some(Operation::Cluster(cluster::Operation::SetAutopilot(..))) => {
+                self.state.cluster.backdate_autopilot(created);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Adds a key as it is. It stays locked only if its session has been added.
+    pub fn load_key(&mut self, key: &str, mut entry: kv::Entry, modified: Index) {
+        entry
+            .session
+            .take_if(|id| self.state.sessions.find(*id).is_none());
+        let ctx = &mut ApplyContext {
+            index: modified.max(Index(1)),
+            changed: &mut Vec::new(),
+        };
+        self.state.kv.replace(key, Some(entry), ctx);
+    }
+
+    /// Returns the state as of `index`, the last one that the other cluster used.
+    pub fn finish(mut self, index: Index) -> State {
+        self.state.applied = index;
+        self.state
+    }
+
+    fn apply_with(
+        &mut self,
+        index: Index,
+        operations: Vec<Operation>,
+        mut changes: Changes,
+    ) -> Result<(), String> {
+        // To a table, index 0 means that it has never been used.
+        self.state.applied = index.max(Index(1));
+        let outcome = apply_all(&mut self.state, operations, &self.empty, &mut changes);
+        // The other cluster enforced lock-delays before it logged a command, so they must not
+        // reject the next one.
+        if self.state.kv.delays.count() > 0 {
+            self.state.kv.delays = kv::LockDelays::default();
+        }
+        match outcome {
+            Ok(Outcome::Applied { .. }) => Ok(()),
+            Ok(Outcome::Refused(error)) => Err(error.to_string()),
+            Err(violation) => Err(violation.0.to_owned()),
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Serves the streaming backend, with which Consul's client agents follow services from 1.10 on. It is
+//! one gRPC method, on an HTTP/2 connection to the server port.
+//!
+//! # A subscription
+//!
+//! 1. `grpc` accepts the stream and reads the request.
+//! 2. `subscriber` authorizes it, and joins the service's `Topic`, which is started if it has no
+//!    subscriber yet.
+//! 3. The topic's task watches the service. After each change it encodes the instances that differ
+//!    (`messages`), once, and broadcasts them.
+//! 4. The subscriber sends a snapshot of the instances, and then the changes that its token may see.
+//!
+//! # Invariants
+//!
+//! - A change wakes only the subscribers of its service.
+//! - No subscriber delays another, or has a queue of its own. One that falls too far behind is ended
+//!   with the status that makes an agent subscribe again, as are all after a restore, and those whose
+//!   permissions change.
+//! - A server that is cut off from its leader closes its connections, so that agents move on.
+//!
+//! Source: the recorded connections in `tests/vectors/streaming`.
+
+mod grpc;
+pub mod messages;
+mod subscriber;
+mod topic;
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_api::Api;
+use herald_base::conn_limit::quota::QuotaPool;
+use herald_base::metrics::{Metrics, metrics};
+use herald_base::rate_limit::RequestLimiter;
+use herald_base::task::Tasks;
+use herald_raft::Raft;
+use herald_rpc::{BoxFuture, ConnectionHandler, IoStream};
+use herald_store::Reader;
+
+use self::grpc::{Code, Responder, Status};
+use self::topic::Topics;
+
+/// The path of the method.
+pub const SUBSCRIBE_PATH: &str = "/subscribe.StateChangeSubscription/Subscribe";
+
+/// Maximum subscriptions in total, and from one address. These are the limits on blocking queries.
+const MAX_SUBSCRIPTIONS: usize = 65_536;
+const MAX_SUBSCRIPTIONS_PER_PEER: u16 = 16_384;
+
+/// Maximum size of the buffers of all snapshots that are being sent. One address may use a quarter.
+const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
+
+/// How long a server without a leader keeps a connection.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a peer may take for the HTTP/2 preface, and for each request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a request's headers, and of its message.
+const MAX_REQUEST_BYTES: u16 = 8_192;
+
+metrics! {
+    /// Metrics of the streaming backend.
+    struct StreamingMetrics {
+        open: Gauge = "subscriptions", "Open subscriptions of Consul agents' streaming backend";
+        events: Counter = "subscription_events", "Changes that were sent to subscribers";
+        resets: Counter = "subscription_resets",
+            "Subscriptions that had to begin again: they were too slow, their permissions changed, or a snapshot was restored";
+    }
+}
+
+/// What the subscriptions of a server share.
+struct Server {
+    api: Api,
+    topics: Arc<Topics>,
+    raft: Raft,
+    limiter: Arc<RequestLimiter>,
+    quota: QuotaPool,
+    snapshot_bytes: QuotaPool,
+    metrics: StreamingMetrics,
+    tasks: Tasks,
+}
+
+struct Handler(Arc<Server>);
+
+/// Returns the handler for a server's connections with the protocol byte of subscriptions.
+pub fn handler(
+    (api, reader, raft): (Api, Reader, Raft),
+    limiter: Arc<RequestLimiter>,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Arc<dyn ConnectionHandler> {
+    Arc::new(Handler(Arc::new(Server {
+        topics: Topics::new(api.clone(), reader, tasks.clone()),
+        api,
+        raft,
+        limiter,
+        snapshot_bytes: QuotaPool::new(MAX_SNAPSHOT_BYTES, MAX_SNAPSHOT_BYTES / 4),
+        quota: QuotaPool::new(MAX_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS_PER_PEER.into()),
+        metrics: StreamingMetrics::new(metrics),
+        tasks: tasks.clone(),
+    })))
+}
+
+impl Server {
+    /// Waits until this server has been without a leader for longer than an election takes. An agent
+    /// tries another server only when its connection ends.
+    async fn cut_off(&self) {
+        while {
+            self.raft.leader_lost().await;
+            tokio::time::sleep(LEADERLESS_TIMEOUT).await;
+            !self.raft.status().leader_lost
+        } {}
+    }
+}
+
+impl ConnectionHandler for Handler {
+    fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let handshake = h2::server::Builder::new()
+                .max_concurrent_streams(MAX_SUBSCRIPTIONS_PER_PEER.into())
+                .max_header_list_size(MAX_REQUEST_BYTES.into())
+                .handshake(connection);
+            let Ok(Ok(mut connection)) = tokio::time::timeout(REQUEST_TIMEOUT, handshake).await
+            else {
+                return;
+            };
+            let (server, quota) = (&self.0, self.0.quota.for_address(peer.ip()));
+            // Accepting also drives the connection. When it ends, so do its streams.
+            let mut cut_off = pin!(server.cut_off());
+            while let Some(Ok((request, respond))) = tokio::select! {
+                accepted = connection.accept() => accepted,
+                () = &mut cut_off => None,
+            } {
+                let responder = Responder::new(respond);
+                if request.uri().path() != SUBSCRIBE_PATH {
+                    responder.finish(&Status::new(
+                        Code::Unimplemented,
+                        "herald serves no other gRPC method than subscriptions",
+                    ));
+                } else if let Some(permit) = quota.try_reserve(1) {
+                    let subscription = subscriber::serve(
+                        Arc::clone(server),
+                        request.into_body(),
+                        responder,
+                        peer.ip(),
+                        permit,
+                    );
+                    // Spawning stores the future twice, so it is boxed.
+                    server.tasks.spawn(Box::pin(subscription));
+                } else {
+                    responder.finish(&Status::new(
+                        Code::ResourceExhausted,
+                        "too many subscriptions",
+                    ));
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,465 @@
+//! The protobuf messages, and their conversion from the rows of `Health.ServiceNodes`.
+//!
+//! Agents take rows without the fields that only the service mesh needs, so those are left out.
+
+#![expect(
+    missing_docs,
+    reason = "the fields are those of the HTTP API, which documents them"
+)]
+#![expect(
+    clippy::struct_excessive_bools,
+    reason = "the protocol defines the fields"
+)]
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+
+use herald_wire::{self as wire, Map, Text};
+
+/// The topic of a service's instances.
+pub const TOPIC_HEALTH: u64 = 1;
+/// The topic of the proxies that speak for a service in the mesh.
+pub const TOPIC_MESH: u64 = 2;
+
+/// The request. `index` is the last one that the agent has seen, or 0.
+#[derive(Clone, PartialEq, Message)]
+pub struct SubscribeRequest {
+    #[prost(uint64, tag = "1")]
+    pub topic: u64,
+    #[prost(string, tag = "2")]
+    pub key: String,
+    #[prost(string, tag = "3")]
+    pub token: String,
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+    #[prost(string, tag = "5")]
+    pub datacenter: String,
+    #[prost(message, optional, tag = "10")]
+    pub subject: Option<Subject>,
+}
+
+/// The service, as agents name it from Consul 1.13 on. Earlier ones use `key`.
+#[derive(Clone, PartialEq, Message)]
+pub struct Subject {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, tag = "4")]
+    pub peer: String,
+}
+
+/// A response. One field besides the index is set; `instance` is an encoded [`InstanceUpdate`].
+#[derive(Clone, PartialEq, Message)]
+pub struct Event {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(bool, tag = "2")]
+    pub end_of_snapshot: bool,
+    #[prost(bool, tag = "3")]
+    pub new_snapshot_to_follow: bool,
+    #[prost(message, optional, tag = "4")]
+    pub batch: Option<Batch>,
+    #[prost(bytes = "bytes", optional, tag = "10")]
+    pub instance: Option<Bytes>,
+}
+
+/// Events that belong together.
+#[derive(Clone, PartialEq, Message)]
+pub struct Batch {
+    #[prost(message, repeated, tag = "1")]
+    pub events: Vec<Event>,
+}
+
+/// An instance as it is now, or its removal.
+#[derive(Clone, PartialEq, Message)]
+pub struct InstanceUpdate {
+    #[prost(bool, tag = "1")]
+    pub is_removed: bool,
+    #[prost(message, optional, tag = "2")]
+    pub row: Option<Row>,
+}
+
+/// An instance with its node, and the checks of both.
+#[derive(Clone, PartialEq, Message)]
+pub struct Row {
+    #[prost(message, optional, tag = "1")]
+    pub node: Option<Node>,
+    #[prost(message, optional, tag = "2")]
+    pub service: Option<Service>,
+    #[prost(message, repeated, tag = "3")]
+    pub checks: Vec<Check>,
+}
+
+/// A node.
+#[derive(Clone, PartialEq, Message)]
+pub struct Node {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(string, tag = "3")]
+    pub address: String,
+    #[prost(string, tag = "4")]
+    pub datacenter: String,
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub tagged_addresses: BTreeMap<String, String>,
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub meta: BTreeMap<String, String>,
+    #[prost(message, optional, tag = "7")]
+    pub indexes: Option<Indexes>,
+}
+
+/// An instance. `proxy` is always empty.
+#[derive(Clone, PartialEq, Message)]
+pub struct Service {
+    #[prost(string, tag = "1")]
+    pub kind: String,
+    #[prost(string, tag = "2")]
+    pub id: String,
+    #[prost(string, tag = "3")]
+    pub name: String,
+    #[prost(string, repeated, tag = "4")]
+    pub tags: Vec<String>,
+    #[prost(string, tag = "5")]
+    pub address: String,
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub meta: BTreeMap<String, String>,
+    #[prost(int64, tag = "7")]
+    pub port: i64,
+    #[prost(message, optional, tag = "8")]
+    pub weights: Option<Pair>,
+    #[prost(bool, tag = "9")]
+    pub enable_tag_override: bool,
+    #[prost(bytes = "bytes", optional, tag = "11")]
+    pub proxy: Option<Bytes>,
+    #[prost(message, optional, tag = "12")]
+    pub connect: Option<Connect>,
+    #[prost(message, optional, tag = "14")]
+    pub indexes: Option<Indexes>,
+    #[prost(btree_map = "string, message", tag = "15")]
+    pub tagged_addresses: BTreeMap<String, Address>,
+    #[prost(string, tag = "17")]
+    pub socket_path: String,
+    #[prost(message, optional, tag = "19")]
+    pub locality: Option<Locality>,
+}
+
+/// A check.
+#[derive(Clone, PartialEq, Message)]
+pub struct Check {
+    #[prost(string, tag = "1")]
+    pub node: String,
+    #[prost(string, tag = "2")]
+    pub id: String,
+    #[prost(string, tag = "3")]
+    pub name: String,
+    #[prost(string, tag = "4")]
+    pub status: String,
+    #[prost(string, tag = "5")]
+    pub notes: String,
+    #[prost(string, tag = "6")]
+    pub output: String,
+    #[prost(string, tag = "7")]
+    pub service_id: String,
+    #[prost(string, tag = "8")]
+    pub service_name: String,
+    #[prost(string, repeated, tag = "9")]
+    pub service_tags: Vec<String>,
+    #[prost(message, optional, tag = "10")]
+    pub definition: Option<Definition>,
+    #[prost(message, optional, tag = "11")]
+    pub indexes: Option<Indexes>,
+    #[prost(string, tag = "12")]
+    pub check_type: String,
+    #[prost(int64, tag = "14")]
+    pub exposed_port: i64,
+    #[prost(string, tag = "15")]
+    pub interval: String,
+    #[prost(string, tag = "16")]
+    pub timeout: String,
+}
+
+/// How an external check is run.
+#[derive(Clone, PartialEq, Message)]
+pub struct Definition {
+    #[prost(string, tag = "1")]
+    pub http: String,
+    #[prost(bool, tag = "2")]
+    pub tls_skip_verify: bool,
+    #[prost(btree_map = "string, message", tag = "3")]
+    pub header: BTreeMap<String, Values>,
+    #[prost(string, tag = "4")]
+    pub method: String,
+    #[prost(string, tag = "5")]
+    pub tcp: String,
+    #[prost(message, optional, tag = "6")]
+    pub interval: Option<Pair>,
+    #[prost(message, optional, tag = "7")]
+    pub timeout: Option<Pair>,
+    #[prost(message, optional, tag = "8")]
+    pub deregister_after: Option<Pair>,
+    #[prost(uint64, tag = "9")]
+    pub output_max_size: u64,
+    #[prost(string, repeated, tag = "10")]
+    pub script_args: Vec<String>,
+    #[prost(string, tag = "11")]
+    pub docker_container_id: String,
+    #[prost(string, tag = "12")]
+    pub shell: String,
+    #[prost(string, tag = "13")]
+    pub grpc: String,
+    #[prost(bool, tag = "14")]
+    pub grpc_use_tls: bool,
+    #[prost(string, tag = "15")]
+    pub alias_node: String,
+    #[prost(string, tag = "16")]
+    pub alias_service: String,
+    #[prost(message, optional, tag = "17")]
+    pub ttl: Option<Pair>,
+    #[prost(string, tag = "18")]
+    pub body: String,
+    #[prost(string, tag = "19")]
+    pub tls_server_name: String,
+    #[prost(string, tag = "20")]
+    pub h2ping: String,
+    #[prost(bool, tag = "21")]
+    pub h2ping_use_tls: bool,
+    #[prost(bool, tag = "22")]
+    pub disable_redirects: bool,
+    #[prost(string, tag = "23")]
+    pub udp: String,
+    #[prost(string, tag = "24")]
+    pub os_service: String,
+    #[prost(bool, tag = "25")]
+    pub tcp_use_tls: bool,
+    #[prost(string, tag = "26")]
+    pub session_name: String,
+}
+
+/// The indexes of a row.
+#[derive(Clone, PartialEq, Message)]
+pub struct Indexes {
+    #[prost(uint64, tag = "1")]
+    pub create: u64,
+    #[prost(uint64, tag = "2")]
+    pub modify: u64,
+}
+
+/// Two numbers: the weights when passing and when warning, or seconds and nanoseconds.
+#[derive(Clone, PartialEq, Message)]
+pub struct Pair {
+    #[prost(int64, tag = "1")]
+    pub first: i64,
+    #[prost(int64, tag = "2")]
+    pub second: i64,
+}
+
+/// A tagged address of an instance.
+#[derive(Clone, PartialEq, Message)]
+pub struct Address {
+    #[prost(string, tag = "1")]
+    pub address: String,
+    #[prost(int64, tag = "2")]
+    pub port: i64,
+}
+
+/// Whether an instance joins the mesh without a proxy.
+#[derive(Clone, PartialEq, Message)]
+pub struct Connect {
+    #[prost(bool, tag = "1")]
+    pub native: bool,
+}
+
+/// Where an instance runs.
+#[derive(Clone, PartialEq, Message)]
+pub struct Locality {
+    #[prost(string, tag = "1")]
+    pub region: String,
+    #[prost(string, tag = "2")]
+    pub zone: String,
+}
+
+/// The values of an HTTP header.
+#[derive(Clone, PartialEq, Message)]
+pub struct Values {
+    #[prost(string, repeated, tag = "1")]
+    pub values: Vec<String>,
+}
+
+impl SubscribeRequest {
+    /// Returns the name of the service, and that of the peered cluster, which is usually empty.
+    pub fn subject(&self) -> (&str, &str) {
+        self.subject
+            .as_ref()
+            .map_or((&self.key, ""), |it| (&it.name, &it.peer))
+    }
+}
+
+impl InstanceUpdate {
+    /// Returns the removal of the instance `id` of the service `name`.
+    pub fn removal(node: &str, id: &str, name: &str) -> Self {
+        let node = Some(Node {
+            name: node.into(),
+            ..Node::default()
+        });
+        let service = Some(Service {
+            id: id.into(),
+            name: name.into(),
+            ..Service::default()
+        });
+        Self {
+            is_removed: true,
+            row: Some(Row {
+                node,
+                service,
+                checks: Vec::new(),
+            }),
+        }
+    }
+}
+
+impl From<wire::CheckServiceNode<'_>> for InstanceUpdate {
+    fn from(row: wire::CheckServiceNode<'_>) -> Self {
+        let checks = row.checks.into_iter().flatten().map(Check::from).collect();
+        let (node, service) = (row.node.map(Node::from), row.service.map(Service::from));
+        Self {
+            is_removed: false,
+            row: Some(Row {
+                node,
+                service,
+                checks,
+            }),
+        }
+    }
+}
+
+impl From<wire::Node<'_>> for Node {
+    fn from(node: wire::Node<'_>) -> Self {
+        Self {
+            id: node.id.into(),
+            name: node.node.into(),
+            address: node.address.into(),
+            datacenter: node.datacenter.into(),
+            tagged_addresses: map(node.tagged_addresses, String::from),
+            meta: map(node.meta, String::from),
+            indexes: Some(Indexes {
+                create: node.create_index,
+                modify: node.modify_index,
+            }),
+        }
+    }
+}
+
+impl From<wire::NodeService<'_>> for Service {
+    fn from(service: wire::NodeService<'_>) -> Self {
+        Self {
+            enable_tag_override: service.enable_tag_override,
+            kind: service.kind.into(),
+            id: service.id.into(),
+            name: service.service.into(),
+            tags: list(service.tags),
+            address: service.address.into(),
+            meta: map(service.meta, String::from),
+            port: service.port,
+            weights: service.weights.map(|it| Pair {
+                first: it.passing,
+                second: it.warning,
+            }),
+            proxy: Some(Bytes::new()),
+            connect: Some(Connect {
+                native: service.connect.native,
+            }),
+            indexes: Some(Indexes {
+                create: service.create_index,
+                modify: service.modify_index,
+            }),
+            tagged_addresses: map(service.tagged_addresses, |it| Address {
+                address: it.address.into(),
+                port: it.port,
+            }),
+            socket_path: service.socket_path.into(),
+            locality: service.locality.map(|it| Locality {
+                region: it.region.into(),
+                zone: it.zone.into(),
+            }),
+        }
+    }
+}
+
+impl From<wire::HealthCheck<'_>> for Check {
+    fn from(check: wire::HealthCheck<'_>) -> Self {
+        Self {
+            node: check.node.into(),
+            id: check.id.into(),
+            name: check.name.into(),
+            status: check.status.into(),
+            notes: check.notes.into(),
+            output: check.output.into(),
+            service_id: check.service_id.into(),
+            service_name: check.service_name.into(),
+            service_tags: list(check.service_tags),
+            definition: Some(check.definition.into()),
+            indexes: Some(Indexes {
+                create: check.create_index,
+                modify: check.modify_index,
+            }),
+            check_type: check.check_type.into(),
+            exposed_port: check.exposed_port,
+            interval: check.interval.into(),
+            timeout: check.timeout.into(),
+        }
+    }
+}
+
+impl From<wire::HealthCheckDefinition<'_>> for Definition {
+    fn from(it: wire::HealthCheckDefinition<'_>) -> Self {
+        let duration = |nanos: i64| {
+            Some(Pair {
+                first: nanos / 1_000_000_000,
+                second: nanos % 1_000_000_000,
+            })
+        };
+        Self {
+            header: map(it.header, |values| Values {
+                values: list(Some(values)),
+            }),
+            interval: duration(it.interval),
+            timeout: duration(it.timeout),
+            deregister_after: duration(it.deregister_critical_service_after),
+            ttl: duration(it.ttl),
+            script_args: list(it.script_args),
+            http: it.http.into(),
+            method: it.method.into(),
+            tcp: it.tcp.into(),
+            docker_container_id: it.docker_container_id.into(),
+            shell: it.shell.into(),
+            grpc: it.grpc.into(),
+            alias_node: it.alias_node.into(),
+            alias_service: it.alias_service.into(),
+            body: it.body.into(),
+            tls_server_name: it.tls_server_name.into(),
+            h2ping: it.h2ping.into(),
+            udp: it.udp.into(),
+            os_service: it.os_service.into(),
+            session_name: it.session_name.into(),
+            tls_skip_verify: it.tls_skip_verify,
+            output_max_size: it.output_max_size,
+            grpc_use_tls: it.grpc_use_tls,
+            h2ping_use_tls: it.h2ping_use_tls,
+            disable_redirects: it.disable_redirects,
+            tcp_use_tls: it.tcp_use_tls,
+        }
+    }
+}
+
+fn list(texts: Option<Vec<Text<'_>>>) -> Vec<String> {
+    texts.into_iter().flatten().map(String::from).collect()
+}
+
+fn map<T, U>(pairs: Option<Map<'_, T>>, convert: impl Fn(T) -> U) -> BTreeMap<String, U> {
+    let pairs = pairs.into_iter().flat_map(|it| it.0);
+    pairs
+        .map(|(key, value)| (key.into(), convert(value)))
+        .collect()
+}

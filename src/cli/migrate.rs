@@ -1,0 +1,256 @@
+//! `herald migrate check`: says what a move from a running Consul would keep and lose.
+//!
+//! It converts a snapshot with the code that a server uses, and loads the files as an agent does, so
+//! its verdict cannot differ from what happens later.
+
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use itertools::Itertools as _;
+use serde_json::Value;
+
+use herald_acl::object::{Object as _, Policy};
+use herald_archive::{self as archive, MAX_STATE_BYTES};
+use herald_client::http::HttpClient;
+use herald_import::Imported;
+use herald_operator::doctor::{Finding, Status};
+use herald_store::State;
+
+use super::connection::ConnectionFlags;
+use super::text::Format;
+use super::{Command, Exit, block_on, commands, doctor};
+use crate::config::{Config, Flags};
+
+pub(super) const COMMANDS: [Command; 1] = commands! {
+    "check" => check(Options): "Says what would work, what would be lost, and what to change",
+};
+
+/// Maximum number of names in one finding.
+const MAX_NAMES: usize = 5;
+
+/// Examines a running Consul before anything is stopped: its state, its members, the settings of the
+/// agent that is queried, and the given configuration files. Run it on a server, and on one client
+/// agent of each kind. It changes nothing, but makes Consul's leader take a snapshot. With ACLs, it
+/// needs a management token.
+///
+/// The exit code is 0 if everything would work, 1 if Consul cannot be queried, 2 if something would be
+/// lost or needs a look, and 3 if something must be changed first.
+#[derive(Debug, clap::Parser)]
+struct Options {
+    #[command(flatten)]
+    connection: ConnectionFlags,
+    /// Output format: `text` or `json`.
+    #[arg(long, value_name = "format", default_value = "text")]
+    format: Format,
+    /// The agent's configuration files and directories.
+    #[arg(value_hint = clap::ValueHint::AnyPath)]
+    files: Vec<PathBuf>,
+}
+
+fn check(options: &Options) -> Result<(), Exit> {
+    let client = options.connection.client()?;
+    let get = |path| {
+        block_on(client.get::<Value>(path))?
+            .with_context(|| format!("Error querying Consul for {path}"))
+    };
+    let (agent, members) = (get("/v1/agent/self")?, get("/v1/agent/members")?);
+    let mut findings = check_members(&agent, members.as_array().map_or(&[], Vec::as_slice));
+    findings.extend(check_agent(&agent["DebugConfig"]));
+    findings.extend(check_state(&fetch_state(&client)?));
+    findings.extend(check_files(&options.files));
+    doctor::report(&findings, options.format)
+}
+
+fn fetch_state(client: &HttpClient) -> Result<Imported> {
+    // The archive has every secret, so it stays in memory.
+    let mut bytes = Vec::new();
+    let download = client.stream("/v1/snapshot", |more| {
+        bytes.extend_from_slice(more);
+        ControlFlow::Continue(())
+    });
+    block_on(download)?.context("Error getting a snapshot from Consul")?;
+    let contents = archive::read(&*bytes, MAX_STATE_BYTES)?;
+    anyhow::ensure!(
+        contents.meta.release.is_empty(),
+        "The servers already run herald {}",
+        contents.meta.release
+    );
+    Ok(herald_import::read_archive(&contents)?)
+}
+
+/// Lists the first names, and counts the others.
+fn some_of<T: std::fmt::Display>(names: &[T]) -> String {
+    let more = names.len().checked_sub(MAX_NAMES).filter(|it| *it > 0);
+    let more = more.map(|it| format!(" and {it} more")).unwrap_or_default();
+    format!("{}{more}", names.iter().take(MAX_NAMES).join(", "))
+}
+
+fn check_members(agent: &Value, members: &[Value]) -> Vec<Finding> {
+    const CHECK: &str = "members";
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let tag = |member: &Value, name: &str| text(&member["Tags"][name]);
+    let names = |wanted: &dyn Fn(&Value) -> bool| {
+        members
+            .iter()
+            .filter(|it| wanted(it))
+            .map(|it| text(&it["Name"]))
+            .collect_vec()
+    };
+    // Status 1 is alive, and 4 is failed.
+    let servers = names(&|it| tag(it, "role") == "consul" && it["Status"] == 1);
+    let clients = names(&|it| tag(it, "role") == "node" && it["Status"] == 1).len();
+    let version = text(&agent["Config"]["Version"]);
+    let summary = format!(
+        "Consul {version} has {} servers ({}) and {clients} client agents",
+        servers.len(),
+        some_of(&servers)
+    );
+    let mut findings = vec![Status::Ok.finding(CHECK, summary, "")];
+    let failed = names(&|it| tag(it, "role") == "consul" && it["Status"] == 4);
+    if !failed.is_empty() {
+        let fix = "bring them back or `consul force-leave` them, and do not start Consul there after the move";
+        findings.push(Status::Warning.finding(
+            CHECK,
+            format!("these servers have failed: {}", some_of(&failed)),
+            fix,
+        ));
+    }
+    let apart =
+        names(&|it| !tag(it, "segment").is_empty() || !matches!(&*tag(it, "ap"), "" | "default"));
+    if !apart.is_empty()
+        || version.contains("+ent")
+        || agent["Stats"]["build"]["version_metadata"] == "ent"
+    {
+        let text = "herald has no namespaces, admin partitions or network segments".to_owned();
+        findings.push(Status::Failure.finding(
+            CHECK,
+            text,
+            "move to Consul's community edition first",
+        ));
+    }
+    findings
+}
+
+/// Checks the settings that the agent runs with, which include its flags.
+fn check_agent(config: &Value) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |status: Status, text: &str, fix| {
+        findings.push(status.finding("agent", text.to_owned(), fix));
+    };
+    if config["AutoEncryptAllowTLS"] == true || config["AutoEncryptTLS"] == true {
+        let fix = "give Consul's client agents cert_file and key_file, or replace them together with the servers";
+        add(
+            Status::Failure,
+            "Consul's client agents cannot get or renew certificates from herald (auto_encrypt)",
+            fix,
+        );
+    }
+    if config["ServerMode"] == true && config["Bootstrap"] != true && config["BootstrapExpect"] == 0
+    {
+        let fix = "set bootstrap_expect to the number of servers";
+        add(
+            Status::Failure,
+            "herald's servers would not form a cluster, because they do not take over Consul's votes",
+            fix,
+        );
+    }
+    let log = std::path::Path::new(config["DataDir"].as_str().unwrap_or_default()).join("raft/wal");
+    if config["ServerMode"] == true
+        && (config["RaftLogStoreConfig"]["Backend"] == "wal" || log.exists())
+    {
+        let fix = "start herald with an empty data_dir, and restore the archive of `consul snapshot save`";
+        add(
+            Status::Warning,
+            "herald cannot read this server's Raft log, which has the format wal",
+            fix,
+        );
+    }
+    findings
+}
+
+fn check_state(imported: &Imported) -> Vec<Finding> {
+    const CHECK: &str = "state";
+    let mut findings = vec![Status::Ok.finding(
+        CHECK,
+        format!("herald would take over {}", imported.kept()),
+        "",
+    )];
+    let lost = imported
+        .left_out
+        .losses()
+        .map(|it| format!("would be lost: {it}"));
+    findings.extend(lost.map(|text| Status::Warning.finding(CHECK, text, "")));
+    let mesh = mesh_services(&imported.state);
+    if !mesh.is_empty() {
+        let text = format!(
+            "these services use the mesh, and would get neither certificates nor routes: {}",
+            some_of(&mesh)
+        );
+        findings.push(Status::Failure.finding(
+            "mesh",
+            text,
+            "connect them directly, through DNS or the catalog",
+        ));
+    }
+    let acl = &imported.state.acl;
+    for policy in acl.all(Policy::KIND).map(|row| Policy::from_row(acl, row)) {
+        if let Err(problem) = herald_acl::rule::parse(policy.rules.as_deref().unwrap_or_default()) {
+            let text = format!(
+                "herald cannot read the rules of the policy {}: {problem}",
+                policy.name
+            );
+            findings.push(Status::Failure.finding(
+                "acl",
+                text,
+                "rewrite them; until then, its tokens would be refused",
+            ));
+        }
+    }
+    findings
+}
+
+/// Returns the names of the proxies, gateways and mesh-native services.
+fn mesh_services(state: &State) -> Vec<&str> {
+    let uses_mesh = |instance: &std::sync::Arc<herald_store::catalog::Instance>| {
+        let row = herald_api::wire::NodeService::new(instance);
+        !row.kind.is_empty() || row.connect.native
+    };
+    let services = state
+        .catalog
+        .services()
+        .filter(|it| it.instances().any(uses_mesh));
+    services.map(|it| it.name.as_str()).collect()
+}
+
+fn check_files(files: &[PathBuf]) -> Vec<Finding> {
+    const CHECK: &str = "configuration";
+    if files.is_empty() {
+        let fix = "name the agent's configuration files or directories after the flags";
+        return vec![Status::Warning.finding(CHECK, "no files were checked".to_owned(), fix)];
+    }
+    let flags = Flags {
+        files: files.to_vec(),
+        ..Flags::default()
+    };
+    match Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config)) {
+        Ok(config) => {
+            let warnings = config
+                .warnings
+                .into_iter()
+                .map(|it| Status::Warning.finding(CHECK, it, ""));
+            [Status::Ok.finding(CHECK, "herald would start with these files".to_owned(), "")]
+                .into_iter()
+                .chain(warnings)
+                .collect()
+        }
+        Err(error) => {
+            let fix = "remove or change this setting";
+            error
+                .to_string()
+                .lines()
+                .map(|it| Status::Failure.finding(CHECK, it.trim().to_owned(), fix))
+                .collect()
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! A client of the streaming backend, as Consul's client agents are. `benches/load` uses it too.
+
+#![allow(dead_code, reason = "the benches use only some of these helpers")]
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, bail};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use h2::RecvStream;
+use h2::client::SendRequest;
+use hyper::{HeaderMap, Request};
+use prost::Message as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+
+use herald_base::task::Tasks;
+use herald_streaming::SUBSCRIBE_PATH;
+use herald_streaming::messages::{Event, InstanceUpdate, SubscribeRequest, TOPIC_HEALTH};
+
+/// The first byte of a connection for subscriptions.
+const PROTOCOL_BYTE: u8 = 8;
+
+/// A connection to a server port.
+#[derive(Clone)]
+pub(crate) struct Channel(SendRequest<Bytes>);
+
+/// The responses to one call.
+pub(crate) struct Subscription {
+    headers: HeaderMap,
+    body: RecvStream,
+    buffer: BytesMut,
+}
+
+/// The gRPC status with which the server has ended a call, and its message.
+#[derive(Debug, thiserror::Error)]
+#[error("status {0}: {1}")]
+pub(crate) struct Ended(pub(crate) u8, pub(crate) String);
+
+/// Returns the request for the instances of `service`.
+pub(crate) fn request(service: &str) -> SubscribeRequest {
+    SubscribeRequest {
+        topic: TOPIC_HEALTH,
+        key: service.to_owned(),
+        ..SubscribeRequest::default()
+    }
+}
+
+/// Returns the changes in an event, which may be a batch.
+pub(crate) fn updates(event: &Event) -> Result<Vec<InstanceUpdate>> {
+    let events = event.batch.iter().flat_map(|it| &it.events).chain([event]);
+    let encoded = events.filter_map(|it| it.instance.clone());
+    Ok(encoded
+        .map(InstanceUpdate::decode)
+        .collect::<Result<_, _>>()?)
+}
+
+impl Channel {
+    pub(crate) async fn open(address: SocketAddr) -> Result<Self> {
+        let mut stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        stream.write_u8(PROTOCOL_BYTE).await?;
+        // A subscription that is not read must not use up the window of the others.
+        let mut builder = h2::client::Builder::new();
+        let (sender, connection) = builder
+            .initial_connection_window_size(1 << 30)
+            .handshake(stream)
+            .await?;
+        Tasks::new().spawn(async { drop(connection.await) });
+        Ok(Self(sender))
+    }
+
+    pub(crate) async fn subscribe(&self, request: &SubscribeRequest) -> Result<Subscription> {
+        self.call(SUBSCRIBE_PATH, &request.encode_to_vec()).await
+    }
+
+    pub(crate) async fn call(&self, path: &str, message: &[u8]) -> Result<Subscription> {
+        let head = Request::post(format!("http://server{path}"))
+            .header("content-type", "application/grpc");
+        let (response, mut stream) = self
+            .0
+            .clone()
+            .ready()
+            .await?
+            .send_request(head.body(())?, false)?;
+        let mut framed = vec![0];
+        framed.put_u32(message.len().try_into()?);
+        framed.extend(message);
+        // The server may refuse the call before it has the message.
+        drop(stream.send_data(framed.into(), true));
+        let (head, body) = response.await?.into_parts();
+        Ok(Subscription {
+            headers: head.headers,
+            body,
+            buffer: BytesMut::new(),
+        })
+    }
+}
+
+impl Subscription {
+    /// Returns the next event. At the end of the stream, the error is [`Ended`].
+    pub(crate) async fn next(&mut self) -> Result<Event> {
+        loop {
+            let length = self
+                .buffer
+                .get(1..5)
+                .map(|mut it| it.get_u32() as usize + 5);
+            if let Some(length) = length.filter(|it| *it <= self.buffer.len()) {
+                return Ok(Event::decode(&self.buffer.split_to(length)[5..])?);
+            }
+            if self.headers.contains_key("grpc-status") {
+                let text = |name| {
+                    self.headers
+                        .get(name)
+                        .and_then(|it| it.to_str().ok())
+                        .unwrap_or_default()
+                };
+                bail!(Ended(
+                    text("grpc-status").parse()?,
+                    text("grpc-message").to_owned()
+                ));
+            }
+            if let Some(data) = self.body.data().await.transpose()? {
+                self.body.flow_control().release_capacity(data.len())?;
+                self.buffer.extend(data);
+            } else {
+                self.headers = self
+                    .body
+                    .trailers()
+                    .await?
+                    .context("the stream has ended without a status")?;
+            }
+        }
+    }
+
+    /// Reads up to the end of the snapshot, and returns its instances.
+    pub(crate) async fn snapshot(&mut self) -> Result<Vec<InstanceUpdate>> {
+        let mut instances = Vec::new();
+        loop {
+            let event = self.next().await?;
+            if event.end_of_snapshot {
+                return Ok(instances);
+            }
+            instances.extend(updates(&event)?);
+        }
+    }
+}
