@@ -19,6 +19,7 @@ pub mod document;
 pub mod log;
 pub mod metrics;
 pub mod msgpack;
+pub mod priority;
 pub mod private_file;
 pub mod rate_limit;
 pub mod sort;

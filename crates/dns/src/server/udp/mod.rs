@@ -14,7 +14,6 @@ pub(crate) mod load_shed;
 #[cfg(target_os = "linux")]
 pub(crate) mod mmsg;
 pub(crate) mod portable;
-mod priority;
 
 use std::io;
 use std::os::fd::AsFd;
@@ -26,10 +25,10 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use herald_base::clock;
+use herald_base::priority::{Load, PriorityPolicy, ThreadPriority, thread_cpu_time};
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
-use self::priority::{Load, PriorityPolicy, ThreadPriority, thread_cpu_time};
 use super::config::Config;
 use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
 use super::rate_limit::ResponseLimiter;

@@ -1,4 +1,4 @@
-//! Decides when a UDP worker runs at a raised priority (`dns_config.worker_priority`).
+//! Decides when a UDP worker of DNS runs at a raised priority (`dns_config.worker_priority`).
 //!
 //! The priority keeps answers prompt while the rest of the agent is flooded. But a worker that has it
 //! also preempts a busy client on its core after every query, so its batches shrink and an answer
@@ -30,26 +30,30 @@ const CALM_TIME: Duration = Duration::from_secs(1);
 
 /// Totals since the worker started.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Load {
-    pub(crate) at: Instant,
-    pub(crate) queries: u64,
+pub struct Load {
+    /// When they were read.
+    pub at: Instant,
+    /// The queries that the worker has received.
+    pub queries: u64,
     /// The time for which the agent's runtime has been busy, summed over its threads.
-    pub(crate) agent_busy: Duration,
+    pub agent_busy: Duration,
     /// The CPU time of the worker itself.
-    pub(crate) worker_busy: Duration,
+    pub worker_busy: Duration,
 }
 
 /// The priority that suits a worker's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Level {
+pub enum Level {
+    /// That of the rest of the agent.
     Normal,
+    /// A lower `nice` value.
     Raised,
     /// The same as `Raised`, unless real-time priority is configured.
     Realtime,
 }
 
 /// Returns the CPU time of the current thread.
-pub(crate) fn thread_cpu_time() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     ClockId::CLOCK_THREAD_CPUTIME_ID
         .now()
         .map_or(Duration::ZERO, Duration::from)
@@ -57,7 +61,7 @@ pub(crate) fn thread_cpu_time() -> Duration {
 
 /// The decisions of one worker. It starts at the highest level.
 #[derive(Debug)]
-pub(crate) struct PriorityPolicy {
+pub struct PriorityPolicy {
     previous: Load,
     contended_at: Option<Instant>,
     loaded_at: Option<Instant>,
@@ -65,7 +69,8 @@ pub(crate) struct PriorityPolicy {
 }
 
 impl PriorityPolicy {
-    pub(crate) fn new(load: Load) -> Self {
+    /// Starts with the totals `load`.
+    pub fn new(load: Load) -> Self {
         Self {
             previous: load,
             contended_at: None,
@@ -75,13 +80,13 @@ impl PriorityPolicy {
     }
 
     /// Returns whether the next decision is due.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
+    pub fn is_due(&self, now: Instant) -> bool {
         now >= self.previous.at + WINDOW
     }
 
     /// Returns the new level, if it changes.
     #[expect(clippy::cast_precision_loss, reason = "a rate needs no precision")]
-    pub(crate) fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
+    pub fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
         let previous = std::mem::replace(&mut self.previous, load);
         let elapsed = load.at - previous.at;
         let agent_share = load
@@ -114,7 +119,7 @@ impl PriorityPolicy {
 
 /// The priority of the current thread. Only Linux has per-thread priorities.
 #[derive(Debug)]
-pub(crate) struct ThreadPriority {
+pub struct ThreadPriority {
     /// The `nice` value of the rest of the agent.
     normal: i32,
     raised: i32,
@@ -123,7 +128,7 @@ pub(crate) struct ThreadPriority {
 
 impl ThreadPriority {
     /// Raises the priority by `levels`. Returns `None` if the priority cannot change.
-    pub(crate) fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
+    pub fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
         let normal = rustix::process::getpriority_process(None)
             .ok()
             .filter(|_| cfg!(target_os = "linux"))?;
@@ -142,7 +147,8 @@ impl ThreadPriority {
         })
     }
 
-    pub(crate) fn set(&self, level: Level) {
+    /// Changes the priority. A failure is only logged.
+    pub fn set(&self, level: Level) {
         if self.may_be_realtime {
             set_realtime(level == Level::Realtime);
         }
@@ -199,7 +205,7 @@ mod tests {
     /// Returns the level after each window.
     fn levels(windows: &[Window]) -> Vec<Level> {
         let mut load = Load {
-            at: herald_base::clock::monotonic(),
+            at: crate::clock::monotonic(),
             queries: 0,
             agent_busy: Duration::ZERO,
             worker_busy: Duration::ZERO,
