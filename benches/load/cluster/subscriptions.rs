@@ -141,11 +141,12 @@ async fn subscribe(server: &Agent, options: &Options) -> Result<(Latencies, u64)
     Ok((latencies, bytes))
 }
 
-/// Returns the bytes per blocking query, with as many queries as there were subscriptions.
+/// Returns the bytes per blocking query.
 async fn block(server: &Agent, options: &Options) -> Result<u64> {
     let before = settled_memory(server).await?;
-    let mut queries = JoinSet::new();
-    for number in 0..options.subscriptions {
+    // Each needs a connection, and those are limited by the file descriptors.
+    let (count, mut queries) = (options.subscriptions.min(5_000), JoinSet::new());
+    for number in 0..count {
         let path = format!("/v1/health/service/service-{}", number % options.services);
         let mut connection = server.connect().await?;
         let (index, _) = connection.skim(&path).await?;
@@ -155,7 +156,7 @@ async fn block(server: &Agent, options: &Options) -> Result<u64> {
                 .await
         });
     }
-    let bytes = settled_memory(server).await?.saturating_sub(before) / options.subscriptions as u64;
+    let bytes = settled_memory(server).await?.saturating_sub(before) / count as u64;
     ensure!(
         queries.try_join_next().is_none(),
         "a blocking query has ended"
